@@ -5,6 +5,7 @@
                (`raftq.client.consuming.scheduler` decides what starts)
     handlers   on the application's threads or event loop: calls the function
     hooks      middleware, `on_start` and `on_stop`
+    main_thread  gives that thread to the handler of a process with one slot
     jobs       options for single jobs, and reports of those that were killed
     loading    imports a handler or a hook by name
     flags      parses the text of command-line flags
@@ -21,6 +22,7 @@ With `processes`, the worker keeps the connections and the messages, and only ha
     pool       assigns messages to processes, restarts them, and decides which message is at fault
     process    the worker's end of one handler process
     child      the program of a handler process
+    recycling  `max_tasks` and `max_memory`
     channel    what the two send each other
 
 Ending, whatever a handler is doing:

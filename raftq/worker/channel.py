@@ -1,4 +1,8 @@
-"""What a worker and its handler processes send each other: pickles, each after its length."""
+"""What a worker and its handler processes send each other: pickles, each after its length.
+
+They share two socket pairs. A process whose handler has the main thread sends everything on the second,
+and reads its jobs from there, so that a job passes through no other thread.
+"""
 
 import asyncio
 import pickle
@@ -9,7 +13,9 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, Self
 
 from raftq.client.message import BaseMessage, Target
+from raftq.env.threads import RealRLock
 from raftq.ids import Offset, Partition
+from raftq.worker.recycling import ProcessLimits
 
 _LENGTH: Final = struct.Struct("!I")
 
@@ -24,6 +30,7 @@ class Setup(NamedTuple):
     has_create_spans: bool
     hooks: bytes = b""
     """Unpickled after the handler, whose module may set up what theirs need."""
+    limits: ProcessLimits = ProcessLimits()
 
 
 class HandlerLoaded(NamedTuple):
@@ -78,6 +85,8 @@ class Done(NamedTuple):
 
     job: int
     reason: str | None
+    memory: int = 0
+    """The resident bytes of the process, if they are limited."""
 
 
 class SettleCall(NamedTuple):
@@ -143,6 +152,36 @@ def receive_blocking(connection: socket.socket) -> Any:
         return data
 
     return pickle.loads(read(*_LENGTH.unpack(read(_LENGTH.size))))  # noqa: S301 - a private socket.
+
+
+class DirectChannel:
+    """A process's end of the second pair. The main thread reads it, and any thread may send."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._reader = connection.makefile("rb")
+        self._sending = RealRLock()
+
+    def send(self, item: object) -> None:
+        with self._sending, suppress(ConnectionError):
+            self._connection.sendall(encode(item))
+
+    def wait(self) -> bool:
+        """Return whether an item follows. An interrupted call consumes nothing."""
+        try:
+            return bool(self._reader.peek(1))
+        except OSError as error:
+            if error.errno is None:  # A signal handler's `TimeoutError`.
+                raise
+            return False
+
+    def receive(self) -> Any:
+        [length] = _LENGTH.unpack(self._reader.read(_LENGTH.size))
+        return pickle.loads(self._reader.read(length))  # noqa: S301 - as above.
+
+    def stop_reading(self) -> None:
+        with suppress(OSError):
+            self._connection.shutdown(socket.SHUT_RD)
 
 
 class ProcessChannel:

@@ -1,6 +1,6 @@
 """The program of a handler process: it imports the handler, and calls it for the worker's messages.
 
-As in a worker without processes, handlers get the main thread's loop or threads of their own, and a
+As in a worker without processes, handlers get the main thread, its loop or threads of their own, and a
 separate thread does the I/O. A stop signal only asks the worker to replace this process: systemd
 signals every process of a service, and running handlers should still finish.
 """
@@ -35,17 +35,21 @@ from raftq.parsing import Duration
 from raftq.worker import channel
 from raftq.worker.dispatch import Job, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks
-from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, clean_up_loop, run_loop
+from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, Submit, clean_up_loop, run_loop
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import JobOptions
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr
+from raftq.worker.main_thread import MainThread, gets_main_thread, saved_stop_signals, uninterrupted
+from raftq.worker.recycling import resident_bytes
 from raftq.worker.watchdog import STOP_SIGNALS, kill_session
 from raftq.worker.worker import refusing_workers
 
 _FLUSH_SECONDS: Final = 0.3
 _CLEAN_UP_SECONDS: Final = 10.0
 """The worker kills this process sooner if it is in a hurry."""
+
+_Sender = channel.ProcessChannel | channel.DirectChannel
 
 
 class _CopiedSource(Source):
@@ -80,7 +84,7 @@ class _CopiedSource(Source):
 class _RemoteSettler:
     """Settles messages through the worker."""
 
-    def __init__(self, worker: channel.ProcessChannel) -> None:
+    def __init__(self, worker: _Sender) -> None:
         self._worker = worker
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
@@ -101,7 +105,10 @@ class _RemoteSettler:
             if isinstance(source := message.source, _CopiedSource):
                 source.is_settled = True
                 notice = channel.SettleCall(source.job, 0, "settled", {})
-                self._loop.call_soon_threadsafe(self._worker.send, notice)
+                if isinstance(self._worker, channel.DirectChannel):
+                    self._worker.send(notice)  # Or `Done` would overtake it.
+                else:
+                    self._loop.call_soon_threadsafe(self._worker.send, notice)
 
     def ack_nowait(self, message: BaseMessage) -> bool:
         del message
@@ -126,11 +133,17 @@ class _RemoteSettler:
 
 
 class _Server:
-    """Does what the worker asks for. It runs on the I/O thread."""
+    """Does what the worker asks for. All but `run_jobs` runs on the I/O thread."""
 
     def __init__(
-        self, worker: channel.ProcessChannel, runner: HandlerRunner, bridge: Bridge, is_async: bool
+        self,
+        worker: _Sender,
+        runner: HandlerRunner,
+        bridge: Bridge,
+        is_async: bool,
+        reports_memory: bool,
     ) -> None:
+        self._reports_memory = reports_memory
         self._worker = worker
         self._runner = runner
         self._remote = _RemoteSettler(worker)
@@ -145,19 +158,25 @@ class _Server:
         self._running: dict[int, BaseMessage] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def serve(self, on_exit: Callable[[], object]) -> None:
+    def run_jobs(self, jobs: channel.DirectChannel) -> None:
+        """Runs on the main thread."""
+        restore_signals = saved_stop_signals()
+        while uninterrupted(jobs.wait):
+            request = jobs.receive()
+            self._done(request.job, self._runner.call_here(self._accept(request)))
+            restore_signals()
+
+    async def serve(self, requests: channel.ProcessChannel, on_exit: Callable[[], object]) -> None:
         self._worker.send(channel.HandlerLoaded())
-        async for item in self._worker:
+        async for item in requests:
             match item:
-                case channel.RunHandler(number, copy, name):
-                    self._running[number] = self._message(number, copy)
-                    self._worker.send(channel.Started(number))
+                case channel.RunHandler(number):
                     # uvloop writes at the end of this iteration, and the handler may crash at once.
-                    asyncio.get_running_loop().call_soon(self._start, number, name)
+                    asyncio.get_running_loop().call_soon(self._start, number, self._accept(item))
                 case channel.SettleReply():
                     self._remote.respond(item)
-                case channel.Overdue(number) if number in self._running:
-                    task = asyncio.create_task(self._time_out(number, self._running[number]))
+                case channel.Overdue(number) if message := self._running.get(number):
+                    task = asyncio.create_task(self._time_out(number, message))
                     self._tasks.add(task)
                     task.add_done_callback(self._tasks.discard)
                 case channel.Lost(copy, started_ns, error_type, reason) if tracing.is_enabled:
@@ -172,17 +191,22 @@ class _Server:
         source = _CopiedSource(number, copy, self._settler)
         return self._kinds[copy.cluster](copy.body, copy.offset, source)
 
-    def _start(self, number: int, name: str) -> None:
-        outcome = self._runner.start(
-            Job(self._running[number], None, _is_unsettled, options=JobOptions(name))
-        )
-        outcome.add_done_callback(partial(self._done, number))
+    def _accept(self, request: channel.RunHandler) -> Job:
+        message = self._running[request.job] = self._message(request.job, request.message)
+        self._worker.send(channel.Started(request.job))
+        return Job(message, None, _is_unsettled, options=JobOptions(request.name))
 
-    def _done(self, number: int, outcome: asyncio.Future[Outcome]) -> None:
+    def _start(self, number: int, job: Job) -> None:
+        def ended(outcome: asyncio.Future[Outcome]) -> None:
+            self._done(number, "CancelledError" if outcome.cancelled() else outcome.result())
+
+        self._runner.start(job).add_done_callback(ended)
+
+    def _done(self, number: int, reason: Outcome) -> None:
         message = self._running.pop(number)
-        reason = "CancelledError" if outcome.cancelled() else outcome.result()
+        memory = resident_bytes() if self._reports_memory else 0
         with settle_span(message, reason) if _is_unsettled(message) else nullcontext():
-            self._worker.send(channel.Done(number, reason))
+            self._worker.send(channel.Done(number, reason, memory))
 
     async def _time_out(self, number: int, message: BaseMessage) -> None:
         is_cancelled = await self._runner.time_out(message)
@@ -214,28 +238,45 @@ def _load(setup: channel.Setup) -> tuple[Handler, Hooks]:
 
 
 async def _serve(
-    connection: socket.socket, handler: Handler, hooks: Hooks, concurrency: int
+    connection: socket.socket,
+    direct: channel.DirectChannel,
+    handler: Handler,
+    hooks: Hooks,
+    setup: channel.Setup,
+    submit: Submit | None,
 ) -> None:
     loop, exiting, bridge = asyncio.get_running_loop(), asyncio.Event(), Bridge()
-    runner = HandlerRunner(handler, concurrency, hooks)
+    runner = HandlerRunner(handler, setup.concurrency, hooks, submit)
     try:
         await runner.run_on_start()
     except RaftqError as error:
         _fail_to_start(connection, str(error))
     io_loop = bridge.call(asyncio.get_running_loop)
-    worker = bridge.run(channel.ProcessChannel.open(connection))
-    server = bridge.call(lambda: _Server(worker, runner, bridge, is_async(handler)))
+    requests = bridge.run(channel.ProcessChannel.open(connection))
+    worker = requests if submit is None else direct
+    reports_memory = setup.limits.memory is not None
+    server = bridge.call(lambda: _Server(worker, runner, bridge, is_async(handler), reports_memory))
 
     def on_exit() -> None:
+        direct.stop_reading()
         with suppress(RuntimeError):  # The loop is closed.
             loop.call_soon_threadsafe(exiting.set)
 
-    for number in STOP_SIGNALS:
-        signal.signal(
-            number, lambda *_: io_loop.call_soon_threadsafe(worker.send, channel.Retire())
-        )
-    # The I/O thread runs until the process ends, so that it notices if the worker dies meanwhile.
-    never_finalize((bridge, bridge.call(lambda: asyncio.create_task(server.serve(on_exit)))))
+    def begin() -> None:
+        """Runs on the main thread."""
+        for number in STOP_SIGNALS:
+            signal.signal(
+                number, lambda *_: io_loop.call_soon_threadsafe(worker.send, channel.Retire())
+            )
+        # The I/O thread runs until the process ends, so that it notices if the worker dies meanwhile.
+        serving = bridge.call(lambda: asyncio.create_task(server.serve(requests, on_exit)))
+        never_finalize((bridge, serving, direct))
+
+    if submit is None:
+        begin()
+    else:
+        submit(begin)
+        submit(partial(server.run_jobs, direct))
     await exiting.wait()
     await runner.close(_CLEAN_UP_SECONDS)
     await clean_up_loop(_CLEAN_UP_SECONDS)
@@ -248,9 +289,12 @@ def _fail_to_start(connection: socket.socket, reason: str) -> None:
 
 
 def main() -> None:
-    """The first argument is the descriptor of the socket to the worker."""
-    connection = socket.socket(fileno=int(sys.argv[1]))
-    connection.set_inheritable(False)
+    """The first two arguments are the descriptors of the sockets to the worker."""
+    connection, second = (socket.socket(fileno=int(each)) for each in sys.argv[1:3])
+    for each in (connection, second):
+        each.set_inheritable(False)
+        each.setblocking(True)
+    direct = channel.DirectChannel(second)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     survive_hangup()
     prepare_streams()
@@ -267,4 +311,9 @@ def main() -> None:
                 reason = f"{type(error).__name__}: {error}"
             _fail_to_start(connection, reason)
         else:
-            run_loop(_serve(connection, handler, hooks, setup.concurrency))
+            serve = partial(_serve, connection, direct, handler, hooks, setup)
+            if gets_main_thread(handler, setup.concurrency, hooks):
+                thread = MainThread()
+                thread.serve_during(serve(thread.submit))
+            else:
+                run_loop(serve(None))

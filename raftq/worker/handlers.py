@@ -19,10 +19,11 @@ from raftq.parsing import Duration
 from raftq.worker.dispatch import Job, Outcome
 from raftq.worker.hooks import Hooks, Lifespan
 from raftq.worker.loading import Handler, is_async
-from raftq.worker.logs import describe, log
+from raftq.worker.logs import describe, enable_loggers, log
 from raftq.worker.shutdown import flush_output
 
 UserHandler = Callable[[Message], object] | Callable[[BlockingMessage], object]
+Submit = Callable[[Callable[[], None]], None]
 Result = TypeVar("Result")
 
 CANCEL_SECONDS: Final = 1.0
@@ -38,11 +39,19 @@ class HandlerRunner:
     """Runs an async handler on the loop that creates this object, and any other on threads.
 
     The threads are daemons, unlike an executor's, so a hung handler cannot keep the process alive.
+    With `submit`, which passes work to the main thread, it starts none.
     """
 
     is_isolated = False
 
-    def __init__(self, handler: Handler, concurrency: int, hooks: Hooks | None = None) -> None:
+    def __init__(
+        self,
+        handler: Handler,
+        concurrency: int,
+        hooks: Hooks | None = None,
+        submit: Submit | None = None,
+    ) -> None:
+        self._submit = submit
         self.free = concurrency
         """Constant, because the dispatcher counts the running handlers."""
         self._handler = handler
@@ -56,7 +65,7 @@ class HandlerRunner:
         """The spans of running plain functions, which cannot be cancelled."""
         self._jobs: SimpleQueue[tuple[Job, asyncio.Future[Outcome]] | None] = SimpleQueue()
         self._is_async = is_async(handler)
-        self._threads = 0 if self._is_async or is_patched() else concurrency
+        self._threads = 0 if submit or self._is_async or is_patched() else concurrency
         for number in range(self._threads):
             threading.Thread(target=self._serve, name=f"raftq-worker-{number}", daemon=True).start()
 
@@ -68,13 +77,18 @@ class HandlerRunner:
         """Raises: InvalidArgument if the hook fails."""
         if self._hooks.on_start is not None or self._hooks.on_stop is not None:
             self._lifespan = Lifespan(self._hooks)
+            was_enabled = not log.disabled
             await run_on(self._loop, self._lifespan.start())
+            if was_enabled:  # The hook may have configured logging.
+                enable_loggers()
 
     def start(self, job: Job) -> asyncio.Future[Outcome]:
         """Called on the client's thread."""
         outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         if self._threads:
             self._jobs.put((job, outcome))
+        elif self._submit is not None:
+            self._submit(partial(self._run, job, outcome))
         elif self._is_async:
             outcome.add_done_callback(self._abandon_task)
             self._loop.call_soon_threadsafe(self._start_task, job, outcome)
@@ -169,11 +183,12 @@ class HandlerRunner:
 
     def _run(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
         if not outcome.cancelled():
-            reason = self._call_sync(job)
+            reason = self.call_here(job)
             with suppress(RuntimeError):  # It was abandoned, and the client's loop has closed.
                 outcome.get_loop().call_soon_threadsafe(_resolve, outcome, reason)
 
-    def _call_sync(self, job: Job) -> Outcome:
+    def call_here(self, job: Job) -> Outcome:
+        """Run a plain handler on the calling thread."""
         try:
             with _span(job.message) as span, ExitStack() as stack:
                 if span is not None:

@@ -65,3 +65,12 @@ def log_to_stderr() -> None:
     output = logging.StreamHandler()
     output.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     logging.basicConfig(level=logging.INFO, handlers=[output])
+    enable_loggers()
+
+
+def enable_loggers(*others: str) -> None:
+    """By default `dictConfig` disables the loggers that exist, and raftq's are created before it."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        is_wanted = name.partition(".")[0] == "raftq" or name in others
+        if is_wanted and isinstance(logger, logging.Logger):
+            logger.disabled = False

@@ -75,7 +75,7 @@ class _Child:
     calls: dict[int, _Call] = field(default_factory=dict)
     ready_at: float | None = None
     start_error: str | None = None
-    has_finished_call: bool = False
+    finished_calls: int = 0
     is_exclusive: bool = False
     """Its latest message runs alone."""
     is_retiring: bool = False
@@ -163,7 +163,8 @@ class ProcessPool:
     def _room(self, child: _Child) -> int:
         if child.is_exclusive and child.calls:
             return 0
-        return self._setup.concurrency - len(child.calls)
+        slots, most = self._setup.concurrency, self._setup.limits.tasks
+        return (min(slots, most - child.finished_calls) if most else slots) - len(child.calls)
 
     def start(self, job: Job) -> asyncio.Future[Outcome]:
         is_alone = must_run_alone(job.message) or _identity(job.message) in self._culprits
@@ -238,9 +239,12 @@ class ProcessPool:
         match item:
             case channel.Started(number):
                 child.calls[number].may_have_started = True
+                if self._setup.concurrency > 1:  # Its other slots must not wait for a long job.
+                    self._recycle(child, 0)
                 return
-            case channel.Done(number, reason):
+            case channel.Done(number, reason, memory):
                 self._done(child, number, reason)
+                self._recycle(child, memory)
             case channel.SettleCall():
                 self._spawn(self._settle(child, child.calls.get(item.job), item))
             case channel.Alive(number, is_cancelled) if number in child.calls:
@@ -262,7 +266,7 @@ class ProcessPool:
 
     def _done(self, child: _Child, number: int, reason: Outcome) -> None:
         call = child.calls.pop(number)
-        child.has_finished_call = True
+        child.finished_calls += reason != NOT_STARTED
         if call.timer is not None:
             call.timer.cancel()
         if call.is_overdue and not child.is_killed:
@@ -304,6 +308,12 @@ class ProcessPool:
     def _kill(self, child: _Child) -> None:
         child.is_killed = child.is_retiring = True
         child.process.kill()
+
+    def _recycle(self, child: _Child, memory: int) -> None:
+        reason = self._setup.limits.reached(child.finished_calls + len(child.calls), memory)
+        if reason and not child.is_retiring and not self._is_stopping:
+            log.info("replacing handler process %d: %s", child.process.pid, reason)
+            self._retire(child)
 
     def _retire(self, child: _Child) -> None:
         """Replace the process now, and end it when its handlers have finished."""
@@ -403,8 +413,8 @@ class ProcessPool:
                 log.error("%s; retrying in %g s", problem, delay)
 
     def _restart_delay(self, child: _Child, ready_at: float, longer: float) -> float:
-        is_healthy = child.has_finished_call or self._loop.time() - ready_at >= _HEALTHY_SECONDS
-        if is_healthy or child.is_killed:
+        is_healthy = child.finished_calls or self._loop.time() - ready_at >= _HEALTHY_SECONDS
+        if is_healthy or child.is_killed or (child.is_retiring and child.calls):
             return 0.0
         return min(longer, _CRASH_RESTART_SECONDS_MAX) if child.calls else longer
 

@@ -13,20 +13,21 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
 from raftq.client import tracing
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument
-from raftq.worker.channel import ProcessChannel, Setup
+from raftq.worker.channel import HandlerLoaded, ProcessChannel, RunHandler, Setup
 from raftq.worker.hooks import Hooks
 from raftq.worker.loading import Handler, NamedHandler
+from raftq.worker.recycling import ProcessLimits
 from raftq.worker.watchdog import ProcessWatchdog, descendants, kill, kill_session
 
 _PROGRAM: Final = (
-    "import sys; sys.path[:] = sys.argv[2:]; from raftq.worker.child import main; main()"
+    "import sys; sys.path[:] = sys.argv[3:]; from raftq.worker.child import main; main()"
 )
 _DRAIN_SECONDS: Final = 0.5
 """How long a dead process's socket is read, in case a fork that escaped holds it open."""
@@ -45,7 +46,7 @@ def pickled(code: Handler | Hooks) -> bytes:
         ) from None
 
 
-def setup_for(handler: Handler, concurrency: int, hooks: Hooks) -> Setup:
+def setup_for(handler: Handler, concurrency: int, hooks: Hooks, limits: ProcessLimits) -> Setup:
     """As with multiprocessing's "spawn", the process imports the program's main module first."""
     if is_patched():
         raise InvalidArgument(
@@ -66,6 +67,7 @@ def setup_for(handler: Handler, concurrency: int, hooks: Hooks) -> Setup:
         tracing.is_enabled,
         tracing.has_create_spans,
         pickled(hooks),
+        limits,
     )
 
 
@@ -84,22 +86,25 @@ class HandlerProcess:
         self._watchdog = watchdog
         self._loop = asyncio.get_running_loop()
         self._channel: ProcessChannel | None = None
+        self._job_channel: ProcessChannel | None = None
+        """The one on which the process has said that it is ready."""
         self._descendants: set[int] = set()
         self._ended = asyncio.Event()
         self._is_killed = False
-        self._socket, theirs = socket.socketpair()
+        self._sockets: list[socket.socket] = []
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001
-        arguments = map(str, (theirs.fileno(), *sys.path))
-        with theirs:
-            try:
-                self._process = subprocess.Popen(  # noqa: S603
-                    [sys.executable, *flags, "-c", _PROGRAM, *arguments],
-                    pass_fds=[theirs.fileno()],
-                    start_new_session=True,
-                )
-            except OSError:
-                self._socket.close()
-                raise
+        with ExitStack() as always, ExitStack() as on_error:
+            descriptors = []
+            for _ in range(2):
+                ours, theirs = socket.socketpair()
+                self._sockets.append(on_error.enter_context(ours))
+                descriptors.append(always.enter_context(theirs).fileno())
+            self._process = subprocess.Popen(  # noqa: S603
+                [sys.executable, *flags, "-c", _PROGRAM, *map(str, (*descriptors, *sys.path))],
+                pass_fds=descriptors,
+                start_new_session=True,
+            )
+            on_error.pop_all()
         self.pid = self._process.pid
         watchdog.send(f"+{self.pid}")
         threading.Thread(target=self._wait, name="raftq-process", daemon=True).start()
@@ -116,11 +121,14 @@ class HandlerProcess:
 
     async def run(self, setup: Setup, receive: Callable[[Any], None]) -> int:
         """Pass on what the process sends. Return its exit status once it and its subprocesses are dead."""
-        channel = self._channel = await ProcessChannel.open(self._socket)
-        channel.send(setup)
+        channels = [await ProcessChannel.open(each) for each in self._sockets]
+        self._channel = channels[0]
+        self.send(setup)
 
-        async def read() -> None:
+        async def read(channel: ProcessChannel) -> None:
             async for item in channel:
+                if isinstance(item, HandlerLoaded):
+                    self._job_channel = channel
                 receive(item)
             # It is usually exiting. If it has only closed the socket, it is of no more use.
             try:
@@ -128,21 +136,22 @@ class HandlerProcess:
             except TimeoutError:
                 self.kill()
 
-        reading = self._loop.create_task(read())
+        readers = [self._loop.create_task(read(each)) for each in channels]
         try:
             await self._ended.wait()
-            with suppress(TimeoutError):
-                await asyncio.wait_for(reading, _DRAIN_SECONDS)
+            await asyncio.wait(readers, timeout=_DRAIN_SECONDS)
         finally:
-            reading.cancel()
-            channel.close()
+            for reader, channel in zip(readers, channels, strict=True):
+                reader.cancel()
+                channel.close()
             self.kill()
             self._watchdog.send(f"-{self.pid}")
         return self._process.returncode
 
     def send(self, item: object) -> None:
-        if self._channel is not None:
-            self._channel.send(item)
+        channel = self._job_channel if isinstance(item, RunHandler) else self._channel
+        if channel is not None:
+            channel.send(item)
 
     def note_subprocesses(self) -> bool:
         """Remember them, to find those in other sessions after it has exited. Return if there are any."""

@@ -175,6 +175,11 @@ def _run_exit_handlers() -> None:
         run()
 
 
+def exit_without_main_thread(status: int) -> NoReturn:
+    _run_exit_handlers()
+    _end_process(status)
+
+
 def kill_subprocesses() -> None:
     """Kill what abandoned handlers have started, since their messages run again elsewhere."""
     kill(descendants(os.getpid()))

@@ -21,7 +21,7 @@ from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
 from raftq.federation.polled import WorkerClient
 from raftq.limits import BACKOFF_MICROS_MAX
-from raftq.parsing import Duration
+from raftq.parsing import Duration, Size
 from raftq.platforms import require_posix
 from raftq.worker.dispatch import (
     DispatchOptions,
@@ -35,6 +35,7 @@ from raftq.worker.handlers import (
     CANCEL_SECONDS,
     CrossLoopSettler,
     HandlerRunner,
+    Submit,
     UserHandler,
     clean_up_loop,
     run_loop,
@@ -42,9 +43,11 @@ from raftq.worker.handlers import (
 from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.jobs import SupervisedHandler
 from raftq.worker.loading import check_handler, is_async
+from raftq.worker.main_thread import MainThread, gets_main_thread, saved_stop_signals
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
 from raftq.worker.recurring import ScheduleSender
+from raftq.worker.recycling import ProcessLimits
 from raftq.worker.schedule import Schedule, check_schedules
 from raftq.worker.shutdown import ShutdownDeadline, StopSignals, kill_subprocesses, limit_exit
 
@@ -70,6 +73,9 @@ class Worker:
         concurrency: How many handlers run at once in each process; at most 1,000 in all.
         processes: Run the handlers in this many other processes, 1 to 256, and restart those that
             die. Each imports the main module and the handler. None runs them in this process.
+        max_tasks: With `processes`: replace a process after it has handled this many messages.
+        max_memory: With `processes`: replace a process whose resident memory exceeds this after a
+            handler, in bytes or as text such as "500MB". Its other handlers finish first.
         subscription: The subscription to consume; it is created if missing.
         backoff: Seconds before the first retry, doubled with each delivery and shortened at random
             by up to half. None uses the queue's `backoff`, or 1 second if it has none.
@@ -112,6 +118,8 @@ class Worker:
         url: str | None = None,
         concurrency: int = 1,
         processes: int | None = None,
+        max_tasks: int | None = None,
+        max_memory: Size | None = None,
         subscription: str = DEFAULT_SUBSCRIPTION,
         backoff: Duration | None = None,
         max_backoff: Duration = 300.0,
@@ -148,6 +156,9 @@ class Worker:
         self._queues = _queue_names(queue)
         self._concurrency = concurrency
         self._processes = processes
+        self._limits = ProcessLimits.read(max_tasks, max_memory, processes)
+        self._submit: Submit | None = None
+        """Passes work to the main thread, if the handler runs there."""
         self._policy = DispatchOptions(
             slots,
             None if backoff is None else _seconds(backoff, "backoff"),
@@ -177,15 +188,25 @@ class Worker:
         `shutdown_timeout`. Nor do non-daemon threads delay the program's exit beyond that.
         """
         require_posix("a raftq worker")
-        run_loop(self._run(None))
+        run_loop(self._run(self._signals(_nothing), None))
 
     def run_as_command(self, report: Callable[[], None]) -> None:
         """Internal: `run` for a process that ends with it. `report` prints the result."""
-        run_loop(self._run(report))
+        signals = self._signals(report)
+        if self._processes or not gets_main_thread(self._handler, self._concurrency, self._hooks):
+            run_loop(self._run(signals, report))
+            return
+        # `run` cannot do this, because it must return even if a handler does not.
+        with signals.installed():
+            thread = MainThread(after=saved_stop_signals())
+            self._submit = thread.submit
+            thread.serve_during(self._run(signals, report))
 
-    async def _run(self, report: Callable[[], None] | None) -> None:
+    def _signals(self, report: Callable[[], None]) -> StopSignals:
+        return StopSignals(self._deadline, lambda force: self.stop(force=force), report)
+
+    async def _run(self, signals: StopSignals, report: Callable[[], None] | None) -> None:
         deadline = self._deadline
-        signals = StopSignals(deadline, lambda force: self.stop(force=force), report or _nothing)
         with default_signals_in_forks(), signals.installed():
             try:
                 await self.serve()
@@ -227,9 +248,9 @@ class Worker:
     async def _serve(self) -> None:
         runner: Runner
         if self._processes is None:
-            runner = HandlerRunner(self._handler, self._concurrency, self._hooks)
+            runner = HandlerRunner(self._handler, self._concurrency, self._hooks, self._submit)
         else:
-            setup = setup_for(self._handler, self._concurrency, self._hooks)
+            setup = setup_for(self._handler, self._concurrency, self._hooks, self._limits)
             runner = ProcessPool(setup, self._processes, self._deadline.grace_seconds)
         bridge = Bridge()
         loop = bridge.call(asyncio.get_running_loop)

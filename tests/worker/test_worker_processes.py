@@ -117,6 +117,56 @@ def test_hooks_run_in_each_process_and_in_its_replacements(client, command):
     assert sorted(command.pids("stop")) == sorted(command.pids("start")[1:])
 
 
+@pytest.mark.parametrize("options", ["", "--processes 1"])
+def test_a_handler_with_one_slot_can_use_signals(client, command, options):
+    client.create_queue("jobs", delivery_limit=1)
+    client.send_many("jobs", [b"alarm", b"gated"])
+    command.start("job", options)
+    until(lambda: command.pids("gated"))
+    for pid in {command.process.pid, *command.pids("gated")}:
+        os.kill(pid, signal.SIGTERM)
+    until(lambda: "stopping" in command.text("log"))
+    (command.directory / "gate").touch()
+    assert command.process.wait(30) == 0
+    assert dead_letters(client) == ["TimeoutError: the alarm rang"]
+
+
+def test_a_handler_that_keeps_the_main_thread_is_abandoned(client, command):
+    client.create_queue("jobs")
+    client.send("jobs", b"gated")
+    command.start("job", f"--shutdown-timeout 0.1 {HOOKS}")
+    until(lambda: command.pids("gated"))
+    assert command.stop() == 1
+    assert json.loads(command.text("out"))["abandoned"] == 1
+    assert command.pids("stop") == [command.process.pid]
+
+
+def test_a_process_is_replaced_at_either_limit(client, command):
+    client.create_queue("jobs", delivery_limit=1)
+    command.start("job", f"--processes 1 --max-tasks 2 --max-memory 200MB {HOOKS}")
+    for body in (b"leak", b"fine", b"fine", b"fine"):
+        client.send("jobs", body)
+        assert dead_letters(client) == []
+    assert command.stop() == 0
+    first, second, third = command.pids("start")
+    assert command.pids("done") == [first, second, second, third]
+    assert set(command.pids("stop")) == {first, second, third}
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"max_tasks": 5}, "also set processes"),
+        ({"max_memory": "1GB"}, "also set processes"),
+        ({"max_tasks": 0, "processes": 1}, "at least 1"),
+        ({"max_memory": 500, "processes": 1}, "give a unit"),
+    ],
+)
+def test_limits_that_cannot_work_are_refused(options, problem):
+    with pytest.raises(raftq.InvalidArgument, match=problem):
+        raftq.Worker(print, "jobs", **options)
+
+
 def test_only_the_message_that_crashes_its_process_fails(client, command):
     client.create_queue("jobs", delivery_limit=1)
     client.send_many("jobs", [b"innocent", b"crash", b"fine", b"fine"])

@@ -102,6 +102,13 @@ def signal_children():
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7
 
 
+leaked = []
+
+
+def ring(*_):
+    raise TimeoutError("the alarm rang")
+
+
 def job(message):
     action = message.body.decode()
     note(action)
@@ -131,6 +138,12 @@ def job(message):
             message.nack(reject=True, reason=repr(fields))
         case "fork":
             os.waitpid(os.fork() or sys.exit(), 0)
+        case "alarm":
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.signal(signal.SIGALRM, ring)
+            signal.raise_signal(signal.SIGALRM)
+        case "leak":
+            leaked.append(b"x" * 200_000_000)
         case "exit":
             os._exit(3)
         case "raise":

@@ -17,6 +17,7 @@ from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
     DURATION,
+    SIZE,
     JsonOption,
     ServerOptions,
     SubscriptionOption,
@@ -46,6 +47,17 @@ ProcessesOption = Annotated[
     int | None,
     typer.Option(
         help="Run the handlers in this many child processes, and restart those that die. Default: none."
+    ),
+]
+MaxTasksOption = Annotated[
+    int | None,
+    typer.Option(help="With --processes: replace a process after this many jobs."),
+]
+MaxMemoryOption = Annotated[
+    int | None,
+    typer.Option(
+        help="With --processes: replace a process that uses more memory after a job, such as 500MB.",
+        **SIZE,
     ),
 ]
 ConcurrencyOption = Annotated[
@@ -119,6 +131,8 @@ def worker(
     queue: QueueOption,
     concurrency: ConcurrencyOption = 1,
     processes: ProcessesOption = None,
+    max_tasks: MaxTasksOption = None,
+    max_memory: MaxMemoryOption = None,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
     backoff: BackoffOption = None,
     max_backoff: MaxBackoffOption = 300.0,
@@ -155,6 +169,8 @@ def worker(
         function(handler),
         [name.strip() for names in queue for name in names.split(",")],
         processes=processes,
+        max_tasks=max_tasks,
+        max_memory=max_memory,
         concurrency=concurrency,
         subscription=subscription,
         backoff=backoff,

@@ -1,0 +1,95 @@
+"""Gives the main thread to the handler of a process with one slot: only there can it use signals.
+
+The event loop, which async hooks and the shutdown need meanwhile, moves to another thread.
+"""
+
+import inspect
+import signal
+import threading
+from collections.abc import Callable, Coroutine
+from contextvars import copy_context
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Final, TypeVar
+
+from raftq.env.threads import Promise, is_patched
+from raftq.worker.handlers import run_loop
+from raftq.worker.hooks import Hooks
+from raftq.worker.loading import Handler, is_async
+from raftq.worker.logs import log
+from raftq.worker.shutdown import exit_without_main_thread
+from raftq.worker.watchdog import STOP_SIGNALS
+
+Item = TypeVar("Item")
+
+_RETURN_SECONDS: Final = 0.25
+
+
+def gets_main_thread(handler: Handler, concurrency: int, hooks: Hooks) -> bool:
+    """The event loop keeps it if the handler or `on_start` runs there, also through a decorator."""
+    functions: list[Any] = [handler, hooks.on_start]
+    return (
+        concurrency == 1
+        and not is_patched()
+        and threading.current_thread() is threading.main_thread()
+        and not any(is_async(inspect.unwrap(each, stop=is_async)) for each in functions)
+    )
+
+
+def uninterrupted(wait: Callable[[], Item]) -> Item:
+    """Wait for the next job, although the last one may have left an alarm behind."""
+    while True:
+        try:
+            return wait()
+        except BaseException:
+            log.exception("a signal handler has raised between jobs")
+
+
+def saved_stop_signals() -> Callable[[], None]:
+    """Return a function that takes the stop signals back from a job."""
+    own = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+
+    def restore() -> None:
+        for number, handler in own.items():
+            signal.signal(number, handler)
+
+    return restore
+
+
+class MainThread:
+    """Calls what other threads submit, and `after` after each."""
+
+    def __init__(self, after: Callable[[], None] = lambda: None) -> None:
+        self._after = after
+        self._work: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._is_busy = False
+        self._returned = Promise[None]()
+        self._result = Promise[None]()
+
+    def submit(self, work: Callable[[], None]) -> None:
+        self._work.put(work)
+
+    def serve_during(self, main: Coroutine[Any, Any, None]) -> None:
+        """Run `main` on another thread. If a handler outlasts it, the process exits with status 1."""
+        run = partial(copy_context().run, self._run_loop, main)
+        thread = threading.Thread(target=run, name="raftq-loop", daemon=True)
+        thread.start()
+        while work := uninterrupted(self._work.get):
+            self._is_busy = True
+            work()
+            self._after()
+            self._is_busy = False
+        self._returned.set_result(None)
+        thread.join()
+        self._result.result()
+
+    def _run_loop(self, main: Coroutine[Any, Any, None]) -> None:
+        self._result.resolve(partial(run_loop, main))
+        self._work.put(None)
+        if not self._returned.wait(_RETURN_SECONDS) and self._is_busy:
+            try:
+                self._result.result()
+            except Exception:
+                log.exception("the worker has failed")
+            finally:
+                exit_without_main_thread(1)

@@ -1,0 +1,56 @@
+"""When a handler process is replaced because of its number of jobs or its memory."""
+
+import os
+import sys
+from importlib import import_module
+from pathlib import Path
+from typing import Final, NamedTuple, Self
+
+from raftq.client.options import shown
+from raftq.errors import InvalidArgument
+from raftq.parsing import Size, parse_size
+
+_MIB: Final = 2**20
+_STATM: Final = Path("/proc/self/statm")
+
+
+class ProcessLimits(NamedTuple):
+    """`max_tasks` and `max_memory` of a `Worker`; None is no limit."""
+
+    tasks: int | None = None
+    memory: int | None = None
+
+    @classmethod
+    def read(cls, tasks: int | None, memory: Size | None, processes: int | None) -> Self:
+        """Raises: InvalidArgument."""
+        if tasks is not None and (type(tasks) is not int or tasks < 1):
+            raise InvalidArgument(f"max_tasks is at least 1, not {shown(tasks)}")
+        size = None if memory is None else parse_size(memory, "max_memory")
+        if size is not None and size < 10**6:
+            raise InvalidArgument(
+                f"max_memory is at least 1MB, not {shown(size)} bytes; give a unit, as in 500MB"
+            )
+        if processes is None and (tasks or size):
+            raise InvalidArgument(
+                "max_tasks and max_memory replace handler processes: also set processes "
+                "(--processes 1)"
+            )
+        return cls(tasks, size)
+
+    def reached(self, tasks: int, memory: int) -> str | None:
+        """Why a process with these figures is replaced, if it is."""
+        if self.tasks and tasks >= self.tasks:
+            return f"it has reached max_tasks ({tasks})"
+        if self.memory and memory > self.memory:
+            return f"it uses {memory // _MIB} MiB, more than max_memory"
+        return None
+
+
+def resident_bytes() -> int:
+    """This process's resident memory. Without /proc, as on macOS, its peak."""
+    try:
+        return int(_STATM.read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        resource = import_module("resource")  # Windows, which imports this package, has none.
+        peak: int = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak if sys.platform == "darwin" else peak * 1024
