@@ -16,7 +16,7 @@ from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.federation.polled import PolledParts
 from raftq.tasks import cancel_all
-from raftq.worker.jobs import JobOptions, SupervisedHandler, options_of, report_lost
+from raftq.worker.jobs import JobOptions, ProcessDied, SupervisedHandler, options_of, report_lost
 from raftq.worker.logs import escape, log
 from raftq.worker.recurring import ScheduleSender
 from raftq.worker.shutdown import ShutdownDeadline
@@ -256,7 +256,13 @@ class JobDispatcher:
         options = options_of(self._policy.supervised, message)
         time_limit = options.time_limit or seconds or None
         job = Job(message, time_limit, consumer.is_unsettled, confirm, options)
-        outcome = None if confirm and not self._runner.is_isolated else self._runner.start(job)
+        outcome: asyncio.Future[Outcome] | None = None
+        if options.is_lost:
+            job, outcome = job._replace(confirm=None, time_limit=None), self._loop.create_future()
+            outcome.set_result(Killed.by(ProcessDied("its worker died during its last attempt")))
+            log.error("the handler failed on %s: %s", job.label, outcome.result())
+        elif self._runner.is_isolated or not confirm:
+            outcome = self._runner.start(job)
         self._running.add(self._loop.create_task(self._handle(consumer, job, outcome)))
 
     async def _handle(

@@ -16,6 +16,10 @@ class ProcessDied(Exception):
     """The process ended while it was running the job."""
 
 
+class Postponed(Exception):
+    """The handler has requeued its message. That is neither a success nor a failure."""
+
+
 class JobOptions(NamedTuple):
     """Replaces the worker's options for one attempt. Times are seconds; None keeps the worker's."""
 
@@ -25,6 +29,8 @@ class JobOptions(NamedTuple):
     backoff: float | None = None
     is_last_attempt: bool = False
     """A failure makes the message a dead letter."""
+    is_lost: bool = False
+    """Its last attempt has ended with a worker, so it fails without running again."""
 
 
 class SupervisedHandler(ABC):

@@ -226,16 +226,17 @@ class _TickSender:
         schedule = self._schedule
         time = schedule.local_time(tick)
         headers = {"raftq-schedule": schedule.name, "raftq-scheduled-at": time.isoformat()}
+        # Workers of different releases must agree on this text.
+        dedup_id = f"{schedule.name}@{time.astimezone(UTC).isoformat()}"
         await self._client.send(
             schedule.queue,
             schedule.body,
-            key=schedule.key,
+            key=schedule.key or (dedup_id.encode() if schedule.has_key_per_tick else None),
             headers=schedule.headers | headers,
             priority=schedule.priority,
             timestamp=time,
             deliver_at=(tick + mocked_offset()) / SECOND_US,  # `send` subtracts a test's offset.
-            # Workers of different releases must agree on this text.
-            dedup_id=f"{schedule.name}@{time.astimezone(UTC).isoformat()}",
+            dedup_id=dedup_id,
             acks="quorum",
         )
 

@@ -84,6 +84,8 @@ class Schedule:
         except InvalidArgument as error:
             raise type(error)(f"schedule {name!r}: {error}") from None
         self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND_US + 1
+        self.has_key_per_tick = False
+        """Internal: without `key`, a tick's dedup id is also its key, and selects the same partition."""
 
     def __repr__(self) -> str:
         return f"<Schedule {self.name!r} for queue {self.queue!r}>"

@@ -297,7 +297,7 @@ def test_bad_messages_become_dead_letters_with_their_reasons(configured, client,
         b'{"task": "gone.task", "new_field": 1}': ("delivery_limit", "UnknownTask: 'gone.task'"),
         json.dumps({"task": f"{__name__}.plain"}).encode(): ("delivery_limit", "UnknownTask"),
     }
-    with configured(queue_options={"delivery_limit": 2}), working():
+    with configured(queue_options={"delivery_limit": 2}, unknown_task_timeout=0), working():
         client.send_many(queue, list(reasons))
         renamed_task.enqueue()
         assert called() == "renamed"

@@ -108,7 +108,7 @@ def test_a_site_loses_no_task_to_lost_connections_a_deploy_or_an_outage(
             assert get("/ship/refused") == 503
             shop.wait_for_log("cannot reach the queues")
             cluster.start_node("n1")
-            assert attempts(postgres, "new") > [1]
+            assert attempts(postgres, "new") == [1]
             assert [get(f"/ship/after{number}") for number in range(4)] == [200] * 4
             attempts(postgres, *(f"after{number}" for number in range(4)))
             stop(new)

@@ -1,13 +1,20 @@
 """A backend for `django.tasks`, and the app that provides `manage.py raftq_worker`.
 
-backend    what Django calls: validates and enqueues tasks, and checks the settings
-options    reads a backend's `OPTIONS`
-queues     the client of a process, which creates queues on first use
-messages   a task as a message, and its priority as a level
-declared   finds the task that a message names, and imports nothing else
-schedules  recurring tasks from the settings
-running    the worker's handler and its middleware
-api        Django's task API, or its backport
+backend       what Django calls
+options       reads a backend's `OPTIONS`
+task_options  a task's key, dedup id, attempts, backoff and time limit
+checks        finds settings that are wrong, or that a queue does not follow
+enqueueing    validates a call, and sends it
+transactions  holds a task back until the commit
+queues        the client of a process, which creates queues on first use
+messages      a task as a message, and its priority as a level
+declared      finds the task that a message names, and imports nothing else
+schedules     recurring tasks from the settings
+running       the worker's handler and its middleware
+attempts      the signals and the result of one attempt
+results       results in a cache
+cache_writer  the thread that writes them
+api           Django's task API, or its backport
 """
 
 from raftq.contrib.django.backend import RaftqBackend

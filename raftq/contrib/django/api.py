@@ -8,12 +8,13 @@ try:
     if django.VERSION >= (6,):
         from django.tasks import base, checks, signals, task_backends
         from django.tasks.backends.base import BaseTaskBackend
-        from django.tasks.exceptions import InvalidTask
+        from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
         from django.utils.json import normalize_json
     else:
         from django_tasks import base, checks, signals, task_backends
         from django_tasks.backends.base import BaseTaskBackend
         from django_tasks.exceptions import InvalidTaskError as InvalidTask
+        from django_tasks.exceptions import TaskResultDoesNotExist
         from django_tasks.utils import normalize_json
 except ModuleNotFoundError as missing:
     raise NotInstalled(
@@ -24,6 +25,7 @@ except ModuleNotFoundError as missing:
 __all__ = [
     "BaseTaskBackend",
     "InvalidTask",
+    "TaskResultDoesNotExist",
     "base",
     "checks",  # Importing it registers the backends' system checks.
     "normalize_json",

@@ -2,22 +2,23 @@
 
 import os
 import time
-import uuid
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import AsyncToSync, sync_to_async
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.utils import timezone
 
-from raftq.contrib.django import declared
-from raftq.contrib.django.api import BaseTaskBackend, InvalidTask, base, signals, task_backends
-from raftq.contrib.django.messages import Call, to_seconds
+from raftq.contrib.django import declared, transactions
+from raftq.contrib.django.api import BaseTaskBackend, InvalidTask, signals, task_backends
+from raftq.contrib.django.checks import check_results, check_tasks
+from raftq.contrib.django.enqueueing import OutgoingTask, new_result
 from raftq.contrib.django.options import Options
 from raftq.contrib.django.queues import TaskQueues, shared_queues
+from raftq.contrib.django.results import ResultStore
 from raftq.contrib.django.schedules import read_schedules
+from raftq.contrib.django.task_options import RaftqTask, check_templates
 from raftq.errors import InvalidArgument, InvalidQueueName, RaftqError, Timeout
 
 
@@ -28,6 +29,12 @@ class RaftqBackend(BaseTaskBackend):
     supports_async_task = True
     supports_priority = True
     supports_get_result = False
+    task_class = RaftqTask
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if isinstance(self.options, Mapping) and self.options.get("results"):
+            self.supports_get_result = True
 
     @cached_property
     def settings(self) -> Options:
@@ -41,27 +48,38 @@ class RaftqBackend(BaseTaskBackend):
     def cluster(self) -> TaskQueues:
         return shared_queues(self.alias, self.options)
 
+    @cached_property
+    def results(self) -> ResultStore:
+        return ResultStore(self.alias, self.settings)
+
     def validate_task(self, task: Any) -> None:
         super().validate_task(task)
         if task.name == "<lambda>":
             raise InvalidTask("A worker finds a task by its name, so define it with `def`.")
         try:
             self.settings.queue(task.queue_name)
-        except InvalidQueueName as error:
-            raise InvalidTask(str(error)) from None
+            check_templates(self.settings.of(task), task)
+        except (InvalidArgument, InvalidQueueName) as error:
+            raise InvalidTask(f"{task.module_path}: {error}") from None
         declared.remember(task)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return once the cluster has stored the task. Raises: RaftqError."""
-        result, call = self._prepare(task, args, kwargs)
-        self.cluster.send(task.queue_name, call)
-        # The task is stored, so a receiver's error must not look like a failure to enqueue.
-        signals.task_enqueued.send_robust(type(self), task_result=result)
-        return result
+        """Return once the cluster has stored the task, unless it waits for a commit.
+
+        Raises: InvalidTask, RaftqError.
+        """
+        outgoing = self._prepare(task, args, kwargs)
+        if not self._defer(outgoing):
+            self._send(outgoing)
+        return outgoing.result
 
     async def aenqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Unlike Django's default, it does not hold up the thread that runs synchronous code."""
-        result, call = self._prepare(task, args, kwargs)
+        outgoing, on_commit = self._prepare(task, args, kwargs), self.settings.enqueue_on_commit
+        # Transactions belong to that thread. Only to warn, it is asked if it waits for this code.
+        asks = on_commit or (on_commit is None and getattr(AsyncToSync.executors, "current", None))
+        if asks and await sync_to_async(self._defer)(outgoing):
+            return outgoing.result
         cluster, start = self.cluster, time.monotonic()
 
         def send() -> None:
@@ -70,38 +88,41 @@ class RaftqBackend(BaseTaskBackend):
                     "the task was not sent: earlier calls are still waiting for the cluster",
                     outcome="not_applied",
                 )
-            cluster.send(task.queue_name, call)
+            outgoing.send()
 
         await sync_to_async(send, thread_sensitive=False)()
-        await signals.task_enqueued.asend_robust(type(self), task_result=result)
-        return result
+        await signals.task_enqueued.asend_robust(type(self), task_result=outgoing.result)
+        return outgoing.result
 
-    def _prepare(
-        self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> tuple[Any, Call]:
+    def _prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutgoingTask:
         self.validate_task(task)
-        result = base.TaskResult(
-            task=task,
-            id=uuid.uuid4().hex,
-            status=base.TaskResultStatus.READY,
-            enqueued_at=timezone.now(),
-            started_at=None,
-            last_attempted_at=None,
-            finished_at=None,
-            args=args,
-            kwargs=kwargs,
-            backend=self.alias,
-            errors=[],
-            worker_ids=[],
-        )
-        return result, Call(
-            task=task.module_path,
-            args=result.args,
-            kwargs=result.kwargs,
-            id=result.id,
-            priority=int(task.priority),
-            run_after=task.run_after and to_seconds(task.run_after),
-        )
+        result = new_result(self.alias, task, args, kwargs)
+        return OutgoingTask(result, self.settings.of(task), self.cluster, self.results)
+
+    def _defer(self, outgoing: OutgoingTask) -> bool:
+        """Return whether a commit will send the task."""
+        on_commit = self.settings.enqueue_on_commit
+        if on_commit is False or not (connections := transactions.open_transactions()):
+            return False
+        if on_commit is None:
+            transactions.warn_once(self.alias)
+            return False
+        outgoing.check()
+        transactions.after_commit(connections, partial(self._send, outgoing))
+        return True
+
+    def _send(self, outgoing: OutgoingTask) -> None:
+        outgoing.send()
+        # The task is stored, so a receiver's error must not look like a failure to enqueue.
+        signals.task_enqueued.send_robust(type(self), task_result=outgoing.result)
+
+    def get_result(self, result_id: str) -> Any:
+        """Raises: TaskResultDoesNotExist, or the cache's error."""
+        if not self.settings.results:
+            raise NotImplementedError(
+                f'results are not stored; name a cache in TASKS[{self.alias!r}]["OPTIONS"]["results"]'
+            )
+        return self.results.get(result_id)
 
     def check(self, **_options: Any) -> Iterator[Any]:
         """Django's system checks. They do not connect."""
@@ -110,7 +131,7 @@ class RaftqBackend(BaseTaskBackend):
             options = Options.read(self.options)
             has_url = bool(options.url or os.environ.get("RAFTQ_URL"))
             if has_url:
-                TaskQueues(options).client.close()
+                TaskQueues(self.alias, options).client.close()
             ours = {options.queue(name) for name in (*self.queues, *options.queues)}
         except RaftqError as error:
             yield checks.Error(str(error), obj=where, id="raftq.E001")
@@ -125,8 +146,10 @@ class RaftqBackend(BaseTaskBackend):
             if options.schedules:
                 declared.import_tasks(options.imports)
                 read_schedules(self.alias, options)
-        except RaftqError as error:
+        except (RaftqError, InvalidTask) as error:
             yield checks.Error(str(error), obj=where, id="raftq.E003")
+        yield from check_tasks(options, where)
+        yield from check_results(options, where)
         for other in raftq_backends():
             if other.alias < self.alias and (shared := sorted(ours & other.queues_at(options.url))):
                 yield checks.Warning(

@@ -49,12 +49,18 @@ def find_task(path: str) -> Any:
     module, _, name = path.rpartition(".")
     if module in sys.modules or _declares(module, name):
         import_module(module)  # Also waits for another thread that is importing it.
-    if (task := _loaded(module, name) or _validated.get(path)) is None:
+    if (task := imported_task(path)) is None:
         raise UnknownTask(
             f"{path[:200]!r} is not declared with @task in this worker; deploy the code that has "
             'it, or list its module in OPTIONS["imports"]'
         )
     return task
+
+
+def imported_task(path: str) -> Any:
+    """None unless its module has been imported."""
+    module, _, name = path.rpartition(".")
+    return _loaded(module, name) or _validated.get(path)
 
 
 def _loaded(module: str, name: str) -> Any:

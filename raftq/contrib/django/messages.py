@@ -26,11 +26,22 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     id: Annotated[str, msgspec.Meta(max_length=64)] | None = None
     priority: Annotated[int, msgspec.Meta(ge=-_PRIORITY_MAX, le=_PRIORITY_MAX)] = 0
     run_after: _Moment | None = None
+    dedup_id: Annotated[str, msgspec.Meta(max_length=64)] | None = None
+    options: dict[str, Any] | None = None
+    """For a worker that has not imported the task's module yet."""
+
+    def shared_id(self, offset: int) -> str | None:
+        """Where the duplicates of the message at this offset find its result."""
+        return self.dedup_id and f"{self.dedup_id}:{offset}"
 
 
 def encode(call: Call) -> bytes:
     """Unlike msgspec, `json` keeps NaN, lone surrogates and integers of any size."""
-    return json.dumps(msgspec.structs.asdict(call), separators=(",", ":")).encode()
+    fields = msgspec.structs.asdict(call)
+    for name in ("dedup_id", "options"):
+        if fields[name] is None:
+            del fields[name]
+    return json.dumps(fields, separators=(",", ":")).encode()
 
 
 def decode(body: bytes) -> Call:

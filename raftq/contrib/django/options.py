@@ -8,7 +8,11 @@ import msgspec
 from django.conf import settings
 
 from raftq.client.api import ClientOptions
-from raftq.client.options import read_queue_options
+from raftq.client.options import duration_us, read_queue_options
+from raftq.client.ports import SECOND_US
+from raftq.contrib.django.declared import imported_task
+from raftq.contrib.django.messages import Call
+from raftq.contrib.django.task_options import WORKER_OPTIONS, TaskOptions, declared_options
 from raftq.errors import InvalidArgument
 from raftq.queue_options import KEY_OPTIONS
 from raftq.wire.control import check_queue_name
@@ -19,7 +23,7 @@ _CLIENT_OPTIONS: Final = tuple(
 )
 """A client's `dead_letter_queue` would take the tasks of a queue that has yet to be created."""
 
-_FEDERATED_QUEUE_OPTIONS: Final = ("clusters", "prefer")
+FEDERATED_QUEUE_OPTIONS: Final = ("clusters", "prefer")
 
 _PRIORITIES: Final = 10
 _DEDUP_SECONDS_MIN: Final = 86_400
@@ -34,17 +38,27 @@ class Recurring(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     kwargs: dict[str, Any] = {}
     queue_name: str | None = None
     priority: int | None = None
+    key: Any = None
     cron: Any = None
     every: Any = None
     timezone: Any = None
     catch_up: Any = None
 
-    def schedule(self, name: str, *, queue: str, body: bytes = b"") -> Schedule:
+    def schedule(
+        self, name: str, *, queue: str, body: bytes = b"", key: bytes | None = None
+    ) -> Schedule:
         """Raises: InvalidArgument."""
         zone = self.timezone or (None if self.cron is None else settings.TIME_ZONE)
         more = {} if self.catch_up is None else {"catch_up": self.catch_up}
         return Schedule(
-            name, queue=queue, body=body, cron=self.cron, every=self.every, timezone=zone, **more
+            name,
+            queue=queue,
+            body=body,
+            key=key,
+            cron=self.cron,
+            every=self.every,
+            timezone=zone,
+            **more,
         )
 
 
@@ -60,6 +74,11 @@ class Options:
     queues: dict[str, dict[str, Any]] = field(default_factory=dict)
     imports: list[str] = field(default_factory=list)
     schedules: dict[str, Recurring] = field(default_factory=dict)
+    tasks: dict[str, dict[str, Any]] = field(default_factory=dict)
+    enqueue_on_commit: bool | None = None
+    unknown_task_timeout: float = 3_600.0
+    results: str | None = None
+    results_ttl: float = 86_400.0
     client: dict[str, Any] = field(default_factory=dict)
     """The options that go to the client as they are."""
 
@@ -76,21 +95,45 @@ class Options:
                 )
         values = {name: given[name] for name in own if name in given}
         values["client"] = {name: given[name] for name in _CLIENT_OPTIONS if name in given}
+        for name in values.keys() & {"unknown_task_timeout", "results_ttl"}:
+            values[name] = duration_us(values[name], name) / SECOND_US
         try:
             options = msgspec.convert(values, cls)
         except msgspec.ValidationError as error:
             raise InvalidArgument(str(error)) from None
         if options.cluster_options and not options.federation:
             raise InvalidArgument('cluster_options needs "federation": True')
-        skipped = _FEDERATED_QUEUE_OPTIONS if options.federation else ()
+        skipped = FEDERATED_QUEUE_OPTIONS if options.federation else ()
         for each in (options.queue_options, *options.queues.values()):
             read_queue_options({name: each[name] for name in each if name not in skipped})
+        if not options.results_ttl:
+            raise InvalidArgument("results_ttl is above 0 seconds")
+        for path, each in options.tasks.items():
+            try:
+                TaskOptions.read(each)
+            except InvalidArgument as error:
+                raise InvalidArgument(f"tasks[{path!r}]: {error}") from None
         return options
+
+    def of(self, task: Any) -> TaskOptions:
+        """The settings replace what a task declares. Raises: InvalidArgument."""
+        return TaskOptions.read(declared_options(task) | self.tasks.get(task.module_path, {}))
+
+    def of_call(self, call: Call) -> TaskOptions:
+        """Like `of`, and it imports nothing. Raises: InvalidArgument."""
+        if (task := imported_task(call.task)) is not None:
+            return self.of(task)
+        sent = {name: (call.options or {}).get(name) for name in WORKER_OPTIONS}
+        return TaskOptions.read(sent | self.tasks.get(call.task, {}))
 
     def queue(self, queue_name: str) -> str:
         """The cluster's name for one of Django's queues. Raises: InvalidQueueName."""
         is_text = isinstance(queue_name, str) and queue_name
         return check_queue_name(self.queue_prefix + queue_name if is_text else queue_name)
+
+    def given_for(self, queue_name: str) -> dict[str, Any]:
+        """The options that the settings give one of Django's queues."""
+        return self.queue_options | self.queues.get(queue_name, {})
 
     def new_queue(self, queue_name: str) -> dict[str, Any]:
         """The options to create one of Django's queues with. Raises: InvalidArgument.
@@ -100,7 +143,7 @@ class Options:
         queue = self.queue(queue_name)
         schedules = (each.schedule(name, queue=queue) for name, each in self.schedules.items())
         window = max([_DEDUP_SECONDS_MIN, *(each.min_dedup_window for each in schedules)])
-        given = self.queue_options | self.queues.get(queue_name, {})
+        given = self.given_for(queue_name)
         levels = 1 if _rules_out_priorities(given) else _PRIORITIES
         return {"priorities": levels, "dedup_window": window, **given}
 

@@ -4,32 +4,39 @@ The handler is a plain function for async tasks too. Django gives each of those 
 runs its database calls on the handler's thread, whose connections the middleware looks after.
 """
 
-import hashlib
 import inspect
 import logging
 import os
 import socket
-import traceback
+import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 import django
 from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.apps import apps
-from django.utils import timezone
 
 from raftq.client.blocking.message import BlockingMessage
-from raftq.contrib.django.api import base, normalize_json, signals, task_backends
-from raftq.contrib.django.declared import find_task, import_tasks
-from raftq.contrib.django.messages import Call, MalformedTask, decode, from_seconds
+from raftq.client.message import BaseMessage
+from raftq.contrib.django.api import base, task_backends
+from raftq.contrib.django.attempts import (
+    Attempt,
+    has_no_attempt_left,
+    is_last_attempt,
+    unknown_task_delay,
+)
+from raftq.contrib.django.declared import UnknownTask, import_tasks
+from raftq.contrib.django.messages import MalformedTask, decode
 from raftq.worker.flags import parse_function
 from raftq.worker.hooks import check_hook
+from raftq.worker.jobs import JobOptions, Postponed, SupervisedHandler
+from raftq.worker.logs import log
 
 
-class TaskHandler:
+class TaskHandler(SupervisedHandler):
     """The handler of one backend's worker. Creating it prepares the process to run tasks.
 
     That includes unpickling it in a handler process, which so sets up Django before it imports hooks.
@@ -46,11 +53,14 @@ class TaskHandler:
             task_backends[alias] = task_backends.create_connection(alias)
         self.backend = task_backends[alias]
         self._worker_id = f"{socket.gethostname()[:50]}-{os.getpid()}"
+        self._attempts: dict[BaseMessage, Attempt] = {}
+        self.time_limits: dict[str, float] = {}
+        """By queue, for tasks without their own. The wait for a cache stays within them."""
         _log_to_stderr()
         import_tasks(self.backend.settings.imports)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._alias, self._overrides)
+        return type(self), (self._alias, self._overrides), {"time_limits": self.time_limits}
 
     def __call__(self, message: BlockingMessage) -> None:
         try:
@@ -58,58 +68,63 @@ class TaskHandler:
         except MalformedTask as error:
             message.nack(reject=True, reason=f"MalformedTask: {error}")
             raise
-        result, sender = self._running(call, message), type(self.backend)
+        time_limit = self.time_limits.get(message.queue)
+        try:
+            attempt = Attempt(self.backend, call, message, self._worker_id, time_limit)
+        except UnknownTask as error:
+            delay = unknown_task_delay(call, message, self.backend.settings.unknown_task_timeout)
+            if delay is None:
+                raise
+            _warn_of_unknown(str(error), time.monotonic() // 60)
+            message.nack(delay=delay, count=False, reason=f"UnknownTask: {error}")
+            raise Postponed from error
+        self._attempts[message] = attempt
+        try:
+            self._run(attempt)
+        finally:
+            del self._attempts[message]
+
+    def _run(self, attempt: Attempt) -> None:
+        result, process = attempt.result, os.getpid()
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
-        # A receiver's error is logged. It must not run a task again that has succeeded.
-        signals.task_started.send_robust(sender, task_result=result)
-        process = os.getpid()
+        attempt.start()
         try:
             value = _completed(result.task.call(*context, *result.args, **result.kwargs))
         except BaseException as error:
-            if os.getpid() != process:  # The task's own fork is exiting.
-                raise
-            path = f"{type(error).__module__}.{type(error).__qualname__}"
-            trace = "".join(traceback.format_exception(error))
-            result.errors.append(base.TaskError(exception_class_path=path, traceback=trace))
-            _finish(result, base.TaskResultStatus.FAILED, None)
-            signals.task_finished.send_robust(sender, task_result=result)
+            if os.getpid() == process:  # Otherwise the task's own fork is exiting.
+                attempt.fail(error)
             raise
-        if os.getpid() != process:
-            return
-        with suppress(TypeError, ValueError, RecursionError):  # It is not stored.
-            value = normalize_json(value)
-        _finish(result, base.TaskResultStatus.SUCCESSFUL, value)
-        signals.task_finished.send_robust(sender, task_result=result)
+        if os.getpid() == process:
+            attempt.succeed(value)
 
-    def _running(self, call: Call, message: BlockingMessage) -> Any:
-        """The task's result as it starts. Raises: UnknownTask."""
-        task = find_task(call.task)
-        # The timestamp of a schedule's message is the time that it stands for.
-        due = message.timestamp if "raftq-schedule" in message.headers else call.run_after
-        variant = {
-            "backend": self._alias,
-            "queue_name": message.queue.removeprefix(self.backend.settings.queue_prefix),
-            "priority": call.priority,
-            "run_after": None if due is None else from_seconds(due),
-        }
-        if any(getattr(task, name) != value for name, value in variant.items()):
-            task = replace(task, **variant)
-        now = timezone.now()
-        return base.TaskResult(
-            task=task,
-            id=call.id or _derived_id(message),
-            status=base.TaskResultStatus.RUNNING,
-            enqueued_at=from_seconds(message.timestamp),
-            started_at=now,
-            last_attempted_at=now,
-            finished_at=None,
-            args=call.args,
-            kwargs=call.kwargs,
-            backend=self._alias,
-            errors=[],
-            # Django counts attempts by this list. The earlier workers are not known.
-            worker_ids=[*["unknown"] * (message.delivery_count - 1), self._worker_id],
+    def job_options(self, message: BaseMessage) -> JobOptions:
+        try:
+            call = decode(message.body)
+        except MalformedTask:
+            return JobOptions()
+        options = self.backend.settings.of_call(call)
+        return JobOptions(
+            name=call.task,
+            time_limit=options.max_handling_time,
+            backoff=options.backoff,
+            is_last_attempt=is_last_attempt(message, options.delivery_limit),
+            is_lost=has_no_attempt_left(message, options.delivery_limit),
         )
+
+    def job_lost(self, message: BaseMessage, error: Exception) -> None:
+        try:
+            with suppress(MalformedTask, UnknownTask):
+                attempt = self._attempts.get(message) or Attempt(
+                    self.backend, decode(message.body), message, self._worker_id
+                )
+                attempt.fail(error)
+        finally:
+            db.connections.close_all()
+
+
+@lru_cache(256)
+def _warn_of_unknown(problem: str, _minute: float) -> None:
+    log.warning("a task waits for another worker. UnknownTask: %s", problem)
 
 
 def _completed(value: object) -> object:
@@ -123,19 +138,6 @@ def _completed(value: object) -> object:
 
 async def _awaited(value: Awaitable[object]) -> object:
     return await value
-
-
-def _derived_id(message: BlockingMessage) -> str:
-    """A schedule's messages share one body. This id is the same for each attempt."""
-    place = message.queue, message.partition, message.offset, message.timestamp
-    return hashlib.sha256(repr(place).encode()).hexdigest()[:32]
-
-
-def _finish(result: Any, status: Any, value: object) -> None:
-    """A result is frozen for its users. Django's own backends update it in the same way."""
-    changes = {"status": status, "finished_at": timezone.now(), "_return_value": value}
-    for name, changed in changes.items():
-        object.__setattr__(result, name, changed)
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from raftq.contrib.django.api import InvalidTask, normalize_json
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.messages import Call, encode
 from raftq.contrib.django.options import Options
+from raftq.contrib.django.task_options import render
 from raftq.errors import InvalidArgument
 from raftq.worker import Schedule
 
@@ -31,10 +32,12 @@ def read_schedules(alias: str, options: Options) -> list[TaskSchedule]:
             signature(task.func, follow_wrapped=False).bind(
                 *[None] * task.takes_context, *args, **kwargs
             )
-        except (UnknownTask, InvalidTask, TypeError, ValueError) as error:
+            template = options.of(task).key if entry.key is None else entry.key
+            key = render(template, "key", task, args, kwargs)
+        except (InvalidArgument, UnknownTask, InvalidTask, TypeError, ValueError) as error:
             raise InvalidArgument(f"schedule {name!r}: {error}") from None
         body = encode(Call(task=entry.task, args=args, kwargs=kwargs, priority=int(task.priority)))
-        schedule = entry.schedule(name, queue=options.queue(task.queue_name), body=body)
+        schedule = entry.schedule(name, queue=options.queue(task.queue_name), body=body, key=key)
         _check_window(schedule, options.new_queue(task.queue_name)["dedup_window"])
         found.append(TaskSchedule(task, schedule))
     return found

@@ -17,7 +17,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 
 from raftq.backoff import Backoff
+from raftq.client.ports import SECOND_US
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
+from raftq.contrib.django.checks import queue_problems
 from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.messages import level_of
 from raftq.contrib.django.queues import TaskQueues
@@ -26,6 +28,7 @@ from raftq.contrib.django.schedules import read_schedules
 from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams, survive_broken_pipe
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.parsing import parse_duration
 from raftq.platforms import is_posix, require_posix
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
@@ -110,9 +113,6 @@ def _prepare(flags: dict[str, Any]) -> Worker:
     backend: RaftqBackend = handler.backend
     options, names = backend.settings, _queue_names(backend, flags["queue"])
     arguments = _given(flags, _WORKER_FLAGS)
-    if any(task.takes_context for task in tasks_of(backend.alias)):
-        # `context.attempt` counts deliveries, and a worker requeues what it has fetched too early.
-        arguments.setdefault("prefetch", 0)
     recurring = read_schedules(backend.alias, options)
     schedules = [each for text in flags["schedule"] or () for each in parse_schedules(text)]
     hook = partial(parse_function, is_needed_here=flags["processes"] is None)
@@ -130,9 +130,19 @@ def _prepare(flags: dict[str, Any]) -> Worker:
         **arguments,
         **options.client,
     )
-    _create(backend.cluster, [*names, *(each.task.queue_name for each in recurring)])
+    cluster = backend.cluster
+    used = list(dict.fromkeys([*names, *(each.task.queue_name for each in recurring)]))
+    _create(cluster, used)
+    time_limit = parse_duration(flags["max_handling_time"] or 0, "max_handling_time")
+    for name in used:
+        queue = cluster.summary(name)
+        queues_limit = queue.config.get("max_handling_time_us", 0) / SECOND_US
+        handler.time_limits[queue.name] = time_limit or queues_limit
+        for problem in queue_problems(backend.alias, options, name, queue):
+            log.warning("the queue %r %s", queue.name, problem)
     for task, schedule in recurring:
-        schedule.priority = level_of(int(task.priority), backend.cluster.levels(task.queue_name))
+        schedule.priority = level_of(int(task.priority), cluster.levels(task.queue_name))
+        schedule.has_key_per_tick = cluster.needs_own_keys(task.queue_name)
     return worker
 
 

@@ -1,0 +1,143 @@
+"""One attempt at a task: its options, its signals and its stored result."""
+
+import hashlib
+import random
+import time
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from django.utils import timezone
+
+from raftq.client.message import BaseMessage
+from raftq.client.ports import SECOND_US
+from raftq.contrib.django.api import base, normalize_json, signals
+from raftq.contrib.django.backend import RaftqBackend
+from raftq.contrib.django.declared import find_task
+from raftq.contrib.django.messages import Call, from_seconds
+from raftq.contrib.django.results import WAIT_SECONDS, record_of, task_error
+
+_UNKNOWN_DELAY_MAX: Final = 30.0
+
+
+class Attempt:
+    """A receiver's error is only logged, because it must not run a task again that has succeeded.
+
+    `time_limit` applies unless the task has its own. Raises: UnknownTask.
+    """
+
+    def __init__(
+        self,
+        backend: RaftqBackend,
+        call: Call,
+        message: BaseMessage,
+        worker_id: str,
+        time_limit: float | None = None,
+    ) -> None:
+        self._backend, self._call, self._message = backend, call, message
+        self._began, self._time_limit = time.monotonic(), time_limit
+        self._has_ended = False
+        now = timezone.now()
+        self.result = base.TaskResult(
+            task=self._task(),
+            id=call.id or _derived_id(message),
+            status=base.TaskResultStatus.RUNNING,
+            enqueued_at=from_seconds(message.timestamp),
+            started_at=now,
+            last_attempted_at=now,
+            finished_at=None,
+            args=call.args,
+            kwargs=call.kwargs,
+            backend=backend.alias,
+            errors=[],
+            # Django counts attempts by this list. The earlier workers are not known.
+            worker_ids=[*["unknown"] * message.failures, worker_id],
+        )
+
+    def _task(self) -> Any:
+        call, message = self._call, self._message
+        task = find_task(call.task)
+        # The timestamp of a schedule's message is the time that it stands for.
+        due = message.timestamp if _is_tick(message) else call.run_after
+        variant = {
+            "backend": self._backend.alias,
+            "queue_name": message.queue.removeprefix(self._backend.settings.queue_prefix),
+            "priority": call.priority,
+            "run_after": None if due is None else from_seconds(due),
+        }
+        is_same = all(getattr(task, name) == value for name, value in variant.items())
+        return task if is_same else replace(task, **variant)
+
+    def start(self) -> None:
+        self._report(signals.task_started)
+
+    def succeed(self, value: object) -> None:
+        with suppress(TypeError, ValueError, RecursionError):
+            value = normalize_json(value)
+        self._end(status=base.TaskResultStatus.SUCCESSFUL, _return_value=value)
+
+    def fail(self, error: BaseException) -> None:
+        self._end(status=base.TaskResultStatus.FAILED, errors=[task_error(error)])
+
+    def _end(self, **changes: object) -> None:
+        """A thread that has run out of time ends a second time, which does not count."""
+        had_ended, self._has_ended = self._has_ended, True
+        if not had_ended:
+            # A result is frozen for its users. Django's own backends update it in the same way.
+            for name, value in {**changes, "finished_at": timezone.now()}.items():
+                object.__setattr__(self.result, name, value)
+            self._report(signals.task_finished)
+
+    def _report(self, signal: Any) -> None:
+        if self._backend.settings.results:
+            self._store()
+        signal.send_robust(type(self._backend), task_result=self.result)
+
+    def _store(self) -> None:
+        backend, message = self._backend, self._message
+        options, record = backend.settings.of(self.result.task), record_of(self.result, self._call)
+        record.delivery_count, wait = message.delivery_count, WAIT_SECONDS
+        if record.status == base.TaskResultStatus.FAILED:
+            limits = options.delivery_limit, backend.cluster.delivery_limit(record.queue_name)
+            if not any(is_last_attempt(message, limit) for limit in limits):
+                record.status, record.finished_at = str(base.TaskResultStatus.READY), None
+        elif seconds := options.max_handling_time or self._time_limit:
+            wait = min(wait, (self._began + seconds - time.monotonic()) / 4)
+        backend.results.update(record, self._call.shared_id(message.offset), wait=wait)
+
+
+def is_last_attempt(message: BaseMessage, delivery_limit: int | None) -> bool:
+    return 0 < (delivery_limit or 0) <= message.failures + 1
+
+
+def has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:
+    """A worker that dies cannot dead-letter its task, so the next one does.
+
+    Old nodes report each delivery as a failure. New ones do not count a message's first crash.
+    """
+    is_exact = message.failures < message.delivery_count - 1
+    return (
+        is_exact and message.source.suspicion > 0 and 0 < (delivery_limit or 0) <= message.failures
+    )
+
+
+def unknown_task_delay(call: Call, message: BaseMessage, timeout: float) -> float | None:
+    """Seconds until another worker may try a task that this one lacks; None once it is too late."""
+    # A tick can be sent long after the time that it stands for.
+    sent = message.source.log_time / SECOND_US if _is_tick(message) else message.timestamp
+    age = time.time() - max(sent, call.run_after or 0)
+    if not timeout or age >= timeout:
+        return None
+    # Not by the age: a task that has waited in a backlog should find a newer worker soon.
+    delay = min(message.delivery_count / 2, _UNKNOWN_DELAY_MAX)
+    return delay * random.uniform(0.5, 1)
+
+
+def _is_tick(message: BaseMessage) -> bool:
+    return "raftq-schedule" in message.headers
+
+
+def _derived_id(message: BaseMessage) -> str:
+    """A schedule's messages share one body. This id is the same for each attempt."""
+    place = message.queue, message.partition, message.offset, message.timestamp
+    return hashlib.sha256(repr(place).encode()).hexdigest()[:32]

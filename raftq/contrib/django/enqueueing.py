@@ -1,0 +1,87 @@
+"""One call of `enqueue`: it is validated at once, and may be sent later."""
+
+import hashlib
+import uuid
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from django.utils import timezone
+
+from raftq.client.options import read_options
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.many import check_extras
+from raftq.contrib.django.api import InvalidTask, base
+from raftq.contrib.django.messages import Call, encode, to_seconds
+from raftq.contrib.django.queues import TaskQueues
+from raftq.contrib.django.results import ResultStore
+from raftq.contrib.django.task_options import TaskOptions, render
+from raftq.errors import InvalidArgument, RaftqError
+
+
+class OutgoingTask:
+    """It keeps the arguments as they are now. Raises: InvalidTask, TypeError."""
+
+    def __init__(
+        self, result: Any, options: TaskOptions, cluster: TaskQueues, results: ResultStore
+    ) -> None:
+        self.result, self._cluster, self._results = result, cluster, results
+        task, args, kwargs = result.task, result.args, result.kwargs
+        try:
+            self._key = render(options.key, "key", task, args, kwargs)
+            check_extras([self._key], None)
+            dedup_id = render(options.dedup_id, "dedup_id", task, args, kwargs)
+        except InvalidArgument as error:
+            raise InvalidTask(f"{task.module_path}: {error}") from error
+        self._call = Call(
+            task=task.module_path,
+            args=args,
+            kwargs=kwargs,
+            id=result.id,
+            priority=int(task.priority),
+            run_after=task.run_after and to_seconds(task.run_after),
+            dedup_id=_scoped(dedup_id, task) if dedup_id else None,
+            options=options.for_worker() or None,
+        )
+        self._body = encode(self._call)
+        self._record = results.prepare(result, self._call)
+
+    def check(self) -> None:
+        """Refuse now what `send` would refuse after the commit. Raises: RaftqError."""
+        now_us = int(to_seconds(self.result.enqueued_at) * SECOND_US)
+        read_options({"deliver_at": self._call.run_after}, now_us)
+        self._cluster.check_size(self.result.task.queue_name, self._body)
+
+    def send(self) -> None:
+        """Return once the cluster has stored the task. Raises: RaftqError."""
+        call, record, self._record = self._call, self._record, None
+        try:
+            receipt = self._cluster.send(self.result.task.queue_name, call, self._body, self._key)
+        except RaftqError as error:
+            error.add_note(f"while enqueueing the task {call.task}, id {call.id}")
+            raise
+        if record is not None:
+            record.original = call.shared_id(receipt.offset) if receipt.duplicate else None
+            self._results.add(record)
+
+
+def new_result(alias: str, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    return base.TaskResult(
+        task=task,
+        id=uuid.uuid4().hex,
+        status=base.TaskResultStatus.READY,
+        enqueued_at=timezone.now(),
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=args,
+        kwargs=kwargs,
+        backend=alias,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def _scoped(dedup_id: bytes, task: Any) -> str:
+    """Two tasks that both use an order's number must not drop each other."""
+    scope = f"{task.queue_name} {task.module_path} ".encode()
+    return hashlib.sha256(scope + dedup_id).hexdigest()[:32]

@@ -1,0 +1,206 @@
+"""Keeps the results of tasks in one of Django's caches.
+
+Rules:
+1. Only reading raises a cache's errors.
+2. Writes of several processes can arrive in any order. That of `enqueue` has a key of its own, and
+   only a success replaces a later delivery's state. Nothing replaces a success.
+3. A duplicate never runs, so its record points to a copy of the original's.
+"""
+
+import json
+import math
+import re
+import time
+import traceback
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+import msgspec
+from django.core.cache import caches
+
+from raftq.contrib.django.api import TaskResultDoesNotExist, base, normalize_json
+from raftq.contrib.django.cache_writer import writer_of
+from raftq.contrib.django.declared import UnknownTask, find_task
+from raftq.contrib.django.messages import Call, from_seconds, to_seconds
+from raftq.contrib.django.options import Options
+
+WAIT_SECONDS: Final = 1.0
+"""The longest wait for a write."""
+
+_ERRORS_MAX: Final = 20
+_TIMES: Final = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
+
+
+class Record(msgspec.Struct, kw_only=True, weakref=True):
+    """A result as it is stored, in JSON. Times are seconds since 1970."""
+
+    id: str
+    task: str
+    queue_name: str
+    priority: int
+    run_after: float | None
+    args: list[Any]
+    kwargs: dict[str, Any]
+    status: str
+    enqueued_at: float | None = None
+    started_at: float | None = None
+    last_attempted_at: float | None = None
+    finished_at: float | None = None
+    errors: list[tuple[str, str]] = []
+    worker_ids: list[str] = []
+    return_value: Any = None
+    delivery_count: int = 0
+    original: str | None = None
+
+
+_unwritten: Final = WeakValueDictionary[str, Record]()
+"""This process's records that wait for a commit or for the cache. A rollback drops them."""
+
+
+class ResultStore:
+    """The results of one backend. Without `OPTIONS["results"]` it stores nothing."""
+
+    def __init__(self, alias: str, options: Options) -> None:
+        self._alias, self._options, self._cache = alias, options, options.results or ""
+
+    def prepare(self, result: Any, call: Call) -> Record | None:
+        """The record of a task that has yet to be sent."""
+        if not self._cache:
+            return None
+        record = _unwritten[self._key(result.id)] = record_of(result, call)
+        return record
+
+    def add(self, record: Record) -> None:
+        """Store the record of a task that has been sent."""
+        writer = writer_of(self._cache)
+        done = writer.submit(lambda: self._write(f"{record.id}:enqueued", record))
+        writer.wait(done, WAIT_SECONDS)
+
+    def update(self, record: Record, shared_id: str | None, *, wait: float) -> None:
+        """Store the start or the end of an attempt."""
+
+        def write() -> None:
+            merged = _merged(self._read(record.id), record)
+            for name in filter(None, (record.id, shared_id)):
+                self._write(name, merged)
+
+        writer = writer_of(self._cache)
+        done = writer.submit(write)
+        if record.status == base.TaskResultStatus.RUNNING:
+            done.wait(min(wait, WAIT_SECONDS / 50))  # It comes out of the task's time limit.
+        else:
+            writer.wait(done, wait)
+
+    def get(self, result_id: object) -> Any:
+        """Raises: TaskResultDoesNotExist, or the cache's error."""
+        name, record = str(result_id), None
+        if re.fullmatch(r"[\w.-]{1,64}", name, re.ASCII):
+            unwritten = _unwritten.get(self._key(name))
+            record = self._read(name) or self._read(f"{name}:enqueued") or unwritten
+        if record is None:
+            raise TaskResultDoesNotExist(result_id)
+        if record.original:
+            record = self._read(record.original) or record
+        try:
+            return _result_of(record, name, self._alias)
+        except UnknownTask as error:
+            raise TaskResultDoesNotExist(f"{name}: {error}") from None
+
+    def _key(self, name: str) -> str:
+        return f"raftq:result:{self._options.queue_prefix}:{name}"
+
+    def _read(self, name: str) -> Record | None:
+        text = caches[self._cache].get(self._key(name))
+        return None if text is None else msgspec.convert(json.loads(text), Record)
+
+    def _write(self, name: str, record: Record) -> None:
+        deferred = 0 if record.finished_at else max((record.run_after or 0) - time.time(), 0)
+        text = json.dumps(msgspec.structs.asdict(record))
+        seconds = math.ceil(self._options.results_ttl + deferred)
+        caches[self._cache].set(self._key(name), text, seconds)
+        _unwritten.pop(self._key(record.id), None)
+
+
+def task_error(error: BaseException) -> Any:
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    trace = "".join(traceback.format_exception(error))
+    return base.TaskError(exception_class_path=path, traceback=trace)
+
+
+def record_of(result: Any, call: Call) -> Record:
+    """A copy. A value that JSON cannot hold is replaced by None and an error."""
+    task, errors, value = result.task, list(result.errors), None
+    if result.status == base.TaskResultStatus.SUCCESSFUL:
+        try:
+            value = json.loads(json.dumps(normalize_json(result.return_value)))
+        except Exception as error:
+            error.add_note("The task succeeded, but its return value cannot be stored.")
+            errors.append(task_error(error))
+    times: dict[str, Any] = {name: _seconds(getattr(result, name)) for name in _TIMES}
+    return Record(
+        id=result.id,
+        task=task.module_path,
+        queue_name=task.queue_name,
+        priority=int(task.priority),
+        run_after=_seconds(task.run_after),
+        args=normalize_json(call.args),
+        kwargs=normalize_json(call.kwargs),
+        status=str(result.status),
+        errors=[(each.exception_class_path, each.traceback) for each in errors],
+        worker_ids=list(result.worker_ids),
+        return_value=value,
+        **times,
+    )
+
+
+def _merged(stored: Record | None, new: Record) -> Record:
+    """Add the history, which a worker does not know."""
+    if stored is None:
+        return new
+    succeeded, running = base.TaskResultStatus.SUCCESSFUL, base.TaskResultStatus.RUNNING
+    before, now = ((each.delivery_count, each.status != running) for each in (stored, new))
+    if stored.status == succeeded or (now <= before and new.status != succeeded):
+        return stored
+    known = stored.worker_ids
+    if new.delivery_count == stored.delivery_count:
+        new.last_attempted_at, new.worker_ids = stored.last_attempted_at, known
+    else:
+        new.worker_ids = [*known, *new.worker_ids[len(known) : -1], *new.worker_ids[-1:]]
+    new.started_at, new.errors = stored.started_at, [*stored.errors, *new.errors][-_ERRORS_MAX:]
+    return new
+
+
+def _result_of(record: Record, result_id: str, alias: str) -> Any:
+    task = replace(
+        find_task(record.task),
+        backend=alias,
+        queue_name=record.queue_name,
+        priority=record.priority,
+        run_after=_moment(record.run_after),
+    )
+    errors = [
+        base.TaskError(exception_class_path=path, traceback=text) for path, text in record.errors
+    ]
+    result = base.TaskResult(
+        task=task,
+        id=result_id,
+        status=base.TaskResultStatus(record.status),
+        args=record.args,
+        kwargs=record.kwargs,
+        backend=alias,
+        errors=errors,
+        worker_ids=record.worker_ids,
+        **{name: _moment(getattr(record, name)) for name in _TIMES},
+    )
+    object.__setattr__(result, "_return_value", record.return_value)
+    return result
+
+
+def _seconds(moment: datetime | None) -> float | None:
+    return None if moment is None else to_seconds(moment)
+
+
+def _moment(seconds: float | None) -> datetime | None:
+    return None if seconds is None else from_seconds(seconds)
