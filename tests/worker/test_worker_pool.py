@@ -8,6 +8,7 @@ import pytest
 from raftq.worker import channel
 from raftq.worker.dispatch import NOT_STARTED, Job
 from raftq.worker.pool import ProcessPool
+from raftq.worker.recycling import ProcessLimits
 
 
 class Process:
@@ -65,6 +66,30 @@ def test_a_suspects_start_is_committed_only_once_it_has_a_process(ending, monkey
         if process.jobs:
             process.receive(channel.Done(process.jobs.pop(), None))
         assert outcome.result() == (None if ending == "runs" else NOT_STARTED)
+        await pool.close(0)
+
+    asyncio.run(scenario())
+
+
+def test_a_long_job_does_not_delay_the_replacement_at_max_tasks(monkeypatch):
+    monkeypatch.setattr(channel.MessageCopy, "of", lambda message: message)
+
+    async def scenario():
+        old, new = Process(), Process()
+        setup = channel.Setup(b"", 3, {}, False, False, limits=ProcessLimits(tasks=2))
+        pool = ProcessPool(setup, 1, 0, iter([old, new]).__next__)
+        await pool.open(lambda: None, pytest.fail)
+        for _ in range(3):
+            pool.start(job())
+        for number in old.jobs:
+            old.receive(channel.Started(number))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert (len(old.jobs), len(new.jobs)) == (2, 1)
+        for number in old.jobs:
+            assert not old.ended.is_set()
+            old.receive(channel.Done(number, None))
+        assert old.ended.is_set()
         await pool.close(0)
 
     asyncio.run(scenario())
