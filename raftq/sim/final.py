@@ -11,6 +11,7 @@ from raftq.host import Group
 from raftq.ids import GroupId, Offset, Partition, QueueId
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.transit import GONE
+from raftq.sim.checks.kept import check_bodies
 from raftq.sim.checks.ledger import Ledger
 from raftq.sim.checks.partition_model import PartitionKey
 from raftq.sim.checks.queue_model import QueueModel
@@ -93,6 +94,7 @@ def compare(cluster: SimCluster, ledger: Ledger, queues: Iterable[str]) -> None:
         for group in _groups(cluster):
             for node, replica in cluster.replicas(group).items():
                 _check_replica(cluster, node, replica)
+            check_bodies(cluster.replicas(group))
         for name in queues:
             queue = next(iter(cluster.servers.values())).metadata.queue(name)
             for number, group in enumerate(queue.groups):

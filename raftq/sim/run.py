@@ -20,13 +20,14 @@ from raftq.host.tuning import Tuning
 from raftq.ids import Micros, QueueId
 from raftq.sim.checks.ledger import Availability
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import SimCluster, draw_tuning
+from raftq.sim.deployment.cluster import SimCluster, has_small_budgets, tuning_of
 from raftq.sim.deployment.setup import OPEN, Setup, draw_setup
 from raftq.sim.deployment.users import seeded_logins
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop, SimulationError
 from raftq.sim.environment.process import PROCESS
 from raftq.sim.environment.trace import Trace, TraceEvent
+from raftq.sim.faults.kept import KeptFaults
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import (
     JUMP_ALL,
@@ -42,6 +43,7 @@ from raftq.sim.operators.moving import PartitionShuffler
 from raftq.sim.operators.scaling import CRASHES_PER_CHANGE, Scaler
 from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads.hosts import CRASHING, HOSTS, WITH_LIMITS
+from raftq.sim.workloads.old_messages import OldMessages
 from raftq.sim.workloads.probes import Probes
 from raftq.sim.workloads.workload import Workload
 from raftq.tasks import together
@@ -112,6 +114,7 @@ class Plan:
     to `message_bytes` of padding. `features` fixes the queue features that are otherwise drawn.
     `moves` makes sure that partitions are moved for most of `seconds`. With `limits`, queues are
     fair, limited and paused in turn. The seed draws the `setup`, except that a scenario's is `OPEN`.
+    `old_messages` makes sure that releases pass some, as they do in most runs with drawn faults.
     """
 
     nodes: int = 0
@@ -127,6 +130,7 @@ class Plan:
     moves: bool = False
     limits: bool = False
     setup: Setup | None = None
+    old_messages: bool = False
 
 
 def simulate(
@@ -193,13 +197,16 @@ class _Run:
         self._has_moves = (not moving.randrange(MOVES_ONE_IN) and draws_all) or plan.moves
         has_probes = plan.scenario is None and plan.faults > 0
         drawn = draw_setup(seed, levels.FAIR_QUEUES if plan.limits else levels.BASE)
+        is_old = plan.old_messages or (has_probes and not plan.tuning and has_small_budgets(seed))
+        nodes = plan.nodes or choose.choice((3, 3, 3, 5))
+        groups = choose.choice((1, 1, 2)) + bool(self._has_moves)
         self.cluster = SimCluster(
             loop,
             seed,
-            nodes=plan.nodes or choose.choice((3, 3, 3, 5)),
+            nodes=nodes,
             clients=len(HOSTS) + has_probes,
-            groups=choose.choice((1, 1, 2)) + bool(self._has_moves),
-            tuning=plan.tuning or draw_tuning(generator(seed, "tuning")),
+            groups=groups,
+            tuning=plan.tuning or tuning_of(seed, small_budgets=is_old),
             setup=plan.setup or (OPEN if plan.scenario else drawn),
         )
         self.initial_nodes = len(self.cluster.nodes)
@@ -218,6 +225,10 @@ class _Run:
         self.scaler = Scaler(self.cluster, generator(seed, "scaling"), self.nemesis.crash)
         self.nemesis.scale = self.scaler.begin
         self.shuffler = PartitionShuffler(self.cluster, moving, self.nemesis.crash)
+        self.kept_faults = KeptFaults(self.cluster, generator(seed, "kept"), self.nemesis.crash)
+        self.old_messages = None
+        if is_old:
+            self.old_messages = OldMessages(self.cluster, generator(seed, "old"), groups=groups)
         self.probes = None
         if has_probes:
             self.probes = Probes(self.cluster, generator(seed, "probes"), pause=PROBE_SECONDS)
@@ -246,6 +257,8 @@ class _Run:
         loop.run_for(self.quiet)
         if self.probes:
             self.probes.stop()
+        if self.old_messages:
+            self.old_messages.stop()
         self._check_terms()
         self._wait("enough operations", FINISH_SECONDS_MAX, lambda: workload.is_enough)
         self._wait("joins and removals", FINISH_SECONDS_MAX, lambda: self.scaler.is_done)
@@ -256,7 +269,7 @@ class _Run:
         workload.names.check()
         for host in HOSTS:
             cluster.machine(host).kill()
-        if cluster.corrupter.corruptions:
+        if cluster.monitor.kept.corrupted:
             scrub(cluster)
             self._wait(
                 "corrupted files to be repaired", CONVERGE_SECONDS_MAX, lambda: is_scrubbed(cluster)
@@ -275,6 +288,8 @@ class _Run:
             at = choose.randrange(len(faults))
             faults[at] = faults[at]._replace(kind=JUMP_ALL)
         self.nemesis.start(faults)
+        if faults and self.old_messages and (not plan.kinds or "rot" in plan.kinds):
+            self.kept_faults.begin((self.duration - self.quiet) / MICROS)
         self._plan_client_crashes()
         self.loop.run_for(Micros(self.duration - self.quiet))
         self.nemesis.heal()
@@ -289,7 +304,7 @@ class _Run:
     def _check_terms(self) -> None:
         """Bound the number of terms: a node that cannot win an election must not force one."""
         allowed = TERMS_MIN + sum(_terms_of(fault) for fault in self.nemesis.begun)
-        allowed += TERMS_PER_FAULT * self.shuffler.crashes
+        allowed += TERMS_PER_FAULT * (self.shuffler.crashes + self.kept_faults.counters.total())
         if self.plan.scenario is not None:
             allowed = self.plan.terms
         for group, term in self.cluster.monitor.highest_term.items():
@@ -318,6 +333,8 @@ class _Run:
             "entries applied": monitor.entries_applied,
             "unavailable milliseconds": self.availability.waited // 1_000,
             **count_faults([fault.kind for fault in self.nemesis.begun]),
+            **monitor.kept.counters,
+            **dict(sorted(self.kept_faults.counters.items())),
             **dict(sorted(self.scaler.counters.items())),
             **dict(sorted(self.shuffler.counters.items())),
             **dict(sorted(self.workload.outcomes.items())),
@@ -333,6 +350,8 @@ class _Run:
         process, environment = machine.start()
         await process.spawn(self._create_queues(environment))
         machine.kill()
+        if self.old_messages:
+            await self.old_messages.start()
         if probes:
             await probes.start()
 

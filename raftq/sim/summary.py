@@ -3,6 +3,7 @@
 import collections
 from typing import Any
 
+from raftq.sim.checks import kept
 from raftq.sim.run import Result
 
 SECONDS_PER_HOUR = 3_600
@@ -17,6 +18,7 @@ class Summary:
         self.failed: dict[int, str] = {}
         """The first violation of each failed seed."""
         self.faults: collections.Counter[str] = collections.Counter()
+        self.compaction = dict.fromkeys(kept.COUNTERS, 0)
         self.milliseconds = 0
         self.operations = 0
         self.acknowledged = 0
@@ -34,6 +36,8 @@ class Summary:
         waited = counters.get("unavailable milliseconds", 0)
         self.unavailable_milliseconds = max(self.unavailable_milliseconds, waited)
         for name, count in counters.items():
+            if name in self.compaction:
+                self.compaction[name] += count
             if name.startswith(FAULT):
                 self.faults[name.removeprefix(FAULT)] += count
 
@@ -49,5 +53,6 @@ class Summary:
             "operations": self.operations,
             "acknowledged": self.acknowledged,
             "unavailable_ms": self.unavailable_milliseconds,
+            **{name.replace(" ", "_"): count for name, count in self.compaction.items()},
             "faults": dict(sorted(self.faults.items())),
         }

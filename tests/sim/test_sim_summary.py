@@ -17,7 +17,7 @@ def test_runs_are_summed_up():
             ("two leaders", "a loss"),
             operations=1,
             milliseconds=900_000,
-            **{"fault kill": 1, "fault pause": 1, "unavailable milliseconds": 70},
+            **{"fault kill": 1, "fault pause": 1, "kept repairs": 2, "unavailable milliseconds": 70},
         )
     )
     assert summary.as_map(60.0) == {
@@ -30,5 +30,8 @@ def test_runs_are_summed_up():
         "operations": 11,
         "acknowledged": 4,
         "unavailable_ms": 70,
+        "passing_releases": 0,
+        "kept_repairs": 2,
+        "packing_replicas": 0,
         "faults": {"kill": 3, "pause": 1},
     }

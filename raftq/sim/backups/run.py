@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 from raftq import levels
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
+from raftq.host.tuning import Tuning
 from raftq.ids import Micros
 from raftq.limits import MIB
 from raftq.sim.backups.load import ARCHIVE, GRANTS, BackupLoad
@@ -22,11 +23,12 @@ from raftq.sim.backups.operations import OPERATIONS, BackupOperator, Copy, read
 from raftq.sim.backups.sites import HOSTS, LOAD, MIRROR, OPERATOR, WEST, Sites, repeated
 from raftq.sim.backups.twin import QUEUES, Twin, Window
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import SimCluster, draw_tuning
+from raftq.sim.deployment.cluster import SimCluster, has_small_budgets, tuning_of
 from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.throttle import CpuThrottle
+from raftq.sim.faults.kept import KeptFaults
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import QUIET_SHARE, count_faults, draw_plan
 from raftq.sim.progress.conditions import Conditions, Cost, draw_conditions
@@ -80,7 +82,8 @@ def run_backups(
     With `is_busy`, queues come and go during most cuts and nothing moves, so no cut may be lost.
     """
     with simulation(seed, table=table) as loop:
-        run = _Run(loop, seed, conditions, is_busy=is_busy)
+        tuning = tuning_of(seed, small_budgets=not operations and has_small_budgets(seed))
+        run = _Run(loop, seed, conditions, tuning, is_busy=is_busy)
         work = partial(
             loop.run_until_complete, run.execute(operations, 0 if conditions else faults)
         )
@@ -89,10 +92,9 @@ def run_backups(
 
 
 class _Run:
-    def __init__(self, loop: SimLoop, seed: int, slow: Conditions | None, *, is_busy: bool) -> None:
+    def __init__(self, loop: SimLoop, seed: int, slow: Conditions | None, tuning: Tuning, *, is_busy: bool) -> None:
         self._loop, self._is_busy = loop, is_busy
         self._choose = choose = generator(seed, "backups")
-        tuning = draw_tuning(generator(seed, "tuning"))
         setup = draw_setup(seed, levels.BACKUPS)
         self._upgrade_after = generator(seed, "upgrade").uniform(0, SECONDS)
         self._testbed = slow and SimTestbed(loop, seed, slow, setup)
@@ -117,6 +119,7 @@ class _Run:
         self._load = BackupLoad(self._twin, generator(seed, "load"), groups=groups, pace=pace)
         self._operator = BackupOperator(self.sites, self._twin, generator(seed, "operator"))
         self._nemesis = Nemesis(loop, east, generator(seed, "nemesis"))
+        self._kept_faults = KeptFaults(east, generator(seed, "kept"), self._nemesis.crash)
         self._size = self._conditions.message + self._conditions.backlog
         self._background: list[asyncio.Future[None]] = []
         self._seconds: dict[str, float] = {}
@@ -174,6 +177,8 @@ class _Run:
         self._nemesis.start(draw_plan(choose, duration, faults=faults))
         healed_at = Micros(loop.now + duration - duration // QUIET_SHARE)
         loop.call_at_micros(healed_at, self._heal)
+        if faults:
+            self._kept_faults.begin((healed_at - loop.now) / MICROS)
         failing = asyncio.ensure_future(self._fail_leader())
         remaining = list(operations) or ["back_up"]
         done: list[str] = []
@@ -289,9 +294,10 @@ class _Run:
             "operations": load.total(),
             "acknowledged": load["sends"],
             **self.sites.east.setup.counters(),
+            **self.sites.east.monitor.kept.counters,
             **count_faults([each.kind for each in self._nemesis.begun] + self._failures),
             **{f"milliseconds for {what}": round(1_000 * s) for what, s in self._seconds.items()},
-            **dict(sorted((load + self._operator.counters).items())),
+            **dict(sorted((load + self._operator.counters + self._kept_faults.counters).items())),
         }
 
 

@@ -273,7 +273,7 @@ class QueueModel:
     def _record_delivery(
         self, now: int, taker: commands.Taker, delivery: Delivery, first: int = 0
     ) -> None:
-        number, queue, index, name, deadline, ranges, _ = delivery
+        number, queue, index, name, deadline, ranges = delivery[:6]
         where = (queue, index)
         partition = self.partitions[where]
         subscription = partition.subscriptions[name]

@@ -58,7 +58,9 @@ SNAPSHOT_ENTRIES = (40, 80, 160, 400)
 RETENTION_MICROS = (300_000, 2_000_000, 10_000_000)
 CHECKPOINT_ENTRIES = (40, 400)
 REBALANCE_DELAY_MICROS = (500_000, 2_000_000, 10_000_000)
-
+LIVE_BATCHES = (0, 5, 30)
+LOG_ENTRIES = (1, 50, 200)
+DEFAULT_BUDGETS_ONE_IN = 4
 
 PARTITION_BYTES = 100_000
 """Makes an elastic queue open and close partitions often, at the workload's ten batches a second."""
@@ -78,6 +80,28 @@ def draw_tuning(choose: random.Random) -> Tuning:
         clock_confirm_micros=CONFIRM_MICROS,
         sizes=Sizes(
             segment_bytes_first=first, segment_bytes_max=largest, reserve_bytes=RESERVE_BYTES
+        ),
+    )
+
+
+def has_small_budgets(seed: int) -> bool:
+    """The other seeds keep a long log, which they pack and repair."""
+    return generator(seed, "has budgets").randrange(DEFAULT_BUDGETS_ONE_IN) > 0
+
+
+def tuning_of(seed: int, *, small_budgets: bool) -> Tuning:
+    """With `small_budgets`, most snapshots lead to a release that passes live messages."""
+    tuning, choose = draw_tuning(generator(seed, "tuning")), generator(seed, "budgets")
+    if not small_budgets:
+        return tuning
+    largest = choose.choice(SEGMENT_BYTES[:2])
+    return replace(
+        tuning,
+        live_batches=choose.choice(LIVE_BATCHES),
+        log_entries=choose.choice(LOG_ENTRIES),
+        snapshot_entries=choose.choice(SNAPSHOT_ENTRIES[:2]),
+        sizes=replace(
+            tuning.sizes, segment_bytes_first=SEGMENT_BYTES[0], segment_bytes_max=largest
         ),
     )
 
@@ -429,6 +453,7 @@ class SimCluster:
             machine.disk.end_stalls()
 
     def corrupt(self, node: str, choose: random.Random) -> str:
+        self.monitor.kept.corrupted.add(node)
         return self.corrupter.corrupt(node, self._machines[node].disk, choose)
 
     def jump_wall(self, node: str, by: Micros) -> None:

@@ -22,6 +22,7 @@ from raftq.raft.entry import COMMANDS, MEMBERSHIP, commands
 from raftq.raft.messages import AppendReply, SnapshotReply, TimeoutNow, VoteReply, VoteRequest
 from raftq.sim.checks.early_responses import EarlyResponses
 from raftq.sim.checks.homes import Homes
+from raftq.sim.checks.kept import KeptRules
 from raftq.sim.checks.log_time import LogTimeRules
 from raftq.sim.checks.prefetch import PrefetchLimit
 from raftq.sim.checks.queue_model import QueueModel
@@ -54,6 +55,7 @@ class Monitor:
         self.log_time = LogTimeRules()
         self.early_responses = EarlyResponses()
         self.homes = Homes()
+        self.kept = KeptRules()
         self.models: dict[GroupId, QueueModel] = {}
         self.has_queue_models = True
         self.prefetch_limits: dict[object, PrefetchLimit] = {}
@@ -87,11 +89,13 @@ class Monitor:
         is_intact = group.log.condition is Condition.OK
         with self.recording():
             self.durability.restored(node, group.group, group.log.last_index, is_intact=is_intact)
+            self.kept.observe(group)
 
     def ready(self, group: Group, ready: Ready) -> None:
         with self.recording():
             node, raft = _replica_name(group), group.raft
             self.early_responses.nothing_is_owed()
+            self.kept.observe(group)
             if ready.write is not None:
                 self._wrote(node, group, ready.write)
             self._promised(node, group, ready)
@@ -236,6 +240,7 @@ class Monitor:
         name = group.nodes[group.replica]
         self._loop.record(f"leads {group.group} term {raft.term}", name)
         self.elections.leader_elected(node, group.group, raft.term)
+        self.kept.elected(node, group)
         self.completeness.leader_elected(
             node, group.group, raft.term, last_index=raft.last_index, chain_at=raft.log.chain
         )

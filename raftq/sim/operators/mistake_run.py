@@ -6,7 +6,7 @@ from typing import Final
 from raftq import levels
 from raftq.ids import Micros
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import draw_tuning
+from raftq.sim.deployment.cluster import has_small_budgets, tuning_of
 from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop
@@ -34,8 +34,9 @@ class MistakeRun:
     ) -> None:
         self._choose = choose = generator(seed, "mistakes")
         self.initial_nodes = nodes or choose.choice(NODES)
+        tuning = tuning_of(seed, small_budgets=has_small_budgets(seed))
         self._site = Site(
-            loop, seed, draw_tuning(generator(seed, "tuning")), draw_setup(seed, levels.LINEAGE)
+            loop, seed, tuning, draw_setup(seed, levels.LINEAGE)
         )
         self._load = SiteLoad(self._site)
         self._mistakes = Mistakes(self._site, self._load, choose)

@@ -1,0 +1,92 @@
+"""Checks of the messages that releases have passed. They change no replica."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from raftq.errors import Corrupted
+from raftq.host import Group
+from raftq.ids import GroupId, Index, Offset, ReplicaId
+from raftq.limits import MIB
+from raftq.machine import Kept
+from raftq.queue.machine import QueueMachine
+from raftq.sim.checks.replication import ViolationError
+from raftq.storage.damage import UnrecordedDamageError
+from raftq.storage.kept.lookup import UnrecordedLossError
+from raftq.storage.reading import StoredBatch
+
+PASSING: Final = "passing releases"
+REPAIRS: Final = "kept repairs"
+PACKED: Final = "packing replicas"
+COUNTERS: Final = (PASSING, REPAIRS, PACKED)
+
+
+class KeptRules:
+    """Only a complete replica is elected, and only an injected fault loses a kept message."""
+
+    def __init__(self) -> None:
+        self.counters: Counter[str] = Counter(dict.fromkeys(COUNTERS, 0))
+        self.corrupted: set[str] = set()
+        """The nodes whose files a fault has changed."""
+        self._released: dict[GroupId, Index] = {}
+        self._incomplete: set[tuple[GroupId, ReplicaId]] = set()
+        self._packing: set[tuple[GroupId, ReplicaId]] = set()
+
+    def elected(self, node: str, group: Group) -> None:
+        if not group.log.kept.is_complete:
+            raise ViolationError(f"{node} leads group {group.group} without all kept messages")
+
+    def observe(self, group: Group) -> None:
+        machine, log, key = group.machine, group.log, (group.group, group.replica)
+        if not isinstance(machine, QueueMachine):
+            return
+        if key not in self._packing and log.extent.gone_through > log.compaction.base.index:
+            self._packing.add(key)
+            self.counters[PACKED] += 1
+        if machine.passing and machine.released[0] > self._released.get(group.group, 0):
+            self._released[group.group] = machine.released[0]
+            self.counters[PASSING] += 1
+        if not log.kept.is_complete:
+            self._incomplete.add(key)
+        elif key in self._incomplete:
+            self._incomplete.remove(key)
+            self.counters[REPAIRS] += 1
+        if log.kept._losses and (node := group.nodes[group.replica]) not in self.corrupted:  # noqa: SLF001
+            raise ViolationError(
+                f"{node} lost kept messages of group {group.group} on a sound disk: {log.damage[-1]}"
+            )
+
+
+def check_bodies(replicas: Mapping[str, Group]) -> None:
+    """Each replica of a healed group has every passed message that it needs, and all copies are equal."""
+    copies: dict[tuple[int, ...], StoredBatch] = {}
+    for node, replica in replicas.items():
+        machine = replica.machine
+        if not isinstance(machine, QueueMachine) or machine.passing is None:
+            continue
+        if not replica.log.kept.is_complete:
+            raise ViolationError(f"{node} is incomplete in group {replica.group}")
+        for kept in machine.kept():
+            name = f"{node}: queue {kept.queue}, partition {kept.partition}"
+            try:
+                for batch in _passed_batches(replica, machine, kept):
+                    key = kept.queue, kept.partition, kept.arrival, batch.base_offset
+                    if copies.setdefault(key, batch) != batch:
+                        raise ViolationError(f"{name} differs at offset {batch.base_offset}")
+            except (Corrupted, UnrecordedDamageError, UnrecordedLossError) as error:
+                raise ViolationError(f"{name} cannot be read: {error}") from None
+
+
+def _passed_batches(replica: Group, machine: QueueMachine, kept: Kept) -> Iterator[StoredBatch]:
+    where, start = (kept.queue, kept.partition), kept.released
+
+    def skip_to(stop: Offset) -> None:
+        if start < stop and (offset := machine.first_needed(*where, start, stop)) is not None:
+            raise Corrupted(f"offset {offset} is skipped")
+
+    while found := replica.log.batches(*where, start, kept.passed, MIB, records_damage=False):
+        for batch in found:
+            skip_to(batch.base_offset)
+            yield batch._replace(data=bytes(batch.data))
+            start = Offset(batch.base_offset + batch.count)
+    skip_to(kept.passed)

@@ -1,0 +1,118 @@
+"""Faults of kept files: corruption, removal, and crashes while they change.
+
+Only one node's files of a group are ever damaged, and only if two other replicas have kept as much.
+So one copy remains even if a disk is lost later.
+"""
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from raftq.host import Group
+from raftq.host.identity import group_directory
+from raftq.ids import GroupId
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.storage.kept.format import MANIFEST, file_name
+
+DAMAGE: Final = ("flip", "flip", "zeros", "truncation", "removal", "removal of all")
+OTHER_COPIES: Final = 2
+FAULTS_MAX: Final = 3
+POLL_SECONDS: Final = 0.004
+MANIFEST_ONE_IN: Final = 4
+
+
+class KeptFaults:
+    """Injects them beside the faults of a plan."""
+
+    def __init__(
+        self, cluster: SimCluster, choose: random.Random, crash: Callable[[str], bool]
+    ) -> None:
+        self.counters: Counter[str] = Counter()
+        self._cluster = cluster
+        self._choose = choose
+        self._crash = crash
+        self._victims: dict[GroupId, str] = {}
+
+    def begin(self, seconds: float) -> None:
+        """Inject a few faults within this time."""
+        loop, choose = self._cluster.loop, self._choose
+        for _ in range(choose.randint(1, FAULTS_MAX)):
+            fault = choose.choice((self._damage_one, self._crash_at_change))
+            task = loop.create_task(fault(choose.random() * seconds))
+            loop.call_later(seconds, task.cancel)
+
+    async def _crash_at_change(self, after: float) -> None:
+        await asyncio.sleep(after)
+        node = self._choose.choice(self._cluster.nodes)
+        disk = self._cluster.machine(node).disk
+
+        def names() -> list[str]:
+            return [path for path in disk.paths() if MANIFEST in path]
+
+        for _ in range(self._choose.randint(1, 3)):
+            before = names()
+            while names() == before:  # noqa: ASYNC110 - no event announces that.
+                await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(self._choose.random() * 3 * POLL_SECONDS)
+        self._try_crash(node)
+
+    def _try_crash(self, node: str) -> None:
+        if node in self._cluster.serving() and self._crash(node):
+            self.counters["kept crashes"] += 1
+
+    async def _damage_one(self, after: float) -> None:
+        await asyncio.sleep(after)
+        node, replica = await self.victim()
+        self.damage(node, replica, self._choose.choice(DAMAGE))
+        if not self._choose.randrange(3):
+            self._try_crash(node)
+
+    async def victim(self) -> tuple[str, Group]:
+        """Wait for a replica whose kept files may be damaged, favouring leaders."""
+        while not (candidates := self._candidates()):  # noqa: ASYNC110
+            await asyncio.sleep(10 * POLL_SECONDS)
+        leaders = [each for each in candidates if each[1].leading]
+        return self._choose.choice(candidates + leaders)
+
+    def _candidates(self) -> list[tuple[str, Group]]:
+        return [
+            (node, replica)
+            for node, server in self._cluster.servers.items()
+            for group, replica in server.host.groups.items()
+            if self._victims.get(group, node) == node
+            and replica.log.kept.files.files
+            and self._other_copies(replica) >= OTHER_COPIES
+        ]
+
+    def _other_copies(self, replica: Group) -> int:
+        return sum(
+            other.log.kept.is_complete
+            and other.log.kept.complete_through >= replica.log.compaction.base.index
+            for other in self._cluster.replicas(replica.group).values()
+            if other is not replica
+        )
+
+    def damage(self, node: str, replica: Group, kind: str) -> None:
+        cluster, choose = self._cluster, self._choose
+        names = [*map(file_name, replica.log.kept.files.files), MANIFEST]
+        if kind != "removal of all":
+            names = [choose.choice(names[:-1]) if choose.randrange(MANIFEST_ONE_IN) else MANIFEST]
+        disk = cluster.machine(node).disk
+        self._victims[replica.group] = node
+        cluster.monitor.kept.corrupted.add(node)
+        self.counters["kept corruptions"] += 1
+        for path in [f"{group_directory(replica.group)}/{name}" for name in names]:
+            if path not in disk.paths() or not (size := len(disk.contents(path))):
+                continue
+            cluster.loop.record(f"rot: {kind} in {path}", node)
+            position = choose.randrange(size)
+            if kind == "flip":
+                disk.flip_bit(path, position, choose.randrange(8))
+            elif kind == "zeros":
+                disk.zero(path, position, choose.randint(position + 1, size))
+            elif kind == "truncation":
+                disk.truncate(path, position)
+            else:
+                disk.lose_file(path)

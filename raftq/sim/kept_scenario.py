@@ -1,0 +1,19 @@
+"""The scenario of a replica that loses kept files."""
+
+from raftq.sim.faults.kept import KeptFaults
+from raftq.sim.scenario import ScenarioDriver
+from raftq.storage.kept.format import MANIFEST
+
+
+async def incomplete_replica_is_asked_to_lead(driver: ScenarioDriver) -> None:
+    """A node restarts without a kept file, and is offered the leadership during its slow repair."""
+    faults = KeptFaults(driver.cluster, driver.choose, lambda _node: False)
+    for _ in range(3):
+        node, replica = await faults.victim()
+        driver.kill(node)
+        faults.damage(node, replica, "removal")
+        driver.stall(node, 2.0, times=1, where=MANIFEST)
+        driver.restart(node)
+        await driver.pause(1.0, 1.5)
+        driver.transfer(await driver.leader(replica.group), node)
+        await driver.pause(2.0, 3.0)
