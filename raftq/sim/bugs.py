@@ -18,6 +18,7 @@ from raftq.sim.failover import run_failover
 from raftq.sim.faults.mutations import planted
 from raftq.sim.fleet.plan import FleetPlan, Restart, Work, WorkerPlan
 from raftq.sim.fleet.run import run_fleet
+from raftq.sim.kept_scenario import incomplete_replica_is_asked_to_lead, power_fails_after_copy
 from raftq.sim.progress.conditions import Conditions
 from raftq.sim.progress.run import run_progress
 from raftq.sim.quiet_scenario import quiet_leader_fails
@@ -337,6 +338,9 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan 
     "duplicates-unmarked": _plan(scenario=nothing_fails),
     "subscribed-in-part": _plan(scenario=nothing_fails, moves=True),
     "polls-are-no-use": _plan(scenario=nothing_fails),
+    "kept-file-unsynced": _plan(scenario=power_fails_after_copy, old_messages=True),
+    "incomplete-leads": _plan(scenario=incomplete_replica_is_asked_to_lead, old_messages=True),
+    "loss-reads-as-gap": _plan(scenario=incomplete_replica_is_asked_to_lead, old_messages=True),
     "own-pause-blames-peers": FailoverPlan(("freezes", "pause")),
     "failures-pass-for-slowness": FailoverPlan(("isolate_leader", "pause") * 3),
     "no-tunnels": FailoverPlan(("cut_link",) * 2),

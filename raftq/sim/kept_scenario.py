@@ -1,8 +1,19 @@
-"""The scenario of a replica that loses kept files."""
+"""Scenarios that endanger kept files."""
 
 from raftq.sim.faults.kept import KeptFaults
 from raftq.sim.scenario import ScenarioDriver
 from raftq.storage.kept.format import MANIFEST
+
+
+async def power_fails_after_copy(driver: ScenarioDriver) -> None:
+    """A node loses power soon after it has written a kept file."""
+    faults = KeptFaults(driver.cluster, driver.choose, lambda _node: False)
+    for _ in range(4):
+        node, _ = await faults.victim()
+        await driver.pause(0.0, 0.2)
+        driver.power_loss(node)
+        await driver.pause(0.5, 1.0)
+        driver.restart(node)
 
 
 async def incomplete_replica_is_asked_to_lead(driver: ScenarioDriver) -> None:

@@ -17,7 +17,12 @@ def test_runs_are_summed_up():
             ("two leaders", "a loss"),
             operations=1,
             milliseconds=900_000,
-            **{"fault kill": 1, "fault pause": 1, "kept repairs": 2, "unavailable milliseconds": 70},
+            **{
+                "fault kill": 1,
+                "fault pause": 1,
+                "kept repairs": 2,
+                "unavailable milliseconds": 70,
+            },
         )
     )
     assert summary.as_map(60.0) == {

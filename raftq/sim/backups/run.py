@@ -92,7 +92,9 @@ def run_backups(
 
 
 class _Run:
-    def __init__(self, loop: SimLoop, seed: int, slow: Conditions | None, tuning: Tuning, *, is_busy: bool) -> None:
+    def __init__(
+        self, loop: SimLoop, seed: int, slow: Conditions | None, tuning: Tuning, *, is_busy: bool
+    ) -> None:
         self._loop, self._is_busy = loop, is_busy
         self._choose = choose = generator(seed, "backups")
         setup = draw_setup(seed, levels.BACKUPS)

@@ -58,6 +58,7 @@ SNAPSHOT_ENTRIES = (40, 80, 160, 400)
 RETENTION_MICROS = (300_000, 2_000_000, 10_000_000)
 CHECKPOINT_ENTRIES = (40, 400)
 REBALANCE_DELAY_MICROS = (500_000, 2_000_000, 10_000_000)
+FEW_SNAPSHOT_ENTRIES = (20, 40)
 LIVE_BATCHES = (0, 5, 30)
 LOG_ENTRIES = (1, 50, 200)
 DEFAULT_BUDGETS_ONE_IN = 4
@@ -99,7 +100,7 @@ def tuning_of(seed: int, *, small_budgets: bool) -> Tuning:
         tuning,
         live_batches=choose.choice(LIVE_BATCHES),
         log_entries=choose.choice(LOG_ENTRIES),
-        snapshot_entries=choose.choice(SNAPSHOT_ENTRIES[:2]),
+        snapshot_entries=choose.choice(FEW_SNAPSHOT_ENTRIES),
         sizes=replace(
             tuning.sizes, segment_bytes_first=SEGMENT_BYTES[0], segment_bytes_max=largest
         ),

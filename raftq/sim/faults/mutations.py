@@ -29,6 +29,7 @@ from raftq.host.group import Group
 from raftq.host.leader import transfer
 from raftq.host.proposals.predicted import Candidate
 from raftq.host.quiet import QuietGroups
+from raftq.host.repair.coordinator import RepairCoordinator
 from raftq.host.snapshots import passing
 from raftq.host.transport.tunnels import Tunnels
 from raftq.ids import Index
@@ -58,6 +59,9 @@ from raftq.server.metadata_view import MetadataView
 from raftq.server.subscriptions import plan
 from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.storage import recovery
+from raftq.storage.kept import writer as kept_writer
+from raftq.storage.kept.lookup import KeptLookup
+from raftq.storage.kept.store import KeptStore
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import Patches
 
@@ -457,6 +461,17 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # No release passes a message that is still needed.
     "release_stops_at_oldest": [Wrap(passing, "choose", _returns(0))],
+    # A segment is deleted before the copy of its messages is synced.
+    "kept_file_unsynced": [Wrap(kept_writer, "wait_for", _returns(()))],
+    # Missing kept files do not count as damage in elections.
+    "incomplete_leads": [
+        Wrap(RepairCoordinator, "report_damage", lambda mark, it: it.fetcher.is_open and mark(it))
+    ],
+    # The messages of a lost kept file pass for settled ones.
+    "loss_reads_as_gap": [
+        Wrap(KeptStore, "lose", _returns(None)),
+        Wrap(KeptLookup, "first_needed", _returns(None)),
+    ],
     # Keys and timestamps are kept for every message behind an old one.
     "columns_not_folded": [Wrap(Traits, "fold", _returns(None))],
     # A client keeps the producers and metadata of deleted queues.

@@ -35,9 +35,7 @@ class MistakeRun:
         self._choose = choose = generator(seed, "mistakes")
         self.initial_nodes = nodes or choose.choice(NODES)
         tuning = tuning_of(seed, small_budgets=has_small_budgets(seed))
-        self._site = Site(
-            loop, seed, tuning, draw_setup(seed, levels.LINEAGE)
-        )
+        self._site = Site(loop, seed, tuning, draw_setup(seed, levels.LINEAGE))
         self._load = SiteLoad(self._site)
         self._mistakes = Mistakes(self._site, self._load, choose)
         self._plan = choose.choices([each for each in MISTAKES if each in kinds], k=count)
