@@ -79,7 +79,7 @@ groups:
           summary: "Group {{ $labels.group }} has a voter that is down or behind. Stop no other node."
 
       - alert: RaftqReplicaDamaged
-        expr: raftq_group_is_quarantined == 1 or raftq_group_lost_entries > 0
+        expr: raftq_group_is_quarantined == 1 or raftq_group_lost_entries > 0 or raftq_group_is_incomplete == 1
         for: 5m
         labels:
           severity: critical

@@ -35,6 +35,8 @@ class Piece(Struct, frozen=True, array_like=True):
     ranges: Annotated[list[tuple[int, int]], Meta(min_length=1)]
     size: int
     digest: Digest
+    live: int = 0
+    """How many of its messages were not folded when it was last compacted; 0 if it never was."""
 
     @property
     def stop(self) -> int:

@@ -1,7 +1,7 @@
 """Stores one partition's batches and state, and decides which earlier pieces it can keep."""
 
-from collections.abc import Callable
-from contextlib import aclosing
+from collections.abc import Callable, Iterable
+from contextlib import aclosing, suppress
 from typing import Final
 
 from raftq.backup.cluster import ClusterRequests
@@ -12,10 +12,15 @@ from raftq.backup.verify import importable_parts, ranges_of
 from raftq.env.offload import offload
 from raftq.errors import Corrupted
 from raftq.ids import GroupId, Partition, QueueId
-from raftq.queue.moving import pieces
+from raftq.queue.moving import backups, pieces
+from raftq.queue.structures.ranges import RangeSet
 from raftq.wire import operations as ops
 
 _END: Final = 1 << 63
+
+
+def _count(ranges: Iterable[tuple[int, int]]) -> int:
+    return sum(stop - start for start, stop in ranges)
 
 
 class PartitionSaver:
@@ -91,6 +96,34 @@ class PartitionSaver:
             break
         self._leader = (group, now["term"])
 
+    async def _compact(self, earlier: list[Piece], folded: RangeSet) -> list[Piece]:
+        """Drop the pieces that are folded, and rewrite those of which half is.
+
+        The last one stays, because the next backup continues after it.
+        """
+        await self._uploads.finish()
+        found = []
+        for piece in earlier[:-1]:
+            live = _count(part for each in piece.ranges for part in folded.missing(*each))
+            if 2 * live > (piece.live or _count(piece.ranges)):
+                found.append(piece)
+            elif live:
+                with suppress(Corrupted):  # `finish` notices that it is missing, and copies again.
+                    data = await offload(self._without, piece, folded)
+                    digest = await self._uploads.put(data)
+                    found.append(Piece(ranges_of(data, self._number), len(data), digest, live))
+        return found + earlier[-1:]
+
+    def _without(self, piece: Piece, folded: RangeSet) -> bytes:
+        stored = pieces.decode(self._uploads.repository.get(piece.digest), self._number)
+        return pieces.encode(
+            [
+                each
+                for each, header in stored
+                if folded.first_missing(each.base_offset) < each.base_offset + header.count
+            ]
+        )
+
     async def finish(self, at: CutPartition, cut: int) -> SavedPartition:
         """Store what the cut has captured, and check that it is complete. Raises: Corrupted."""
         if self._leader != (at.group, at.term) or self._stop < at.end:
@@ -104,6 +137,8 @@ class PartitionSaver:
                 parts.append(part)
                 state.append(await self._uploads.put(part))
         needed = [each for each in self._pieces if each.stop > at.released]
+        if folded := await offload(backups.folded, list(parts)):
+            needed = await self._compact(needed, folded)
         saved = SavedPartition(at.log_time, needed, state, sum(map(len, parts)), at.arrived)
         try:
             await offload(importable_parts, list(parts), key, saved)

@@ -31,6 +31,8 @@ _GROUP_GAUGES = {
     "raftq_group_has_leader": "1 where this replica knows a leader of its group.",
     "raftq_group_log_time_lead_seconds": "On the leader, how far log time is ahead of the clocks.",
     "raftq_group_lost_entries": "Corrupt or missing entries that await repair.",
+    "raftq_group_is_incomplete": "1 while old messages are missing from the kept files.",
+    "raftq_group_kept_bytes": "Size of the files that keep old messages beside the log.",
     "raftq_group_is_quarantined": "1 if the replica is quarantined because of corruption.",
     "raftq_group_under_replicated": "1 on the leader of a group with a voter down, behind or missing.",
 }
@@ -262,6 +264,8 @@ class NodeCollector(Collector):
                 "raftq_group_lost_entries": sum(
                     hole.last - hole.first + 1 for hole in group.log.holes
                 ),
+                "raftq_group_is_incomplete": not group.log.kept.is_complete,
+                "raftq_group_kept_bytes": group.log.kept.stored_bytes,
                 "raftq_group_is_quarantined": group.quarantined is not None,
                 "raftq_group_under_replicated": is_under_replicated(self._node.context, group),
                 "raftq_group_syncs": group.log.syncs,

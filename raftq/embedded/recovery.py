@@ -95,8 +95,16 @@ class QuorumRecovery:
         assert self._identity is not None, "call inspect first"
         return survivor(self._identity.name, self._identity.first_cluster, self._holdings)
 
-    def check(self, groups: list[GroupId], skipped: Collection[GroupId] = ()) -> None:
+    def check(
+        self,
+        groups: list[GroupId],
+        skipped: Collection[GroupId] = (),
+        *,
+        accepts_loss: bool = False,
+    ) -> None:
         """Check that these groups can be recovered here, leaving out the `skipped` ones.
+
+        With `accepts_loss`, their replicas may lack kept messages, which the recovery discards.
 
         Raises: InvalidArgument.
         """
@@ -108,7 +116,7 @@ class QuorumRecovery:
                 f"and run `raftq cluster replace {name}`. If no other node has group 0, use "
                 "--undo-rejoin and then recover the whole cluster"
             )
-        recover.check(self._identity, self._holdings, groups, skipped)
+        recover.check(self._identity, self._holdings, groups, skipped, accepts_loss=accepts_loss)
 
     def check_rejoin(self) -> None:
         """Raises: InvalidArgument if there is no other member that could adopt this node."""

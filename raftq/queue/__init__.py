@@ -65,6 +65,7 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     64 EXPIRE_SUBSCRIPTION  [5] UNSUBSCRIBE of one that was idle in the whole queue; TICK no longer deletes it
     65 RELEASE_PAST        [5] RELEASE_HISTORY that may pass needed messages, and starts folding
     66 CLEAN_UP            [5] drop what deleted queues and subscriptions have left
+    67 DISCARD_LOST        [5] give up kept messages that no replica has, in a forced recovery
 
 Rules
 -----

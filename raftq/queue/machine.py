@@ -51,7 +51,7 @@ from raftq.queue.consuming import leases, receive_limit, session_commands, settl
 from raftq.queue.consuming.deliver import begin_command, deliver, held_deliveries
 from raftq.queue.effects import Effect, Result
 from raftq.queue.journal import Change
-from raftq.queue.moving import backups, dispatch, guests, loading, standby, target
+from raftq.queue.moving import backups, dispatch, guests, loading, losses, standby, target
 from raftq.queue.producing import apply_budget
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.producing.publish import publish, publish_plain
@@ -101,6 +101,7 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.ACTIVATE_LEVEL: feature_level.activate,
     layout.RELEASE_HISTORY: retention.release_history,
     layout.CLEAN_UP: cleanup.clean_up,
+    layout.DISCARD_LOST: losses.discard_lost,
     layout.RELEASE_PAST: retention.release_history,
 }
 """Commands that are safe to retry as they are. DELIVER deduplicates per taker, and admission deduplicates COMMIT."""

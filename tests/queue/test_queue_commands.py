@@ -29,6 +29,7 @@ from raftq.queue.commands.forward import (
 )
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.commands.lead import SetLead, encode_set_lead
+from raftq.queue.commands.losses import DiscardLost, encode_discard_lost
 from raftq.queue.commands.move import Move, OpenGuest, encode_move, encode_open_guest
 from raftq.queue.commands.offsets import Cancel, SetCursor, encode_cancel, encode_set_cursor
 from raftq.queue.commands.reader import check, decode
@@ -121,6 +122,7 @@ HEADERS = {
         BY, **WHERE, reason="delivery_limit", ranges=[(5, 6), (1, 3)], limit=10, dry_run=True
     ),
     "release_past": encode_release_history(PAST),
+    "discard_lost": encode_discard_lost(DiscardLost(((2, 1, 5, 9),))),
     "clean_up": encode_clean_up(CleanUp(((2, 9),))),
     "release_history": encode_release_history(RELEASE),
     "lease": leases.encode_take(LEASE),
@@ -174,6 +176,7 @@ MEANINGS = {
         By(*BY), 7, 3, "billing", "delivery_limit", ((5, 6), (1, 3)), 10, dry_run=True
     ),
     "release_past": PAST,
+    "discard_lost": DiscardLost(((2, 1, 5, 9),)),
     "clean_up": CleanUp(((2, 9),)),
     "release_history": RELEASE,
     "lease": LEASE,

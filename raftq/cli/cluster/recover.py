@@ -37,7 +37,7 @@ _UNMARKED: Final = (
 )
 _CHOICE: Final = (
     "Among several survivors choose, for each group, the one with the highest 'last term', then the "
-    "highest 'last index'."
+    "highest 'last index'. Prefer one that has lost no kept messages."
 )
 _WHOLE: Final = (
     "The cluster gets a new id and continues from this node. Do not restart other nodes with their "
@@ -83,6 +83,10 @@ UndoOption = Annotated[
         "--undo-rejoin", help="Restore the replicas of a node that still waits to be replaced."
     ),
 ]
+AcceptLossOption = Annotated[
+    bool,
+    typer.Option("--accept-loss", help="Discard the kept messages that these replicas have lost."),
+]
 FromOption = Annotated[
     str | None,
     typer.Option(
@@ -124,6 +128,7 @@ def recover(
     skip: SkipOption = None,
     source: FromOption = None,
     undo_rejoin: UndoOption = False,
+    accept_loss: AcceptLossOption = False,
 ) -> None:
     """Recover from permanent quorum loss, using the surviving replicas. This can lose data.
 
@@ -165,7 +170,7 @@ def recover(
             _show(name, replicas, recovery.moved_aside(), plan)
         decision = None
         if plan.groups or plan.rejoins or everything:
-            recovery.check(plan.groups, plan.skipped)
+            recovery.check(plan.groups, plan.skipped, accepts_loss=accept_loss)
             if not dry_run:
                 if not yes:
                     _confirm(name, as_json=as_json)
@@ -216,6 +221,7 @@ class _ReportedReplica(msgspec.Struct):
     last_term: int
     last_index: int
     obstacle: str
+    lost_messages: int = 0
 
 
 class _Report(msgspec.Struct):
@@ -242,6 +248,7 @@ def _read_survivors(path: Path) -> list[Survivor]:
             report.node,
             report.origin,
             {g.group: (g.last_term, g.last_index) for g in report.groups if not g.obstacle},
+            frozenset(g.group for g in report.groups if g.lost_messages),
         )
         for report in reports
     ]
@@ -371,6 +378,7 @@ def _result(
                 "voters": held.membership.voters,
                 "problems": held.problems,
                 "obstacle": held.obstacle,
+                "lost_messages": held.losses.messages,
             }
             for held in replicas
         ],

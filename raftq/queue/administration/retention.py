@@ -128,11 +128,12 @@ def first_needed(state: State, key: tuple[int, int], start: int, stop: int) -> O
 
 
 def _first_stored(partition: Partition, start: int) -> int:
-    """Skips what a promotion discarded, because a log may never have had all of that."""
+    """Skips what is lost, and what a promotion discarded, because a log may never have had all of that."""
+    promoted = [each.discarded_ranges.get(FAILOVER) for each in partition.subscriptions.values()]
+    absent = [each for each in (partition.lost, *promoted) if each]
     first = partition.first_needed(start)
-    for each in partition.subscriptions.values():
-        if skipped := each.discarded_ranges.get(FAILOVER):
-            first = partition.first_needed(skipped.first_missing(first))
+    while (after := max([each.first_missing(first) for each in absent], default=first)) > first:
+        first = partition.first_needed(after)
     return first
 
 
@@ -178,7 +179,10 @@ def settled(
         return list(saved.gone(start, stop))
     if partition is None:
         return [(start, stop)] if _is_gone(state, queue, number) else []
-    return list(partition.gone(start, partition.held_from(stop)))
+    gone = partition.gone(start, partition.held_from(stop))
+    for each in partition.lost.covered(start, stop):
+        gone.include(*each)
+    return list(gone)
 
 
 def is_settled(

@@ -62,6 +62,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
     EXPIRE         kind, version, two zeros | count u32 | bounds
       a bound:     queue u32 | partition u32 | offset u64
     CLEAN_UP       kind, version, two zeros | count u32 | count x (first queue u32 | last queue u32)
+    DISCARD_LOST   kind, version, two zeros | count u32 | count x (queue u32 | partition u32 | start u64 | stop u64)
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
                    | to partition u32 | sequence u64 | subscription (a name) | count ranges
 
@@ -121,6 +122,7 @@ RENEW_SUBSCRIPTION: Final = 63
 EXPIRE_SUBSCRIPTION: Final = 64
 RELEASE_PAST: Final = 65
 CLEAN_UP: Final = 66
+DISCARD_LOST: Final = 67
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -141,6 +143,7 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     EXPIRE_SUBSCRIPTION: levels.QUEUE_WIDE_SUBSCRIPTIONS,
     RELEASE_PAST: levels.KEPT_FILES,
     CLEAN_UP: levels.CLEANUP,
+    DISCARD_LOST: levels.KEPT_FILES,
 }
 """The rule that a kind of command needs, if not `levels.BASE`."""
 
@@ -163,6 +166,8 @@ RESTART_STRUCT: Final = Struct("<BB2xI")
 DROP_STRUCT: Final = Struct("<BBBxII")
 ATTACH_STRUCT: Final = Struct("<BB2xIQQ")
 CLEAN_UP_STRUCT: Final = Struct("<BB2xI")
+DISCARD_LOST_STRUCT: Final = Struct("<BB2xI")
+LOST_RANGE_STRUCT: Final = Struct("<IIQQ")
 QUEUES_STRUCT: Final = Struct("<II")
 RELEASE_STRUCT: Final = Struct("<BBBxIQ")
 OPEN_PRODUCER_STRUCT: Final = Struct("<BB2xIIIQQ")

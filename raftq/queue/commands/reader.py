@@ -41,6 +41,7 @@ from raftq.queue.commands.forward import Forward, SetMissingTarget, Shipment, re
 from raftq.queue.commands.holds import SetHold, read_set_hold
 from raftq.queue.commands.item_columns import ITEMS_MIN, read_columns
 from raftq.queue.commands.lead import SetLead, read_set_lead
+from raftq.queue.commands.losses import DiscardLost, read_discard_lost
 from raftq.queue.commands.move import Move, OpenGuest, read_move, read_open_guest
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.origin import By
@@ -79,6 +80,7 @@ Command = (
     | ReleaseHistory
     | Expire
     | CleanUp
+    | DiscardLost
     | Forward
     | ActivateLevel
     | Claim
@@ -426,6 +428,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.RELEASE_HISTORY: read_release_history,
     layout.RELEASE_PAST: read_release_history,
     layout.CLEAN_UP: read_clean_up,
+    layout.DISCARD_LOST: read_discard_lost,
     layout.EXPIRE: read_expire,
     layout.LEASE: leases.read_take,
     layout.SETTLE_LEASES: leases.read_settle,

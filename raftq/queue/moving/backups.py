@@ -9,7 +9,7 @@ from raftq import levels
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, QueueId, SessionId, Term
 from raftq.ids import Partition as PartitionNumber
-from raftq.machine import Meta
+from raftq.machine import Meta, finish
 from raftq.queue.administration.operations import forward
 from raftq.queue.commands.forward import Forward
 from raftq.queue.consuming.settle import RELEASED, Ending, Held, requeue, time_out
@@ -48,6 +48,13 @@ class Captures:
         yield from self._streams.pop(partition)
 
 
+def folded(parts: list[bytes]) -> RangeSet:
+    """The settled messages of a captured state whose history has ended. Raises: RaftqError."""
+    if not state_stream.is_folded(parts):
+        return RangeSet()
+    return finish(state_stream.decode(parts)).partition.folded
+
+
 def importable(
     key: tuple[int, int], parts: list[bytes], offsets: RangeSet, arrived: Collection[str]
 ) -> Iterator[bytes]:
@@ -80,13 +87,11 @@ def importable(
         if shipment := subscription.dead.shipment:
             following = shipment._replace(sequence=shipment.sequence + (name in arrived))
             forward(state, meta, Forward(partition.queue, partition.number, name, following, ()))
-        _requeue_all(state, meta, partition, subscription)
+        requeue_all(state, meta, partition, subscription)
     return state_stream.encode(source.detach(state, partition, 0, now))
 
 
-def _requeue_all(
-    state: State, meta: Meta, partition: Partition, subscription: Subscription
-) -> None:
+def requeue_all(state: State, meta: Meta, partition: Partition, subscription: Subscription) -> None:
     """As when their consumers close: no failure is counted, unless the delivery had timed out."""
     in_flight, ending = subscription.in_flight, Ending(RELEASED, "", counts=False)
     state.touch(partition)

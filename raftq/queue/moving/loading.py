@@ -85,7 +85,7 @@ def _check(transit: Transit, partition: Partition) -> Steps:
         raise Corrupted("the state belongs to another partition, or to another kind of queue")
     for gaps in batches(transit.offsets.missing(partition.needed_from, partition.next_offset)):
         for start, stop in gaps:
-            if not partition.is_gone(start, stop):
+            if not partition.may_lack(start, stop):
                 raise Corrupted(f"the copy lacks messages between offsets {start} and {stop - 1}")
         yield
 

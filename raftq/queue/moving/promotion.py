@@ -2,19 +2,20 @@
 
 from itertools import repeat
 
+from raftq import levels
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.operations import configure
 from raftq.queue.commands.core import Configure
 from raftq.queue.commands.move import Move
 from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.effects import Effect, Opened, Result
-from raftq.queue.moving import backups, loading, target
+from raftq.queue.moving import backups, loading, losses, target
 from raftq.queue.replies import MoveStep
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.standby import FAILOVER, Generation
 from raftq.queue.state.transit import OPEN, VERIFIED, Export, Transit
-from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.ranges import RangeSet, union
 
 
 def activate(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
@@ -62,6 +63,9 @@ def _install(
         partition.release_below(partition.needed_from)  # This log may be truncated further.
     state.put_transit(transit)
     effects = loading.install(state, transit, meta.log_time)
+    if state.has(levels.KEPT_FILES):
+        absent = standby.offsets.missing(0, chosen.partition.next_offset)
+        losses.discard(state, meta, partition, union(absent))
     # The queue's configuration can be ahead of the state, and is applied as any update is.
     assert standby.replaced is not None, "a standby has replaced an empty partition"
     configure(state, meta, Configure(standby.queue, standby.number, *standby.replaced))

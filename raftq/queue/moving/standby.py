@@ -9,6 +9,7 @@ Rules:
 from collections.abc import Generator
 from itertools import islice
 
+from raftq import levels
 from raftq.batch import Buffer
 from raftq.errors import Corrupted, ProducerFenced, QueueNotEmpty, RaftqError
 from raftq.ids import QueueId
@@ -57,6 +58,10 @@ def follow(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
         return Applied(run_has_ended(command.queue))
     if command.move > transit.move:
         _note_committed(state, transit, standby, command.origin)
+        if standby.saved and not standby.at(standby.committed) and state.has(levels.KEPT_FILES):
+            # Without a state, all imported messages are needed, but replicas may have dropped these.
+            for each in standby.saved[0].partition.gone(0, transit.copied):
+                transit.offsets.take(*each)
         # The new run uses the numbers of the generations that its predecessor did not commit.
         standby.saved = [each for each in standby.saved if each.number <= standby.committed]
         transit.move, standby.incoming = command.move, None
@@ -69,6 +74,10 @@ def _note_committed(state: State, transit: Transit, standby: Standby, generation
     if (current := standby.at(standby.committed)) is not None:
         del standby.saved[: standby.saved.index(current)]
         transit.offsets.forget_below(current.partition.needed_from)
+        # Otherwise the gaps between imported batches would pile up behind an old message.
+        folded = current.partition.folded
+        for each in folded.covered(current.partition.needed_from, transit.copied):
+            transit.offsets.include(*each)
 
 
 def confirm(state: State, _: Meta, command: Move) -> Result[MoveStep]:
@@ -142,7 +151,7 @@ def _problem(transit: Transit, standby: Standby, new: Partition, *, compares: bo
         old = standby.saved[0].partition
         absent += old.gone(old.needed_from, old.next_offset)
     for start, stop in absent:
-        if not new.is_gone(start, stop):
+        if not new.may_lack(start, stop):
             return f"the copy lacks messages between offsets {start} and {stop - 1}"
     return None
 

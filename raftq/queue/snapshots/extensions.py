@@ -34,14 +34,15 @@ def attribute(name: str, default: object = 0) -> SnapshotField:
     return SnapshotField(encode, lambda owner, value: setattr(owner, name, value))
 
 
-def _restore_folded(owner: Any, values: Any) -> Steps:
-    owner.folded = RangeSet()
-    yield from owner.folded.restore(*values)
+def _ranges(name: str) -> SnapshotField:
+    """An attribute that holds a RangeSet; stored unless it is empty."""
 
+    def restore(owner: Any, values: Any) -> Steps:
+        setattr(owner, name, ranges := RangeSet())
+        yield from ranges.restore(*values)
 
-_FOLDED: Final = SnapshotField(
-    lambda owner: owner.folded and owner.folded.chunks(), _restore_folded
-)
+    return SnapshotField(lambda owner: (found := getattr(owner, name)) and found.chunks(), restore)
+
 
 SHARED: Final[dict[str, SnapshotField]] = {
     "deleted": SnapshotField(
@@ -81,7 +82,8 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
     "arrival": attribute("arrival"),
     "fair": attribute("is_fair"),
     "is_folded": attribute("is_folded"),
-    "folded": _FOLDED,
+    "folded": _ranges("folded"),
+    "lost": _ranges("lost"),
     "last_move": attribute("last_move"),
     "lease_keys": attribute("lease_keys", default=[]),
     "retention": attribute("retention_us"),
@@ -100,7 +102,7 @@ PARTITION: Final = EXPORTED_PARTITION | {
 TRANSIT: Final = {"passed": attribute("passed"), "released": attribute("released")}
 
 SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
-    "folded": _FOLDED,
+    "folded": _ranges("folded"),
     "sweep_at": attribute("sweep_at"),
     "throttle": SnapshotField(
         lambda owner: owner.throttle and owner.throttle.encoded(),

@@ -74,6 +74,7 @@ class Partition:
         "lifetimes",
         "limits",
         "log_start",
+        "lost",
         "message_bytes",
         "messages",
         "missing_target",
@@ -183,7 +184,9 @@ class Partition:
         self.passed = 0
         """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
         self.is_folded = False
-        """Whether records of it were ever folded. Its state then needs `levels.KEPT_FILES`."""
+        """Whether records of it were ever folded, or messages lost. Its state then needs `levels.KEPT_FILES`."""
+        self.lost = empties.RANGES
+        """The messages that a forced recovery has given up. In a log they are absent although not `gone`."""
         self.folded = empties.RANGES
         """The messages without records, until they are released; see `administration.folding`."""
         self.is_folding = False
@@ -383,6 +386,12 @@ class Partition:
             if not subscription.is_done(start, stop):
                 return False
         return stop <= self.keep_from
+
+    def may_lack(self, start: int, stop: int) -> bool:
+        """Whether a copy is complete without the bodies in this range."""
+        return self.is_gone(start, stop) or all(
+            self.is_gone(*each) for each in self.lost.missing(start, stop)
+        )
 
     def held_from(self, limit: int) -> int:
         """The first offset that a hold keeps, or `limit` if that is lower."""
@@ -613,6 +622,7 @@ class Partition:
             subscription.note_released(self.released, bound)
         self.origins.forget_below(bound)
         self.folded.forget_below(bound)
+        self.lost.forget_below(bound)
         self.released = bound
 
     def note_folded(self, start: int, stop: int) -> tuple[int, int]:

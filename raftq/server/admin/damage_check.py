@@ -1,4 +1,4 @@
-"""Decides what to do about corruption that a move or a backup finds in the leader's log.
+"""Decides what to do about corruption that a move or a backup finds in the leader's log or kept files.
 
 A replica that records corrupted entries stops leading until it has fetched them. If no replica had a good
 copy, each successor would do the same, and copying one partition would stop its whole group. So the
@@ -10,7 +10,7 @@ from typing import Final
 
 from raftq.errors import Busy, Corrupted, RaftqError
 from raftq.host import Group
-from raftq.ids import GroupId, Index, Micros
+from raftq.ids import Index, Micros, Offset, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
 from raftq.server.context import NodeContext
@@ -18,6 +18,8 @@ from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.storage.damage import UnrecordedDamageError
+from raftq.storage.kept.files import DamagedBatches
+from raftq.storage.kept.lookup import UnrecordedLossError
 from raftq.wire import operations as ops
 
 _log = logger("raftq.server")
@@ -25,7 +27,43 @@ _log = logger("raftq.server")
 _REFUSAL_MICROS: Final = 5 * SECOND
 """How long a refusal waits for the request to be retried. After that the replicas are asked again."""
 
-_Key = tuple[GroupId, Index, Index]
+_Damage = UnrecordedDamageError | UnrecordedLossError
+_Check = ops.Call[ops.EntriesChecked]
+
+
+def _question(group: Group, damage: _Damage) -> tuple[str, _Check | None]:
+    """A description of the damage, and the request for a good copy, if a repair needs one."""
+    if isinstance(damage, UnrecordedDamageError):
+        problem = f"entries {damage.first} to {damage.last} of group {group.group} are corrupted"
+        return problem, ops.CHECK_ENTRIES(group=group.group, first=damage.first, last=damage.last)
+    queue, partition, arrival = damage.key
+    problem = f"offset {damage.offset} of queue {queue}, partition {partition} is corrupted"
+    if (offset := _first_needed(group, damage)) is None:
+        return problem, None
+    return problem, ops.CHECK_MESSAGE(
+        group=group.group, queue=queue, partition=partition, arrival=arrival, offset=offset
+    )
+
+
+def _first_needed(group: Group, damage: UnrecordedLossError) -> int | None:
+    """In the first damaged batch or table. Peers may have dropped the other messages already."""
+    if isinstance(damage.cause, Corrupted):
+        return damage.offset
+    piece, bases = damage.cause.piece, damage.cause.bases
+    start, stop = int(piece.start), int(piece.stop)
+    if bases:
+        with suppress(DamagedBatches):
+            stops = group.log.kept.files.table(piece).stops
+            start, stop = bases[0], next((each for each in stops if each > bases[0]), stop)
+    return group.log.below.first_needed(*damage.key[:2], start, stop)
+
+
+def _report(group: Group, damage: _Damage) -> None:
+    if isinstance(damage, UnrecordedDamageError):
+        first, last = damage.first, damage.last
+        _log.error("no good copy of corrupted entries", group=group.group, first=first, last=last)
+    else:
+        _log.error("no good copy of a kept message", group=group.group, found=str(damage))
 
 
 class DamageCheck:
@@ -34,35 +72,38 @@ class DamageCheck:
     def __init__(self, context: NodeContext, calls: Calls) -> None:
         self._context = context
         self._calls = calls
-        self._asking: set[_Key] = set()
-        self._refused_until: dict[_Key, Micros] = {}
+        self._asking: set[str] = set()
+        self._refused_until: dict[str, Micros] = {}
 
-    def error_for(self, group: Group, damage: UnrecordedDamageError) -> RaftqError:
+    def error_for(self, group: Group, damage: _Damage) -> RaftqError:
         """Busy while the replicas are being asked; Corrupted if none has a good copy."""
-        key, now = (group.group, damage.first, damage.last), self._context.now()
+        (problem, request), now = _question(group, damage), self._context.now()
         self._refused_until = {each: at for each, at in self._refused_until.items() if at > now}
-        if self._refused_until.pop(key, None):
-            return Corrupted(
-                f"entries {damage.first} to {damage.last} of group {group.group} are corrupted, "
-                "and no reachable replica has a good copy"
-            )
-        if key not in self._asking:
-            self._asking.add(key)
-            self._calls.spawn(self._resolve(group, key, str(damage)))
+        if self._refused_until.pop(problem, None):
+            return Corrupted(f"{problem}, and no reachable replica has a good copy")
+        if problem not in self._asking:
+            self._asking.add(problem)
+            self._calls.spawn(self._resolve(group, damage, problem, request))
         return Busy(f"the leader of group {group.group} is checking its log", retry_after=0.05)
 
-    async def _resolve(self, group: Group, key: _Key, reason: str) -> None:
-        _, first, last = key
-        is_repairable = await self._has_good_copy(group, first, last)
-        self._asking.discard(key)
+    async def _resolve(
+        self, group: Group, damage: _Damage, problem: str, request: _Check | None
+    ) -> None:
+        is_repairable = request is None or await self._has_good_copy(group, request)
+        self._asking.discard(problem)
         if not is_repairable:
-            _log.error("no good copy of corrupted entries", group=key[0], first=first, last=last)
-            self._refused_until[key] = Micros(self._context.now() + _REFUSAL_MICROS)
-        elif not group.stopped:
-            group.log.record_damage(first, last, reason)
+            _report(group, damage)
+            self._refused_until[problem] = Micros(self._context.now() + _REFUSAL_MICROS)
+        elif group.stopped:
+            return
+        elif isinstance(damage, UnrecordedDamageError):
+            group.log.record_damage(damage.first, damage.last, str(damage))
+        else:
+            with suppress(RaftqError, OSError):  # A read records it, unless the file was replaced.
+                offset = Offset(damage.offset)
+                group.log.batches(*damage.key[:2], offset, Offset(offset + 1), 1)
 
-    async def _has_good_copy(self, group: Group, first: Index, last: Index) -> bool:
-        request = ops.CHECK_ENTRIES(group=group.group, first=first, last=last)
+    async def _has_good_copy(self, group: Group, request: _Check) -> bool:
         for node in list(group.nodes.values()):
             if node in self._context.host.links.up():
                 with suppress(RaftqError):
@@ -76,3 +117,16 @@ async def _check_entries(call: ServerCall, fields: ops.CheckEntries) -> ops.Entr
     group = call.context.host.groups.get(fields["group"])
     first, last = Index(fields["first"]), Index(fields["last"])
     return {"intact": group is not None and not group.stopped and group.log.is_intact(first, last)}
+
+
+@serves(ops.CHECK_MESSAGE)
+async def _check_message(call: ServerCall, fields: ops.CheckMessage) -> ops.EntriesChecked:
+    group, offset = call.context.host.groups.get(fields["group"]), Offset(fields["offset"])
+    where = QueueId(fields["queue"]), Partition(fields["partition"])
+    if group is None or group.stopped or group.log.below.key(*where)[2] != fields["arrival"]:
+        return {"intact": False}
+    try:
+        found = group.log.batches(*where, offset, Offset(offset + 1), 1, records_damage=False)
+    except (RaftqError, OSError, UnrecordedDamageError, UnrecordedLossError):
+        found = []
+    return {"intact": bool(found)}

@@ -25,6 +25,7 @@ from raftq.server.routing.read_budget import ReadBudget
 from raftq.server.routing.router import Router
 from raftq.server.routing.server_call import ServerCall
 from raftq.storage.damage import UnrecordedDamageError
+from raftq.storage.kept.lookup import UnrecordedLossError
 from raftq.wire import operations as ops
 
 _PIECE_BATCHES: Final = 1_000
@@ -164,7 +165,7 @@ def read_piece(
 
     Raises: Busy, Corrupted, ReplicaDamaged.
     """
-    if group.log.holes:
+    if group.log.holes or not group.log.kept.is_complete:
         raise Busy(f"the leader of group {group.group} is repairing its log; retry")
     found: list[pieces.CopiedBatch] = []
     room, limit = FRAGMENT_BYTES - KIB, _READ_BYTES
@@ -174,7 +175,7 @@ def read_piece(
             read = group.log.batches(
                 *where, Offset(start), Offset(end), min(limit, room), records_damage=False
             )
-        except UnrecordedDamageError as damage:
+        except (UnrecordedDamageError, UnrecordedLossError) as damage:
             raise check.error_for(group, damage) from damage
         except (RaftqError, OSError) as error:
             raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error

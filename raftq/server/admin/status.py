@@ -330,6 +330,8 @@ def group_status(group: Group, agreed_level: int) -> ops.GroupStatus:
         "holes": [list(hole) for hole in group.log.holes],
         "repaired": [list(part) for part in group.log.patches.in_use()],
         "damage": list(group.log.damage),
+        "kept_bytes": group.log.kept.stored_bytes,
+        "is_incomplete": not group.log.kept.is_complete,
         "syncs": group.log.syncs,
         "bytes_written": group.log.bytes_written,
         "last_index": status.last_index,

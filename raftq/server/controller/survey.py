@@ -132,7 +132,7 @@ def _running(group: Group) -> Copy:
         log.term(log.last_index) or 0,
         log.last_index,
         group.replica,
-        is_intact=not (log.holes or group.quarantined),
+        is_intact=log.kept.is_complete and not (log.holes or group.quarantined),
         can_vote=group.raft.may_vote and not group.quarantined,
         leads=group.leading,
         voters=membership.voters,

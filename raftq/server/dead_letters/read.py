@@ -5,11 +5,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from raftq.batch import KEEPS_AGE, Batch, HeaderValue
-from raftq.errors import ProtocolError, ReplicaDamaged
+from raftq.errors import Corrupted, ProtocolError, ReplicaDamaged
 from raftq.host import Group
 from raftq.ids import Offset, Partition, QueueId
 from raftq.queue.state.dead_letters import DeadLetter
 from raftq.server.handlers.delivered_batches import cut_out
+from raftq.storage.reading import StoredBatch
 from raftq.wire import operations as ops
 
 
@@ -18,14 +19,23 @@ def dead_letter_reply(
 ) -> ops.Letter:
     """A dead letter as sent to a client, with the batch that holds its message.
 
-    Raises: ReplicaDamaged, Corrupted, OSError.
+    Raises: ReplicaDamaged, Corrupted.
     """
     offset = Offset(letter.offset)
-    found = group.log.batches(queue, partition, offset, Offset(offset + 1), 1)
-    if not found:
-        raise ReplicaDamaged(f"offset {offset} of partition {partition} cannot be read here")
-    first, data = cut_out(found[0], offset, offset + 1)
+    first, data = cut_out(_batch_of(group, queue, partition, offset), offset, offset + 1)
     return {**_fields(partition, letter), "batch": bytes(data), "position": offset - first}
+
+
+def _batch_of(group: Group, queue: QueueId, partition: Partition, offset: Offset) -> StoredBatch:
+    """Raises: ReplicaDamaged, which clients retry on the next leader."""
+    problem = f"offset {offset} of partition {partition} cannot be read here"
+    try:
+        found = group.log.batches(queue, partition, offset, Offset(offset + 1), 1)
+    except (Corrupted, OSError) as error:
+        raise ReplicaDamaged(f"{problem}: {error}") from error
+    if not found:
+        raise ReplicaDamaged(problem)
+    return found[0]
 
 
 def _fields(partition: Partition, letter: DeadLetter) -> ops.LetterFacts:
@@ -47,15 +57,13 @@ def read_letters(
 
     Each stored batch is read once, and decoded only from its first to its last dead letter.
 
-    Raises: ReplicaDamaged, Corrupted, OSError; NotInstalled if a batch's codec is missing.
+    Raises: ReplicaDamaged, Corrupted; NotInstalled if a batch's codec is missing.
     """
     position = 0
     while position < len(letters):
         first = Offset(letters[position].offset)
-        found = group.log.batches(queue, partition, first, Offset(first + 1), 1)
-        if not found:
-            raise ReplicaDamaged(f"offset {first} of partition {partition} cannot be read here")
-        stored, base = Batch(memoryview(found[0].data)), found[0].base_offset
+        found = _batch_of(group, queue, partition, first)
+        stored, base = Batch(memoryview(found.data)), found.base_offset
         end = bisect_left(letters, base + stored.count, key=lambda letter: letter.offset)
         part = first - base, letters[end - 1].offset + 1 - base
         bodies, keys, headers = stored.bodies(*part), stored.keys(*part), _headers(stored, *part)
@@ -69,7 +77,7 @@ def read_letters(
                 "key": keys[at],
                 "headers": headers[at],
                 "timestamp": times[at],
-                "arrived_at": (arrivals and arrivals[at]) or found[0].log_time,
+                "arrived_at": (arrivals and arrivals[at]) or found.log_time,
             }
         position = end
 

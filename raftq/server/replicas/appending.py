@@ -10,9 +10,18 @@ from raftq.storage.group_log import GroupLog
 
 
 def append_entry(
-    log: GroupLog, commands: Sequence[Command], *, kind: int, term: Term, log_time: Micros
+    log: GroupLog,
+    commands: Sequence[Command],
+    *,
+    kind: int,
+    term: Term,
+    log_time: Micros,
+    commits: bool = False,
 ) -> None:
-    """The entry is durable once the log is closed, which must follow. Raises: OSError."""
+    """The entry is durable once the log is closed, which must follow.
+
+    `commits` marks it as committed, which only a sole voter may do. Raises: OSError.
+    """
     known = RaftLog(log)
     entry = build(
         previous_chain=known.last_chain,
@@ -33,8 +42,10 @@ def append_entry(
             last_index=entry.index,
             last_term=entry.term,
             last_chain=entry.chain,
-            commit_index=log.state.commit_index,
-            commit_chain=known.chain(log.state.commit_index) or bytes(16),
+            commit_index=entry.index if commits else log.state.commit_index,
+            commit_chain=entry.chain
+            if commits
+            else known.chain(log.state.commit_index) or bytes(16),
         ),
         at_close=True,
     )

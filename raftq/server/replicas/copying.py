@@ -3,7 +3,7 @@
 The segments record the loss permanently. So the entries are verified against the hash chain again
 and written to a new log with a new incarnation; the old directory is only read. If the log starts
 after a snapshot or was compacted, the snapshot is copied too, and the retained entries before it
-are copied as patches, whether compacted or not.
+are copied as patches, whether compacted or not. Kept files are copied as they are.
 
 An interrupted copy starts over. Only a complete copy is renamed to the group's directory.
 """
@@ -25,6 +25,7 @@ from raftq.storage.compaction import REWRITE_BYTES
 from raftq.storage.group_log import GroupLog
 from raftq.storage.horizon import HORIZON, Horizon
 from raftq.storage.horizon import encode as encode_horizon
+from raftq.storage.kept.format import MANIFEST, number_of
 from raftq.storage.offline import OfflineFile
 from raftq.storage.patch import Patch, patch_name
 from raftq.storage.patch import encode as encode_patch
@@ -73,6 +74,19 @@ def copy_log(environment: Environment, source: str, target: str, *, incarnation:
     _append(environment, target, incarnation, stored, chunk)
     if base is not None:
         _copy_older(disk, stored, source, target, base=base, incarnation=incarnation)
+    _copy_kept(disk, source, target)
+
+
+def _copy_kept(disk: Disk, source: str, target: str) -> None:
+    for name in disk.names(source):
+        if name == MANIFEST or number_of(name) is not None:
+            with (
+                closing(disk.open(f"{source}/{name}")) as old,
+                closing(disk.open(f"{target}/{name}", create=True)) as new,
+            ):
+                _copy_body(old, 0, new, 0)
+                new.sync_now()
+    disk.sync_directory(target)
 
 
 def _copy_older(

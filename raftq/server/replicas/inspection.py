@@ -5,21 +5,22 @@ recovered if its log has no gap and it knows the members; otherwise `obstacle` g
 learner qualifies, because its log is a prefix of the group's and may be all that is left.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from typing import NamedTuple
 
 from raftq.env import Disk
-from raftq.errors import Corrupted
+from raftq.errors import Corrupted, RaftqError
 from raftq.host.identity import Identity, group_directory
 from raftq.ids import METADATA_GROUP, NOBODY, GroupId, Index, ReplicaId, Term
 from raftq.raft import Membership
 from raftq.raft import membership as memberships
 from raftq.raft.entry import MEMBERSHIP
 from raftq.raft.ready import SnapshotMeta
+from raftq.server.replicas.losses import Losses, find_losses
 from raftq.server.replicas.manifest import ManifestEntry, moved_aside
 from raftq.storage import small_file
-from raftq.storage.offline import OfflineFile
+from raftq.storage.offline import OfflineFile, OpenFile
 from raftq.storage.reader import Replica, commands, entries_in, read_replica
 from raftq.storage.recovery import MEMBERS
 from raftq.storage.walk import Condition
@@ -47,6 +48,8 @@ class ReplicaReport(NamedTuple):
     """Why it cannot be recovered; empty if it can."""
     is_in_transit: bool = False
     """A queue group's replica that was still arriving on this node, or had left it."""
+    losses: Losses = Losses()
+    """A recovery from this replica has to give them up."""
 
     @property
     def unmarked(self) -> int:
@@ -91,7 +94,11 @@ def inspect_all(
             disk, group, replica, is_finished=is_finished and replica != NOBODY
         )
         if group != METADATA_GROUP and row is not None:
-            is_learner = report.condition == "ok" and not report.problems and not report.is_voter
+            # A new replica fetches its kept files last.
+            is_sound = bool(report.losses.ranges) or (
+                report.condition == "ok" and not report.problems
+            )
+            is_learner = is_sound and not report.is_voter
             report = report._replace(is_in_transit=is_learner or not is_finished)
         found.append(report)
     return found
@@ -124,7 +131,25 @@ def inspect_replica(
         problems=(*stored.problems, *gaps),
         obstacle="",
     )
-    return report._replace(obstacle=_obstacle(report, stored, gaps, is_finished=is_finished))
+    if obstacle := _obstacle(report, stored, gaps, is_finished=is_finished):
+        return report._replace(obstacle=obstacle)
+    losses = _losses(group, stored, names, open_file)
+    return report._replace(
+        condition="damaged" if losses.ranges and condition == "ok" else condition,
+        problems=(*report.problems, *losses.describe()),
+        obstacle=losses.obstacle,
+        losses=losses,
+    )
+
+
+def _losses(group: GroupId, stored: Replica, names: Sequence[str], open_file: OpenFile) -> Losses:
+    snapshot = newest_snapshot(stored)
+    if group == METADATA_GROUP or snapshot is None or not stored.base.index:
+        return Losses()
+    try:
+        return find_losses(stored, snapshot, names, open_file)
+    except RaftqError as error:
+        return Losses(obstacle=f"its state cannot be loaded: {error}")
 
 
 def _read_entries(

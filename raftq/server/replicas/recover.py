@@ -15,6 +15,8 @@ one group or all groups of a data directory, whose replicas must be stopped. It 
    incarnation, move the old directory aside and put the copy in its place.
 2. Append a MEMBERSHIP entry with the new id as the only voter, in a far higher term. Its second
    command records the decision, its time and the former members for `raftq log inspect` and audits.
+   If the operator has accepted the loss of kept messages, append DISCARD_LOST. With kept files, both
+   are marked as committed, because a replica that needs a missing message cannot lead.
 3. List the new id in the manifest (`manifest.py`).
 4. For a whole cluster, store the new cluster id and the new replica of group 0 in the file `node`.
    A survivor that rejoins becomes a replacement instead (`rejoin.py`).
@@ -62,14 +64,16 @@ from raftq.ids import (
     RECOVERY_TERMS,
     ClusterId,
     GroupId,
+    Micros,
     NodeIncarnation,
     ReplicaId,
     Term,
 )
 from raftq.limits import FORMAT_VERSION
+from raftq.queue.commands.losses import DiscardLost, LostRange, encode_discard_lost
 from raftq.raft import Membership
 from raftq.raft import membership as memberships
-from raftq.raft.entry import MEMBERSHIP, Command
+from raftq.raft.entry import COMMANDS, MEMBERSHIP, Command
 from raftq.raft.log import RaftLog
 from raftq.server.replicas import manifest, rejoin
 from raftq.server.replicas.appending import append_entry
@@ -77,12 +81,14 @@ from raftq.server.replicas.copying import copy_log
 from raftq.server.replicas.inspection import ReplicaReport, inspect_all, inspect_replica
 from raftq.server.replicas.manifest import ManifestEntry, amnesia_path
 from raftq.storage import small_file
-from raftq.storage.group_log import Condition, GroupLog
+from raftq.storage.group_log import GroupLog
 from raftq.storage.recovered import encode_recovered
 
 PATH: Final = "recover"
 TERM_STEP: Final = RECOVERY_TERMS
 ID_STEP: Final = 1 << 20
+_COMMAND_RANGES: Final = 1_000
+_ENTRY_RANGES: Final = 20_000
 
 
 class Forced(NamedTuple):
@@ -109,6 +115,8 @@ class Decision(NamedTuple):
     rows: tuple[Forced, ...]
     successor: NodeIncarnation = identities.UNKNOWN
     """The new incarnation of a directory that rejoins."""
+    incomplete: tuple[GroupId, ...] = ()
+    """The groups that give up their lost kept messages."""
 
 
 def examine(environment: Environment) -> tuple[Identity | None, list[ReplicaReport]]:
@@ -141,6 +149,8 @@ def check(
     reports: Iterable[ReplicaReport],
     groups: list[GroupId],
     skipped: Collection[GroupId] = (),
+    *,
+    accepts_loss: bool = False,
 ) -> None:
     """Check that `groups` can be recovered. Group 0 needs all others here that are not `skipped`.
 
@@ -164,6 +174,11 @@ def check(
             raise InvalidArgument(
                 f"group {group} cannot be recovered from this replica: "
                 f"{by_group[group].obstacle}; use another survivor{skip}"
+            )
+        if (lost := by_group[group].losses.messages) and not accepts_loss:
+            raise InvalidArgument(
+                f"this replica of group {group} has lost {lost} of its kept messages; use another "
+                "survivor, or add --accept-loss if none has them"
             )
 
 
@@ -210,7 +225,8 @@ def decide(
     cluster = ClusterId(entropy.bits(128) if whole else 0)
     assert not (whole and rejoins), "the cluster continues from group 0"
     successor = NodeIncarnation(entropy.bits(64) if rejoins else 0)
-    decision = Decision(cluster, environment.clock.wall(), rows, successor)
+    incomplete = tuple(each.group for each in chosen if each.losses.ranges)
+    decision = Decision(cluster, environment.clock.wall(), rows, successor, incomplete)
     small_file.save(environment.disk, PATH, _encode(decision))
     return decision
 
@@ -224,6 +240,7 @@ def _encode(decision: Decision) -> bytes:
             "rows": [list(row if row.source else row[:-1]) for row in decision.rows],
             "successor": decision.successor,
         }
+        | ({"incomplete": decision.incomplete} if decision.incomplete else {})
     )
 
 
@@ -243,6 +260,7 @@ def decided(environment: Environment) -> Decision | None:
             for group, replica, incarnation, former, *source in fields["rows"]
         ),
         fields.get("successor", identities.UNKNOWN),
+        tuple(fields.get("incomplete", ())),
     )
 
 
@@ -335,10 +353,12 @@ def _force(
 ) -> None:
     """Append the entry that makes the replica the only voter, unless the log has it already."""
     disk, directory = environment.disk, group_directory(row.group)
+    losses = inspect_replica(disk, row.group, row.replica).losses
     with closing(_open(environment, directory, incarnation)) as log:
         known = RaftLog(log)
         if row.replica not in known.membership.voters:
-            if log.condition is not Condition.OK or known.damaged:
+            is_damaged = log.holes or log.contradictions or log.needs_snapshot or known.damaged
+            if log.is_amnesiac or is_damaged:
                 raise Corrupted(
                     f"group {row.group} cannot be recovered from this replica: {'; '.join(log.damage)}"
                 )
@@ -350,10 +370,23 @@ def _force(
                 kind=MEMBERSHIP,
                 term=Term(log.state.term + TERM_STEP),
                 log_time=known.last_log_time,
+                commits=losses.uses_kept_files,
             )
+    lost = losses.ranges if row.group in decision.incomplete else ()
+    for at in range(0, len(lost), _ENTRY_RANGES):
+        with closing(_open(environment, directory, incarnation)) as log:
+            _discard(log, lost[at : at + _ENTRY_RANGES])
     if "amnesiac" in disk.names(directory):
         disk.remove(amnesia_path(row.group))
         disk.sync_directory(directory)
+
+
+def _discard(log: GroupLog, lost: tuple[LostRange, ...]) -> None:
+    """The step in the term marks the entry as one that a recovery has appended."""
+    parts = [lost[at : at + _COMMAND_RANGES] for at in range(0, len(lost), _COMMAND_RANGES)]
+    commands = [Command(encode_discard_lost(DiscardLost(each))) for each in parts]
+    term = Term(log.state.term + TERM_STEP)
+    append_entry(log, commands, kind=COMMANDS, term=term, log_time=Micros(0), commits=True)
 
 
 def _record(

@@ -1,6 +1,6 @@
 """Chooses the best surviving replica of each group, from the reports of stopped nodes. Pure."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from raftq.errors import InvalidArgument
@@ -16,6 +16,8 @@ class Survivor(NamedTuple):
     """The id that its cluster was founded with."""
     positions: dict[GroupId, tuple[int, int]]
     """Last term and last index of each replica that can be recovered."""
+    incomplete: frozenset[GroupId] = frozenset()
+    """The groups whose replicas have lost kept messages."""
 
 
 class Share(NamedTuple):
@@ -27,9 +29,10 @@ class Share(NamedTuple):
     """The node that each group is taken from."""
 
 
-def survivor(node: str, origin: int, reports: Iterable[ReplicaReport]) -> Survivor:
+def survivor(node: str, origin: int, reports: Sequence[ReplicaReport]) -> Survivor:
     usable = {h.group: (h.last_term, h.last_index) for h in reports if not h.obstacle}
-    return Survivor(node, f"{origin:032x}", dict(usable))
+    incomplete = frozenset(each.group for each in reports if each.losses.ranges)
+    return Survivor(node, f"{origin:032x}", dict(usable), incomplete)
 
 
 def share_of(own: Survivor, survivors: Sequence[Survivor]) -> Share:
@@ -69,9 +72,9 @@ def share_of(own: Survivor, survivors: Sequence[Survivor]) -> Share:
 
 
 def _best(survivors: Sequence[Survivor], group: GroupId, *, preferred: str) -> str:
-    """The node with the newest log by Raft's rule; empty if none has the group."""
+    """The node with the newest log by Raft's rule, if possible a complete one; empty if none has the group."""
     ranks = {
-        each.node: (each.positions[group], each.node == preferred)
+        each.node: (group not in each.incomplete, each.positions[group], each.node == preferred)
         for each in survivors
         if group in each.positions
     }

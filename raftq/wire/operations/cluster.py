@@ -99,6 +99,7 @@ class GroupStatus(TypedDict):
 
     `majorities` has the voters, as two sets during a joint configuration. `holes` are corrupted
     entries, and `repaired` those that were fetched again. `quarantined` says why it was stopped.
+    `kept_bytes` is the size of its kept files, and `is_incomplete` says that they lack messages.
     """
 
     group: GroupId
@@ -118,6 +119,8 @@ class GroupStatus(TypedDict):
     holes: list[list[int]]
     repaired: list[list[int]]
     damage: list[str]
+    kept_bytes: NotRequired[int]
+    is_incomplete: NotRequired[bool]
     syncs: int
     bytes_written: int
     last_index: int

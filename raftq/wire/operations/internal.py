@@ -305,6 +305,13 @@ EntriesChecked = TypedDict("EntriesChecked", {"intact": bool})
 CHECK_ENTRIES = Operation("check_entries", CheckEntries, EntriesChecked, "node")
 """Whether this node's replica has a good copy of the entries `first` to `last`. It starts no repair."""
 
+CheckMessage = TypedDict(
+    "CheckMessage",
+    {"group": GroupId, "queue": int, "partition": int, "arrival": int, "offset": int},
+)
+CHECK_MESSAGE = Operation("check_message", CheckMessage, EntriesChecked, "node")
+"""Like `check_entries`, for a message that the leader has in a kept file."""
+
 Prepared = TypedDict("Prepared", {"incarnation": NodeIncarnation})
 PREPARE_ACCESS_CONTROL = Operation("prepare_access_control", Empty, Prepared, "node")
 """Makes the node store that the cluster is about to be secured."""

@@ -1,0 +1,109 @@
+"""Finds the messages that a stopped replica should have in its kept files, but has lost.
+
+Only the state machine knows which are needed, so it is replayed to the end of the log.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from typing import NamedTuple
+
+from raftq import batch
+from raftq.host.history import complement
+from raftq.ids import Micros, Offset
+from raftq.machine import Kept, Meta
+from raftq.queue.commands.losses import LostRange
+from raftq.queue.machine import QueueMachine
+from raftq.queue.moving.losses import is_switching
+from raftq.raft.entry import COMMANDS, NOOP, Entry, commands
+from raftq.raft.ready import SnapshotMeta
+from raftq.storage.kept.files import KeptFiles
+from raftq.storage.kept.format import Key
+from raftq.storage.offline import OpenFile
+from raftq.storage.reader import Replica, entries_in
+from raftq.storage.snapshots import body_slices, read_header, snapshot_name
+
+
+class Losses(NamedTuple):
+    """What a replica lacks below its log."""
+
+    ranges: tuple[LostRange, ...] = ()
+    uses_kept_files: bool = False
+    obstacle: str = ""
+    """Why a recovery cannot give them up."""
+
+    @property
+    def messages(self) -> int:
+        return sum(each.stop - each.start for each in self.ranges)
+
+    def describe(self) -> list[str]:
+        """One line for each partition."""
+        partitions: dict[tuple[int, int], list[LostRange]] = {}
+        for each in self.ranges:
+            partitions.setdefault(each[:2], []).append(each)
+        return [
+            f"kept messages of queue {queue}, partition {number} are lost here: "
+            f"{Losses(tuple(rows)).messages} from offset {rows[0].start} to {rows[-1].stop - 1}"
+            for (queue, number), rows in partitions.items()
+        ]
+
+
+def find_losses(
+    stored: Replica, snapshot: SnapshotMeta, names: Sequence[str], open_file: OpenFile
+) -> Losses:
+    """For a queue group's replica whose log has no gaps. Raises: RaftqError, OSError."""
+    machine, log_starts = _replay(stored, snapshot, open_file)
+    if machine.passing is None:
+        return Losses()
+    files = KeptFiles(names, open_file)
+    for file in files.files.values():
+        for piece in file.pieces:
+            if damage := files.verify(piece):
+                files.exclude(damage)
+    lost = sorted(
+        each for kept in machine.kept() for each in _lost(machine, kept, files, log_starts)
+    )
+    is_fixed = any((found := machine.transit(*each[:2])) and is_switching(found) for each in lost)
+    obstacle = "it has lost kept messages of a partition that is switching groups"
+    return Losses(tuple(lost), uses_kept_files=True, obstacle=obstacle if is_fixed else "")
+
+
+def _entries(stored: Replica, open_file: OpenFile) -> Iterator[Entry]:
+    for live in stored.ranges:
+        with closing(open_file(live.name)) as file:
+            yield from (each.entry for each in entries_in(file, live))
+
+
+def _replay(
+    stored: Replica, snapshot: SnapshotMeta, open_file: OpenFile
+) -> tuple[QueueMachine, dict[Key, Offset]]:
+    """The state after the last entry, and each partition's first offset in the log."""
+    machine, starts, before = QueueMachine(), dict[Key, Offset](), snapshot.log_time
+    with closing(open_file(snapshot_name(snapshot.index))) as file:
+        machine.restore(body_slices(file, read_header(file, stored.incarnation)[1]))
+    for entry in _entries(stored, open_file):
+        is_new, at = entry.index > snapshot.index, (entry.index, entry.term, entry.log_time)
+        if is_new and entry.kind == NOOP:
+            machine.leader_changed(Meta(*at, 0), Micros(max(entry.log_time - before, 0)))
+        before = entry.log_time
+        for position, (header, body) in enumerate(
+            commands(entry) if entry.kind == COMMANDS else ()
+        ):
+            if len(header) == batch.STAMP_BYTES and header[0] == batch.PUBLISH:
+                stamp = batch.read_stamp(header)
+                starts.setdefault((stamp.queue, stamp.partition, stamp.arrival), stamp.base_offset)
+            if is_new:
+                machine.apply(Meta(*at, position), header, body)
+    return machine, starts
+
+
+def _lost(
+    machine: QueueMachine, kept: Kept, files: KeptFiles, log_starts: dict[Key, Offset]
+) -> Iterator[LostRange]:
+    key = kept.queue, kept.partition, kept.arrival
+    position, end = int(kept.released), min(kept.end, log_starts.get(key, kept.end))
+    while position < end:
+        gaps, position = files.gaps(key, position, end)
+        for start, stop in gaps:
+            if (first := machine.first_needed(*key[:2], Offset(start), Offset(stop))) is not None:
+                settled = machine.settled(*key[:2], first, Offset(stop))
+                yield from (LostRange(*key[:2], *each) for each in complement(settled, first, stop))
