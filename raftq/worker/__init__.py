@@ -10,6 +10,8 @@
     loading    imports a handler or a hook by name
     flags      parses the text of command-line flags
     logs       escapes the text of exceptions
+    health     counts of jobs, and the rules of liveness and readiness
+    admin      serves them over HTTP
 
 Recurring messages:
 

@@ -16,6 +16,7 @@ from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.federation.polled import PolledParts
 from raftq.tasks import cancel_all
+from raftq.worker.health import QueueJobs, WorkerHealth
 from raftq.worker.jobs import JobOptions, ProcessDied, SupervisedHandler, options_of, report_lost
 from raftq.worker.logs import escape, log
 from raftq.worker.recurring import ScheduleSender
@@ -143,7 +144,10 @@ class JobDispatcher:
         stats: WorkerStats,
         deadline: ShutdownDeadline,
         schedules: ScheduleSender | None = None,
+        *,
+        health: WorkerHealth | None = None,
     ) -> None:
+        self._health = health or WorkerHealth((), policy.slots, deadline)
         self._schedules = schedules
         self._consumers = consumers
         self._queues: dict[str, PolledConsumer] = {}
@@ -218,6 +222,7 @@ class JobDispatcher:
             self._queues[consumer.info.name] = consumer
             log.info("consuming %r with concurrency %d", consumer.info.name, self._policy.slots)
             self._schedule()
+        self._health.is_consuming = True
         if self._schedules is not None:
             await self._schedules.run()
 
@@ -294,25 +299,35 @@ class JobDispatcher:
     async def _counted(
         self, consumer: PolledConsumer, job: Job, outcome: asyncio.Future[Outcome]
     ) -> Outcome:
+        jobs, began, is_stuck = self._health.queues[consumer.info.name], self._now(), False
+        jobs.running += 1
         try:
             if job.time_limit is not None and await self._runner.is_stuck(job, outcome):
+                is_stuck = True
+                jobs.stuck += 1
+                self._count(jobs, "failed", began)
                 await self._fail_stuck(consumer, job)
                 await outcome  # It keeps its slot and its key.
                 return job.overdue_reason
             reason = await outcome
         except asyncio.CancelledError:
             outcome.cancel()
-            self._stats.abandoned += 1
+            self._count(jobs, "abandoned", began)
             log.warning("abandoned the handler of %s; the message will be redelivered", job.label)
             raise
-        if reason is None:
-            self._stats.succeeded += 1
-        elif reason != NOT_STARTED:
-            self._stats.failed += 1
+        finally:
+            jobs.running -= 1
+            jobs.stuck -= is_stuck
+        if reason != NOT_STARTED:
+            self._count(jobs, "succeeded" if reason is None else "failed", began)
         return reason
 
+    def _count(self, jobs: QueueJobs, outcome: str, began: int) -> None:
+        setattr(self._stats, outcome, getattr(self._stats, outcome) + 1)
+        jobs.ended[outcome] += 1
+        jobs.durations.observe(self._now() - began)
+
     async def _fail_stuck(self, consumer: PolledConsumer, job: Job) -> None:
-        self._stats.failed += 1
         log.error(
             "the handler failed on %s: %s. It is still running; only a worker with processes "
             "can kill it",

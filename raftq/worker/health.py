@@ -43,17 +43,15 @@ class WorkerHealth:
         self._deadline = deadline
         self._checked_at: float | None = None
 
-    async def watch(self, check_cluster: Callable[[], Awaitable[object]]) -> None:
-        """Runs on the client's thread, and so also shows that its event loop is running."""
+    async def watch(self, look_up: Callable[[], Awaitable[object]]) -> None:
+        """Keep looking up a queue. This also shows that the client's event loop is running."""
         while True:
             self._checked_at = time.monotonic()
             try:
                 async with asyncio.timeout(_CHECK_SECONDS):
-                    await check_cluster()
+                    self.is_connected = await look_up() is not None
             except (RaftqError, TimeoutError):
                 self.is_connected = False
-            else:
-                self.is_connected = True
             await asyncio.sleep(_CHECK_INTERVAL_SECONDS)
 
     def not_live(self) -> list[str]:

@@ -1,7 +1,7 @@
 """The public `Worker`: its options, its client thread and its event loop."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -16,6 +16,7 @@ from raftq.client.message import Message, Settler, WrapSettler
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.env.network import parse_address
 from raftq.errors import InvalidArgument
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
@@ -23,6 +24,7 @@ from raftq.federation.polled import WorkerClient
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration, Size
 from raftq.platforms import require_posix
+from raftq.tasks import cancel_all
 from raftq.worker.dispatch import (
     DispatchOptions,
     JobDispatcher,
@@ -40,6 +42,7 @@ from raftq.worker.handlers import (
     clean_up_loop,
     run_loop,
 )
+from raftq.worker.health import WorkerHealth
 from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.jobs import SupervisedHandler
 from raftq.worker.loading import check_handler, is_async
@@ -77,7 +80,7 @@ class Worker:
         max_memory: With `processes`: replace a process whose resident memory exceeds this after a
             handler, in bytes or as text such as "500MB". Its other handlers finish first.
         subscription: The subscription to consume; it is created if missing.
-        backoff: Seconds before the first retry, doubled with each delivery and shortened at random
+        backoff: Seconds before the first retry, doubled with each failure and shortened at random
             by up to half. None uses the queue's `backoff`, or 1 second if it has none.
         max_backoff: The longest delay that the worker asks for, in seconds.
         shutdown_timeout: Seconds that running handlers get to finish after `stop`.
@@ -101,10 +104,12 @@ class Worker:
             is killed. It gets at most 10 seconds, and its exception is logged.
         schedules: Recurring messages to send, each a `Schedule`. Any number of workers may have the
             same one, and its queue need not be one that they consume.
+        admin_listen: `HOST:PORT` on which to serve `/health/live`, `/health/ready` and `/metrics`.
         **client_options: Options of `AsyncClient`, such as `timeout` and `encryption_keys`.
 
     Attributes:
         stats: Counts of handler calls: `succeeded`, `failed` and `abandoned`.
+        admin_address: The address of the admin port while it is open, and otherwise None.
 
     Raises:
         InvalidArgument: The handler or an option is not valid.
@@ -133,6 +138,7 @@ class Worker:
         on_start: Hook | None = None,
         on_stop: Hook | None = None,
         schedules: Sequence[Schedule] = (),
+        admin_listen: str | None = None,
         **client_options: Unpack[ClientOptions],
     ) -> None:
         check_handler(handler)
@@ -168,6 +174,9 @@ class Worker:
             supervised=handler if isinstance(handler, SupervisedHandler) else None,
         )
         self._deadline = ShutdownDeadline(_seconds(shutdown_timeout, "shutdown_timeout"))
+        self._health = WorkerHealth(self._queues, slots, self._deadline)
+        self._admin_listen = None if admin_listen is None else parse_address(str(admin_listen))
+        self.admin_address: str | None = None
         self._url = url
         self._client_options = client_options
         self._cluster_options = (cluster_options or {}) if federation else None
@@ -242,8 +251,22 @@ class Worker:
                 'importing the handler runs a worker; put that under `if __name__ == "__main__":`'
             )
         self._has_run = True
-        with default_signals_in_forks():
+        with default_signals_in_forks(), self.serving_admin():
             await self._serve()
+
+    @contextmanager
+    def serving_admin(self) -> Iterator[None]:
+        """Internal: open the admin port, unless an enclosing block has. Raises: InvalidArgument."""
+        if self._admin_listen is None or self.admin_address is not None:
+            yield
+            return
+        from raftq.worker.admin import serving  # noqa: PLC0415 - its imports are slow.
+
+        try:
+            with serving(self._admin_listen, self._health) as self.admin_address:
+                yield
+        finally:
+            self.admin_address = None
 
     async def _serve(self) -> None:
         runner: Runner
@@ -298,8 +321,9 @@ class Worker:
                 )
                 stack.push_async_callback(sender.close)
             dispatcher = JobDispatcher(
-                consumers, runner, self._policy, self.stats, self._deadline, sender
-            )
+                consumers, runner, self._policy, self.stats, self._deadline, sender,
+                health=self._health,
+            )  # fmt: skip
             self._running = asyncio.get_running_loop(), dispatcher
             try:
                 if not self._deadline.is_started:
@@ -316,13 +340,27 @@ class Worker:
         url, options, each = self._url, self._client_options, self._consumer_options
         if self._cluster_options is None:
             kind: type[Any] = BlockingMessage if is_blocking else Message
-            client = BaseClient[Any](url, kind, wrap, **options)
+            client = _Client(url, kind, wrap, **options)
             stack.push_async_callback(client.close)
+            self._watch(partial(client.look_up, self._queues[0]), stack)
             return [client.consumer(queue, reconnect=True, **each) for queue in self._queues]
         kind = BlockingFederatedMessage if is_blocking else FederatedMessage
         federation = WorkerClient(url, kind, wrap, cluster_options=self._cluster_options, **options)
         stack.push_async_callback(federation.close)
-        return [federation.polled_consumer(queue, **each) for queue in self._queues]
+        consumers = [federation.polled_consumer(queue, **each) for queue in self._queues]
+        self._watch(consumers[0].current_info, stack)
+        return consumers
+
+    def _watch(self, look_up: Callable[[], Awaitable[object]], stack: AsyncExitStack) -> None:
+        if self._admin_listen is not None:
+            watching = asyncio.create_task(self._health.watch(look_up))
+            stack.push_async_callback(cancel_all, [watching])
+
+
+class _Client(BaseClient[Any]):
+    async def look_up(self, queue: str) -> object:
+        """Needs a quorum, unlike a consumer's lookups, which fall back on the cache."""
+        return await self._router.current_queue(queue, self._seconds)
 
 
 def _unwrapped(settler: Settler) -> Settler:

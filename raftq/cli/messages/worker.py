@@ -123,6 +123,10 @@ ScheduleOption = Annotated[
         help="Send a recurring message. Give FIELD=VALUE pairs of name, queue, cron or every, timezone, body, key, priority and catch_up, quoted as in a shell (a JSON object or array needs no quotes); or MODULE:NAME of a raftq.Schedule or a list of them. Repeat it for several.",
     ),
 ]
+AdminOption = Annotated[
+    str | None,
+    typer.Option(metavar="HOST:PORT", help="Serve /health and /metrics here. Off by default."),
+]
 
 
 def worker(
@@ -145,6 +149,7 @@ def worker(
     on_start: OnStartOption = None,
     on_stop: OnStopOption = None,
     schedule: ScheduleOption = None,
+    admin_listen: AdminOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     json: JsonOption = False,
 ) -> None:
@@ -185,6 +190,7 @@ def worker(
         on_start=None if on_start is None else function(on_start),
         on_stop=None if on_stop is None else function(on_stop),
         schedules=[each for text in schedule or () for each in _usage(parse_schedules, text)],
+        admin_listen=admin_listen,
         **client_options(servers),
     )
     log_to_stderr()

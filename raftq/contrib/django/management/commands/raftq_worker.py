@@ -23,6 +23,7 @@ from raftq.contrib.django.checks import queue_problems
 from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.messages import level_of
 from raftq.contrib.django.queues import TaskQueues
+from raftq.contrib.django.reloading import WorkerReloader, follow_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler, database_connections
 from raftq.contrib.django.schedules import read_schedules
 from raftq.env.signals import survive_hangup
@@ -45,6 +46,7 @@ _WORKER_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "shutdown_timeout": ("Time that running tasks get after SIGTERM. Default: 25s.", _DURATION),
     "max_handling_time": ("Fail a task that takes longer; with --processes, kill it.", _DURATION),
     "visibility_timeout": ("Time until an unreachable worker's tasks run elsewhere.", _DURATION),
+    "admin_listen": ("Serve /health and /metrics here.", {"metavar": "HOST:PORT"}),
     "prefetch": (
         "Most unacknowledged tasks per queue; 0 fetches only for free slots.",
         {"type": int},
@@ -79,6 +81,7 @@ class Command(BaseCommand):
         add("--on-start", help="Call this in each process before its first task.", **named)
         add("--on-stop", help="Call this in each process after its last task.", **named)
         add("--schedule", action="append", metavar="FIELDS", help="As for `raftq worker`.")
+        add("--reload", action="store_true", help="For development: restart when code changes.")
         add("--json", action="store_true", help="Print the final counts as JSON.")
 
     def run_from_argv(self, argv: list[str]) -> None:
@@ -89,15 +92,26 @@ class Command(BaseCommand):
             self.stdout, self.stderr = OutputWrapper(sys.stdout), OutputWrapper(sys.stderr)
         super().run_from_argv(argv)
 
+    def execute(self, *args: Any, **flags: Any) -> Any:
+        """The reloader leaves the system checks to its child, so that it outlives their errors."""
+        if flags.get("reload") and is_posix() and not follow_reloader():
+            if not self._called_from_command_line:
+                raise CommandError("--reload works only on the command line")
+            sys.exit(WorkerReloader(self.stderr.write).run())
+        return super().execute(*args, **flags)
+
     def handle(self, **flags: Any) -> None:
+        stack = ExitStack()
         try:
             require_posix("a raftq worker")
             with _exiting_on_signals():
-                worker = _prepare(flags)
+                worker = _prepare(flags, stack)
             db.connections.close_all()  # Tasks run on other threads, with connections of their own.
             worker.run_as_command(partial(self._report, worker.stats, as_json=flags["json"]))
         except (RaftqError, ImproperlyConfigured, BadFlag) as error:
             raise CommandError(f"{type(error).__name__}: {error}") from error
+        finally:
+            stack.close()
         if worker.stats.abandoned:
             sys.exit(1)
 
@@ -107,7 +121,7 @@ class Command(BaseCommand):
         self.stdout.write(json.dumps(counts) if as_json else text)
 
 
-def _prepare(flags: dict[str, Any]) -> Worker:
+def _prepare(flags: dict[str, Any], stack: ExitStack) -> Worker:
     """Refuse what is wrong, and only then create the queues."""
     handler = TaskHandler(_alias(flags["backend"]), _given(flags, _OPTION_FLAGS))
     backend: RaftqBackend = handler.backend
@@ -130,6 +144,7 @@ def _prepare(flags: dict[str, Any]) -> Worker:
         **arguments,
         **options.client,
     )
+    stack.enter_context(worker.serving_admin())  # Creating the queues waits through an outage.
     cluster = backend.cluster
     used = list(dict.fromkeys([*names, *(each.task.queue_name for each in recurring)]))
     _create(cluster, used)

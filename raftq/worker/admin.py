@@ -1,0 +1,83 @@
+"""A worker's admin port. It has its own thread, so that it responds while others are blocked."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import accumulate
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+from prometheus_client.registry import Collector
+
+from raftq.client.blocking.bridge import Bridge
+from raftq.client.ports import SECOND_US
+from raftq.env.descriptors import open_file_limit
+from raftq.env.network import Address, RealNetwork
+from raftq.errors import InvalidArgument
+from raftq.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse, health_pages
+from raftq.observability.histogram import BOUNDS_MICROS
+from raftq.pending import small_port_limit
+from raftq.worker.health import WorkerHealth
+from raftq.worker.logs import log
+
+
+@contextmanager
+def serving(address: Address, health: WorkerHealth) -> Iterator[str]:
+    """Listen during the block, and yield the bound address. Raises: InvalidArgument."""
+    registry = CollectorRegistry()
+    registry.register(_WorkerCollector(health))
+    ProcessCollector(registry=registry)
+    pages = health_pages(health.not_ready, health.not_live)
+    pages["/metrics"] = lambda: HttpResponse(200, METRICS_TYPE, generate_latest(registry))
+    port = AdminPort(pages, small_port_limit(open_file_limit()))
+    with ExitStack() as stack:
+        bridge = Bridge()
+        stack.callback(bridge.stop)
+        try:
+            listener = bridge.run(RealNetwork().listen(address.host, address.port, port))
+        except (OSError, UnicodeError) as error:
+            raise InvalidArgument(f"the admin port cannot listen on {address}: {error}") from None
+        stack.callback(bridge.call, port.close)
+        stack.callback(bridge.call, listener.close)
+        bound = str(address._replace(port=listener.address[1]))
+        log.info("health checks and metrics at http://%s", bound)
+        yield bound
+
+
+class _WorkerCollector(Collector):
+    def __init__(self, health: WorkerHealth) -> None:
+        self._health = health
+
+    def collect(self) -> Iterator[Metric]:
+        health = self._health
+        for name, text, value in (
+            ("ready", "1 while the worker is ready.", not health.not_ready()),
+            ("connected", "1 while the cluster responds.", health.is_connected),
+            ("slots", "Handlers that can run at once.", health.slots),
+        ):
+            yield GaugeMetricFamily(f"raftq_worker_{name}", text, value)
+        running = GaugeMetricFamily(
+            "raftq_worker_jobs_running", "Handlers that are running.", labels=["queue"]
+        )
+        stuck = GaugeMetricFamily(
+            "raftq_worker_jobs_stuck", "Overdue handlers that cannot be stopped.", labels=["queue"]
+        )
+        ended = CounterMetricFamily(
+            "raftq_worker_jobs", "Handler calls that have ended.", labels=["queue", "outcome"]
+        )
+        durations = HistogramMetricFamily(
+            "raftq_worker_job_seconds", "Duration of handler calls.", labels=["queue"]
+        )
+        bounds = [*(str(bound / SECOND_US) for bound in BOUNDS_MICROS), "+Inf"]
+        for queue, jobs in health.queues.items():
+            running.add_metric([queue], jobs.running)
+            stuck.add_metric([queue], jobs.stuck)
+            for outcome, count in jobs.ended.items():
+                ended.add_metric([queue, outcome], count)
+            buckets = list(zip(bounds, accumulate(jobs.durations.counts), strict=True))
+            durations.add_metric([queue], buckets, jobs.durations.sum_micros / SECOND_US)
+        yield from (running, stuck, ended, durations)
