@@ -5,6 +5,7 @@ import random
 import time
 from contextlib import suppress
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any, Final
 
 from django.utils import timezone
@@ -13,7 +14,7 @@ from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.contrib.django.api import base, normalize_json, signals
 from raftq.contrib.django.backend import RaftqBackend
-from raftq.contrib.django.declared import find_task
+from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.messages import Call, from_seconds
 from raftq.contrib.django.results import WAIT_SECONDS, record_of, task_error
 
@@ -23,7 +24,9 @@ _UNKNOWN_DELAY_MAX: Final = 30.0
 class Attempt:
     """A receiver's error is only logged, because it must not run a task again that has succeeded.
 
-    `time_limit` applies unless the task has its own. Raises: UnknownTask.
+    `time_limit` applies unless the task has its own.
+
+    Raises: UnknownTask, or whatever importing the task's module raises.
     """
 
     def __init__(
@@ -37,9 +40,27 @@ class Attempt:
         self._backend, self._call, self._message = backend, call, message
         self._began, self._time_limit = time.monotonic(), time_limit
         self._has_ended = False
-        now = timezone.now()
-        self.result = base.TaskResult(
-            task=self._task(),
+        try:
+            task = _variant(find_task(call.task), self._attributes())
+        except Exception as error:
+            delay = unknown_task_delay(call, message, backend.settings.unknown_task_timeout)
+            if backend.settings.results and not (delay and isinstance(error, UnknownTask)):
+                # The site may have the task that this worker cannot load.
+                task = SimpleNamespace(module_path=call.task, **self._attributes())
+                self.result = replace(
+                    self._running(task, worker_id),
+                    status=base.TaskResultStatus.FAILED,
+                    errors=[task_error(error)],
+                    finished_at=timezone.now(),
+                )
+                self._store()
+            raise
+        self.result = self._running(task, worker_id)
+
+    def _running(self, task: Any, worker_id: str) -> Any:
+        call, message, now = self._call, self._message, timezone.now()
+        return base.TaskResult(
+            task=task,
             id=call.id or _derived_id(message),
             status=base.TaskResultStatus.RUNNING,
             enqueued_at=from_seconds(message.timestamp),
@@ -48,25 +69,22 @@ class Attempt:
             finished_at=None,
             args=call.args,
             kwargs=call.kwargs,
-            backend=backend.alias,
+            backend=self._backend.alias,
             errors=[],
             # Django counts attempts by this list. The earlier workers are not known.
             worker_ids=[*["unknown"] * message.failures, worker_id],
         )
 
-    def _task(self) -> Any:
+    def _attributes(self) -> dict[str, Any]:
         call, message = self._call, self._message
-        task = find_task(call.task)
         # The timestamp of a schedule's message is the time that it stands for.
         due = message.timestamp if _is_tick(message) else call.run_after
-        variant = {
+        return {
             "backend": self._backend.alias,
             "queue_name": message.queue.removeprefix(self._backend.settings.queue_prefix),
             "priority": call.priority,
             "run_after": None if due is None else from_seconds(due),
         }
-        is_same = all(getattr(task, name) == value for name, value in variant.items())
-        return task if is_same else replace(task, **variant)
 
     def start(self) -> None:
         self._report(signals.task_started)
@@ -95,7 +113,7 @@ class Attempt:
 
     def _store(self) -> None:
         backend, message = self._backend, self._message
-        options, record = backend.settings.of(self.result.task), record_of(self.result, self._call)
+        options, record = backend.settings.of_call(self._call), record_of(self.result, self._call)
         record.delivery_count, wait = message.delivery_count, WAIT_SECONDS
         if record.status == base.TaskResultStatus.FAILED:
             limits = options.delivery_limit, backend.cluster.delivery_limit(record.queue_name)
@@ -131,6 +149,11 @@ def unknown_task_delay(call: Call, message: BaseMessage, timeout: float) -> floa
     # Not by the age: a task that has waited in a backlog should find a newer worker soon.
     delay = min(message.delivery_count / 2, _UNKNOWN_DELAY_MAX)
     return delay * random.uniform(0.5, 1)
+
+
+def _variant(task: Any, attributes: dict[str, Any]) -> Any:
+    is_same = all(getattr(task, name) == value for name, value in attributes.items())
+    return task if is_same else replace(task, **attributes)
 
 
 def _is_tick(message: BaseMessage) -> bool:

@@ -68,6 +68,9 @@ def queue_problems(alias: str, options: Options, name: str, queue: QueueSummary)
             'queue with "ordering": "key"'
         )
     limit = queue.config.get("delivery_limit", OPTIONS["delivery_limit"].default)
-    for task in tasks_of(alias):
-        if task.queue_name == name and 0 < limit < (own := options.of(task).delivery_limit or 0):
-            yield f"has a delivery_limit of {limit}, so {task.module_path} cannot have its {own}"
+    for task in (each for each in tasks_of(alias) if each.queue_name == name):
+        own, path = options.of(task), task.module_path
+        if 0 < limit < (own.delivery_limit or 0):
+            yield f"has a delivery_limit of {limit}, so {path} cannot have its {own.delivery_limit}"
+        if own.dedup_id and not queue.config.get("dedup_window_us"):
+            yield f"has no dedup_window, so it refuses {path}, which has a dedup_id"
