@@ -10,6 +10,7 @@ import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import yaml
@@ -40,6 +41,7 @@ def test_the_numbers_of_the_example_agree():
     options = dict(each.split("=") for each in ARGS[2:])
     assert options["--concurrency"] == TRIGGER["threshold"]
     assert int(options["--shutdown-timeout"][:-1]) + 5 < POD["terminationGracePeriodSeconds"]
+    assert options["--admin-listen"] == f"[::]:{POD['containers'][0]['ports'][0]['containerPort']}"
     assert SCALED["spec"]["scaleTargetRef"]["name"] == DEPLOYMENT["metadata"]["name"]
 
 
@@ -111,12 +113,19 @@ def test_the_query_follows_a_real_worker_through_a_failover(tmp_path):
         wait_for(QUERY, 30)
         started = time.time()
         (tmp_path / "tasks.py").write_text(TASKS)
-        command = [sys.executable, "-m", "raftq", *ARGS, "--json"]
+        [admin] = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 1))
+        # The handlers wait through the whole test, and the port must be a free one.
+        own = ["--json", "--max-handling-time=1h", f"--admin-listen={admin}"]
+        command = [sys.executable, "-m", "raftq", *ARGS, *own]
         environment = os.environ | {"RAFTQ_URL": url}
         worker = subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE)
         stack.enter_context(worker)
         stack.callback(worker.kill)
         wait_for("sum(raftq_queue_in_flight) >= bool 8", 1)
+        for probe in ("livenessProbe", "readinessProbe"):
+            path = POD["containers"][0][probe]["httpGet"]["path"]
+            with build_opener(ProxyHandler({})).open(f"http://{admin}{path}") as response:
+                assert response.status == 200
 
         leading = 'topk(1, raftq_queue_depth{queue="pictures"})'
         [leader] = api("query", {"query": leading})["result"]
