@@ -251,7 +251,7 @@ class FederatedConsumer(Generic[AnyFederated]):
             finally:
                 self._readers -= 1
                 for consumer in self._parts.values():  # A lost race is no caller that gave up.
-                    consumer.feed.is_polled = is_polled
+                    consumer.feed.caller_left(gave_up=is_polled)
                 self._share()
             for member in gone:
                 self._drop_part(member)

@@ -42,7 +42,7 @@ class PolledParts(FederatedConsumer[Any]):
         raise ConnectionFailed(f"no part of queue {self._queue!r} is available")
 
     def _created(self, consumer: Consumer[Any]) -> None:
-        consumer.feed.is_available = False
+        consumer.feed.set_available(False)
         consumer.join(self._scheduler, self._schedule)
 
     def _forget(self, consumer: Consumer[Any]) -> None:
@@ -52,7 +52,7 @@ class PolledParts(FederatedConsumer[Any]):
     def _share(self) -> None:
         active = [consumer for _, consumer in self._active]
         for consumer in [*self._parts.values(), *self._former]:
-            consumer.feed.is_available = consumer in active
+            consumer.feed.set_available(consumer in active)
         self._schedule()
 
     def review(self) -> None:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.client.consuming.feed import TICK_US, Feed
+from raftq.client.consuming.feed import TICK_US, Feed, Role
 from raftq.client.consuming.scheduler import Scheduler, share_readers
 from raftq.client.transport.queue_info import QueueInfo
 
@@ -33,7 +33,7 @@ class Worker:
 
     def feed(self, name="q", *, prefetch=None, prefetch_bytes=10**6, **config):
         feed = Feed(name, lambda: self.clock.now, prefetch, prefetch_bytes)
-        feed.is_worker = True
+        feed.set_role(Role.WORKER)
         feed.configure(QueueInfo(name, 1, (1,), config, 1))
         self.scheduler.feeds.append(feed)
         return feed
@@ -84,7 +84,7 @@ def test_a_reserved_slot_is_kept_until_the_receive_ends_or_takes_too_long():
 
 def test_a_feed_that_has_no_room_does_not_forget_its_backlog():
     worker = Worker(2)
-    full, _ = worker.feed("full", prefetch_bytes=100), worker.feed("other")
+    full, _ = worker.feed("full", prefetch=10, prefetch_bytes=100), worker.feed("other")
     worker.deliver(full, Item(b"hot", size=60), Item(b"hot", size=60))
     worker.report(full, True)
     worker.wait(20)
@@ -124,7 +124,7 @@ def test_a_suspect_of_a_lost_cluster_holds_up_nothing():
     worker.deliver(lost, Item(suspicion=2))
     (waiting,) = worker.deliver(healthy, Item())
     assert waiting not in worker.running
-    lost.is_available = False
+    lost.set_available(False)
     worker.decide()
     assert waiting in worker.running
 
@@ -142,5 +142,5 @@ def test_a_consumer_that_waits_for_a_suspect_reserves_no_slot():
     held, other = (Worker(1).feed(delivery_rate=5) for _ in range(2))
     held.report(True)
     other.report(True)
-    held.is_held = True
+    held.set_held(True)
     assert share_readers([held, other], 2) == {held: 0, other: 2}

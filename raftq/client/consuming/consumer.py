@@ -28,7 +28,7 @@ from typing import Final, Generic, Self, Unpack
 from raftq.client import tracing
 from raftq.client.consuming.acks import Acks
 from raftq.client.consuming.auto_ack import acknowledge_ahead
-from raftq.client.consuming.feed import TICK_US, Feed
+from raftq.client.consuming.feed import TICK_US, Feed, Role
 from raftq.client.consuming.flow import Demand, Flow
 from raftq.client.consuming.keep_alive import KeepAlive
 from raftq.client.consuming.receive import Receiver
@@ -67,6 +67,9 @@ YIELD_ITERATIONS: Final = 10
 
 REVOKE_SECONDS: Final = 1.0
 """How long closing waits to hear what its credit was used for. Later messages are requeued anyway."""
+
+_REQUEUE_SKIPPED_SECONDS: Final = 5.0
+"""Longer than an election. After that, a group that is down no longer holds up fetching from others."""
 
 
 class Consumer(DirectSettler, Generic[AnyMessage]):
@@ -140,6 +143,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             settling,
             self._unacked,
             self._buffer,
+            self.feed.skipped,
             on_lost=self._wake_fetcher,
             on_extended=self._wake,
         )
@@ -189,7 +193,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         else:
             self._handling_us = self._handling_us or info.max_handling_us
             self._scheduler.isolation_us = self._visibility_us
-            self.feed.keeps_one = not self._auto_ack
+            self.feed.set_role(Role.AUTO_ACK if self._auto_ack else Role.ITERATOR)
         self.feed.configure(info)
         receiver.turns.count_held = self._unacked.by_group
         self._keep_alive.begin(self._visibility_us)
@@ -244,6 +248,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 await self._acks.settle()
                 with suppress(StaleReceipt):
                     await self._settling.settle(runs_of(unused), NACK, count=False)
+                self.feed.skipped.release()
+                await self._requeue_skipped()
                 if failure is not None and self._unacked.count == 1:
                     reason = sendable(str(failure) or type(failure).__name__)
                     await self._settling.settle(self._unacked.runs(), NACK, reason=reason)
@@ -342,9 +348,9 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             raise InvalidArgument("the consumer is not open; use `async with` or `with`")
         self._check_loop()
         self._readers += 1
-        self.feed.is_polled = False
-        if self.feed.is_stalled:
-            self.feed.is_stalled = False
+        was_stalled = self.feed.is_stalled
+        self.feed.caller_waits()
+        if was_stalled:
             self.changed()
         try:
             self._collect()
@@ -367,7 +373,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                     self._wake_reader.clear()
                     await self._wake_reader.wait()
         except asyncio.CancelledError:
-            self.feed.is_polled = True
+            self.feed.caller_left(gave_up=True)
             raise
         finally:
             self._readers -= 1
@@ -399,8 +405,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     def join(self, scheduler: Scheduler, changed: Callable[[], None]) -> None:
         """Internal, before `open`: a worker takes the messages from its scheduler, and times them."""
-        self._scheduler, self.changed, self.feed.is_worker = scheduler, changed, True
-        self.feed.fetches_ahead = scheduler.fetches_ahead
+        self._scheduler, self.changed = scheduler, changed
+        self.feed.set_role(Role.WORKER if scheduler.fetches_ahead else Role.WORKER_WITHOUT_PREFETCH)
         scheduler.feeds.append(self.feed)
 
     def review(self, slots: int | None = None) -> None:
@@ -464,6 +470,18 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         if messages:
             self._unacked.end(messages)
             self._settling.requeue(runs_of(messages), delay_us)
+
+    async def _requeue_skipped(self) -> None:
+        """Wait for the commit, so that the next receive gets them before later messages."""
+        while runs := self.feed.skipped.take_due():
+            try:
+                with suppress(RaftqError):
+                    with suppress(StaleReceipt):
+                        seconds = _REQUEUE_SKIPPED_SECONDS
+                        await self._settling.settle(runs, NACK, count=False, seconds=seconds)
+                    runs = {}
+            finally:
+                self._settling.requeue(runs)
 
     def _options_changed(self, info: QueueInfo) -> None:
         pace = self.feed.pace
@@ -588,15 +606,19 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                         visibility_us=self._visibility_us,
                         prefetch=True,
                     )
+                    if feed.skipped.count:
+                        self._flow.assume_ready()
                     await self._reconnect.run(run_flow)
         except Exception as error:  # Any error must end the iteration.
             self._fail(error)
 
     async def _take(self, receiver: Receiver[AnyMessage], *, existing: bool) -> None:
         self._report(True)
+        await self._requeue_skipped()
         while not (wanted := self.feed.wanted()):
             self._room.clear()
             await self._room.wait()
+            await self._requeue_skipped()
         self._room.set()
         if not self.is_open:
             return
@@ -613,7 +635,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._accept(messages, self._clock.monotonic() - begun)
             if self.feed.pace:
                 receiver.turns.update()
-        self._report(False)  # The flow's watches will tell.
+        self._report(self.feed.skipped.count > 0)  # The flow will tell.
 
     def _accept(self, messages: list[AnyMessage], took_us: int) -> None:
         if not self.is_open:
@@ -623,6 +645,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._gate.review(messages)
         self._requeue(self.feed.delivered(messages, took_us))
         self._wake()
+        if overshoot := self._scheduler.overshoot(self.feed):
+            self._requeue(overshoot)
         self._loop.call_soon(self._accepted)
 
     def _accepted(self) -> None:
@@ -641,10 +665,13 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         return self.prefetch > 0 and not (self.error or self._unacked.count or self.feed.is_idle())
 
     def _wake_fetcher(self) -> None:
-        if self._flow is not None:
+        if self._flow is None:
+            if not self._room.is_set() and (self.feed.skipped.due or self.feed.wanted()):
+                self._room.set()
+        elif self.feed.skipped.due:
+            self._flow.end()
+        else:
             self._flow.wake()
-        elif not self._room.is_set() and self.feed.wanted():
-            self._room.set()
 
     # --- Overdue messages and auto_ack -----------------------------------------------------------
 
@@ -663,7 +690,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             limit = self._clock.monotonic() - self._handling_us
             runs = self._unacked.take_overdue(limit)
             if runs and not self._readers and self._last_taken < limit:
-                self.feed.is_stalled = True
+                self.feed.stall()
                 self._requeue(self.feed.surplus())
                 self._apply()
             with suppress(RaftqError):  # It is no longer extended, so it expires.

@@ -8,14 +8,20 @@ The scheduler (`scheduler.py`) says for how many slots a feed fetches. It fetche
 
 A worker that wants nothing fetched ahead treats each queue as a limited one, and so reserves slots.
 
+Once a worker's messages have all waited for their keys for half a second, it *searches*: it fetches
+on, and skips what it has no room for (`skipped.py`). At the end of the queue it offers some of those
+to other workers, and leaves them there for another half second.
+
 Like the scheduler, it does no I/O and sets no timer.
 """
 
 from collections.abc import Callable
+from enum import Enum, auto
 from typing import Final, Generic
 
-from raftq.client.consuming.pace import UNLIMITED, Pace, pace_of
+from raftq.client.consuming.pace import UNLIMITED, Pace, pace_of, skip_limit
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH, HandlingRate, PrefetchBuffer
+from raftq.client.consuming.skipped import SkippedMessages
 from raftq.client.consuming.unacked import UnackedMessages
 from raftq.client.message import AnyMessage
 from raftq.client.transport.queue_info import QueueInfo
@@ -28,10 +34,39 @@ _PATIENCE_HORIZONS: Final = 2
 _SURPLUS_TICKS: Final = 2
 """The patience for a message that was sent to an idle worker just as its last slot was taken."""
 
+_SEARCH_GROWTH: Final = 4
+_OFFER_FACTOR: Final = 32
+"""An offer is at most this many times what the worker itself has started recently."""
+_PROMPT_OFFERS: Final = 3
+_OFFER_TICKS_MAX: Final = 75
+"""Messages that keep coming back are offered less and less often, down to this interval."""
+
+
+class Role(Enum):
+    """Who takes a feed's messages."""
+
+    ITERATOR = auto()
+    """Its application is known to be idle when it holds no message."""
+    AUTO_ACK = auto()
+    WORKER = auto()
+    WORKER_WITHOUT_PREFETCH = auto()
+
+
+class Blocker(Enum):
+    """What all buffered messages wait for."""
+
+    KEYS = auto()
+    SUSPECTS = auto()
+    """At least one needs a process to itself, and other suspects have those."""
+
+
+_WORKERS: Final = (Role.WORKER, Role.WORKER_WITHOUT_PREFETCH)
+
 
 class Feed(Generic[AnyMessage]):
     """The messages that one consumer holds, and its demand for more.
 
+    Others read its fields, and change them only through the methods for events.
     A method that returns messages has taken them out of the buffer, and the caller requeues them.
     """
 
@@ -41,18 +76,15 @@ class Feed(Generic[AnyMessage]):
         self.queue = queue
         self.buffer = PrefetchBuffer[AnyMessage]()
         self.unacked = UnackedMessages()
+        self.skipped = SkippedMessages()
         self.rate = HandlingRate(now)
         self._now = now
         self._prefetch_bytes = prefetch_bytes
         self.set_prefetch(prefetch)
         self.pace: Pace | None = None
-        self.is_limited = False
         self.is_by_key = False
-        self.is_worker = False
-        self.fetches_ahead = True
-        self.keeps_one = False
-        """Its application is known to be idle when it holds no message."""
-        self.is_polled = False
+        self._role = Role.ITERATOR
+        self._is_polled = False
         """The last caller gave up waiting, and the next one may too."""
         self.slots = 0
         """How many slots it fetches for. Negative if messages that it passed on still wait for one."""
@@ -61,16 +93,15 @@ class Feed(Generic[AnyMessage]):
         """The slots that no other feed may use until this one's receive has ended."""
         self.is_shared = False
         """Other feeds compete for its slots."""
-        self.is_contended = False
+        self._is_contended = False
         """One of them has messages. A limited feed, whose own go first, then fetches nothing ahead."""
         self.has_supply = False
         """The queue is thought to have messages, and they come without waiting."""
-        self.is_blocked = False
-        """Every buffered message waits for its key."""
+        self.blocker: Blocker | None = None
         self.is_stalled = False
         """Its handlers hang, so it holds nothing for them."""
         self.is_available = True
-        self.is_held = False
+        self._is_held = False
         """A suspect that runs alone keeps its callers waiting."""
         self.served_at = 0
         self.ahead = 0
@@ -78,22 +109,56 @@ class Feed(Generic[AnyMessage]):
         self._waited: dict[AnyMessage, int] = {}
         self._supply_ticks = 0
         self.ticks = 0
+        self._skip_limit = 0
+        self._blocked_ticks = 0
+        """Since its last offer, or since its buffer was empty."""
+        self._search_size = 0
 
-    # --- Events ------------------------------------------------------------------------------
+    @property
+    def is_worker(self) -> bool:
+        return self._role in _WORKERS
+
+    @property
+    def is_limited(self) -> bool:
+        return self.pace is not None and self.pace.is_limited
+
+    # --- Events of the consumer --------------------------------------------------------------
+
+    def set_role(self, role: Role) -> None:
+        """Call this before `configure`."""
+        self._role = role
 
     def set_prefetch(self, prefetch: int | None) -> None:
         self.prefetch = DEFAULT_PREFETCH if prefetch is None else prefetch
         self.is_automatic = prefetch is None
+        self.skipped.release()
+
+    def set_available(self, is_available: bool) -> None:
+        """Its part of a federated queue has come into use, or gone out of it."""
+        self.is_available = is_available
+
+    def caller_waits(self) -> None:
+        self._is_polled = self.is_stalled = False
+
+    def caller_left(self, *, gave_up: bool) -> None:
+        self._is_polled = gave_up
+
+    def stall(self) -> None:
+        """All its handlers are overdue."""
+        self.is_stalled = True
+        self.skipped.release()
 
     def configure(self, info: QueueInfo) -> list[AnyMessage]:
         """The queue's options are known, and may have changed."""
         pace, before = pace_of(info), self.pace
-        if not self.fetches_ahead:
+        if self._role is Role.WORKER_WITHOUT_PREFETCH:
             pace = (pace or UNLIMITED)._replace(is_limited=True, ahead_max=0)
-        self.is_by_key, self.is_limited = info.is_by_key, bool(pace and pace.is_limited)
         if pace and pace.is_scarce and self.is_worker:
             pace = pace._replace(ahead_max=0)
-        self.pace, self.is_blocked = pace, self.is_blocked and pace == before
+        self.pace, self.is_by_key = pace, info.is_by_key
+        self._skip_limit = skip_limit(info) if self.is_worker else 0
+        if pace != before:
+            self.blocker = None
         if pace is None or pace == before:
             return []
         self.ahead = min(self.rate.briefly(self.rate.recent()), pace.ahead_max)
@@ -104,22 +169,65 @@ class Feed(Generic[AnyMessage]):
         self.rate.fetched(took_us)
         self.unacked.add(messages)
         self.buffer.pending += messages
-        self.is_blocked, self.reserved, self.served_at = False, 0, self._now()
+        self.blocker, self.reserved, self.served_at = None, 0, self._now()
         if self.is_shared and not (took_us or self.ahead) and len(self.buffer) == len(messages):
             self._waited = dict.fromkeys(messages, self._patience() - _SURPLUS_TICKS)
-        if self.pace and len(messages) > self.slots_peak + self.pace.ahead_max:
+        if self.skipped.count or self._is_searching():
+            self._skip(messages)
+        elif self.pace and len(messages) > self.slots_peak + self.pace.ahead_max:
             return self._keep(self.slots + self.ahead)  # They were asked for before the limit.
         return self.surplus()
-
-    def fetch_for(self, slots: int, free: int) -> None:
-        """It gets this many of the free slots."""
-        self.slots = slots
-        if free > 0:
-            self.slots_peak, self.is_stalled = max(self.slots_peak, free), False
 
     def report(self, has_supply: bool) -> None:
         """The queue has notified it, or a receive has ended. No receive for its slots is in flight."""
         self.has_supply, self.reserved, self._supply_ticks = has_supply, 0, 0
+        if not has_supply:
+            self._search_size = 0
+
+    # --- Events of the scheduler -------------------------------------------------------------
+
+    def started(self, message: AnyMessage) -> None:
+        self.buffer.pending.remove(message)
+        self.rate.taken += 1
+        self.served_at = self._now()
+        if self.skipped.count:
+            self.skipped.started(message)
+        elif not self.buffer.pending:
+            self._blocked_ticks = 0
+
+    def block(self, blocker: Blocker) -> None:
+        """A slot is free, but no buffered message can start."""
+        self.blocker = blocker
+
+    def handler_ended(self, *, frees_key: bool) -> None:
+        """Any handler of its worker has ended."""
+        self.is_stalled = False
+        if frees_key or self.blocker is Blocker.SUSPECTS:
+            self.blocker = None
+
+    def share(self, reserve: int) -> None:
+        """It competes with other feeds. If it is limited, it reserves this many more slots."""
+        self.is_shared = True
+        self.reserved += reserve * self.is_limited
+
+    def stop_sharing(self) -> None:
+        self.is_shared, self.reserved = False, 0
+
+    def set_contended(self, is_contended: bool) -> None:
+        self._is_contended = is_contended
+
+    def set_held(self, is_held: bool) -> None:
+        self._is_held = is_held
+
+    def fetch_for(self, slots: int, free: int) -> None:
+        """It gets this many of the free slots."""
+        if self._is_held:
+            slots = free = 0
+        if self._is_held or not self.is_available:
+            self.reserved = 0
+        self.slots = slots
+        if free > 0:
+            self.slots_peak, self.is_stalled = max(self.slots_peak, free), False
 
     def tick(self, movable: list[AnyMessage]) -> list[AnyMessage]:
         """Time has passed. `movable` are the buffered messages that another consumer could start.
@@ -128,6 +236,10 @@ class Feed(Generic[AnyMessage]):
         """
         patience = self._patience()
         self.ticks += 1
+        if self.skipped.count:
+            self._review_skipped()
+        if self.blocker or self.skipped.count:
+            self._blocked_ticks += 1
         if self.keeps_slot() and self.wanted():
             self._supply_ticks += 1
             if self._supply_ticks >= patience:  # Its group does not respond.
@@ -140,8 +252,9 @@ class Feed(Generic[AnyMessage]):
 
     def _least(self) -> int:
         """One message is kept for a caller that will not wait, unless that could waste a limit."""
-        is_unused = self.keeps_one and not self.is_shared and self.unacked.count <= len(self.buffer)
-        return int((self.is_polled or is_unused) and not self.is_limited)
+        is_alone = self._role is Role.ITERATOR and not self.is_shared
+        is_unused = is_alone and self.unacked.count <= len(self.buffer)
+        return int((self._is_polled or is_unused) and not self.is_limited)
 
     def _patience(self) -> int:
         return _PATIENCE_HORIZONS * self.rate.horizon_us // TICK_US
@@ -155,15 +268,69 @@ class Feed(Generic[AnyMessage]):
         buffered = self.buffer.recall()
         return [buffered.pop() for _ in range(len(buffered) - max(messages, 0))][::-1]
 
+    # --- Searching behind busy keys ----------------------------------------------------------
+
+    def _is_searching(self) -> bool:
+        if self._blocked_ticks < self._patience() or not self.is_automatic:
+            return False
+        return self.skipped.count < self._skip_limit and not self.skipped.is_full()
+
+    def _skip(self, arrived: list[AnyMessage]) -> None:
+        skipped, before = self.skipped, self.skipped.count
+        if not before and self._has_room() and len(self.buffer) <= self._blocked_max():
+            self._search_size = 0 if self.pace else len(self.buffer)
+            return
+        skipped.arrived(arrived)
+        ahead = min(self.rate.recent(), self.pace.ahead_max if self.pace else self.prefetch)
+        keys = len({message.key for message in self.buffer.pending})
+        self._skip_beyond(max(min(self.slots_peak + ahead, self.prefetch // (2 * keys)), 1))
+        if self._is_full():
+            self._skip_beyond(1)
+        skipped.recount(self.buffer.pending)
+        self._search_size = _SEARCH_GROWTH * (skipped.count - before)
+
+    def _skip_beyond(self, quota: int) -> None:
+        if leaving := self.skipped.skip(self.buffer.pending, quota):
+            self.unacked.end(self.buffer.remove(set(leaving).__contains__))
+
+    def _review_skipped(self) -> None:
+        skipped = self.skipped
+        skipped.recount(self.buffer.pending, is_drained=not self.has_supply)
+        pause = min(2 * max(skipped.deliveries() - _PROMPT_OFFERS, 0), _OFFER_TICKS_MAX)
+        is_under_way = self.has_supply and self.slots > 0 and self._is_searching()
+        if skipped.count > 2 * self._skip_limit or not (self.is_automatic and self.is_available):
+            skipped.release()
+        elif self._blocked_ticks >= self._patience() + pause and not is_under_way:
+            skipped.offer(min(_OFFER_FACTOR * (self.rate.recent() + 1), self.prefetch))
+            self._blocked_ticks = 0
+
+    def _wanted_past(self) -> int | None:
+        """How many messages to fetch from behind those that wait; None if it must skip none."""
+        if not self.blocker or self.is_stalled or not self.is_automatic:
+            return None
+        if self.blocker is Blocker.SUSPECTS and not self._has_room():
+            return None
+        if self._is_searching():
+            size = max(self._search_size, self.skipped.missing(), self.slots, 1)
+            return min(size, self.prefetch, self._skip_limit - self.skipped.count)
+        return min(self.skipped.missing(), self.prefetch) if self.skipped.count else None
+
+    def may_overshoot(self) -> bool:
+        """Whether a search may bring more messages than it has slots for, and must not keep them."""
+        is_exact = self._role is Role.WORKER_WITHOUT_PREFETCH
+        return is_exact and (self.skipped.count > 0 or self._is_searching())
+
     # --- Its demand, which ignores the receives in flight ----------------------------------------
 
     def wanted(self) -> int:
         """How many messages to fetch now; 0 while a larger fetch later is better."""
+        if self.blocker and self.slots > 0 and (past := self._wanted_past()) is not None:
+            return past
         room = self.prefetch - self.unacked.count
         if room <= 0 or self.is_stalled:
             return 0
         slots, buffered = self.slots, len(self.buffer)
-        is_blocked = slots > 0 and self.is_blocked
+        is_blocked = slots > 0 and self.blocker
         is_early = 2 * room < self.prefetch or (self.is_automatic and 2 * buffered > self.ahead)
         if is_early and buffered > slots and not (is_blocked or self.pace):
             return 0
@@ -185,10 +352,10 @@ class Feed(Generic[AnyMessage]):
 
     def _wanted_at(self, pace: Pace) -> int:
         slots, buffered = self.slots, len(self.buffer) + self.buffer.acknowledged()
-        if slots > 0 and self.is_blocked:
+        if slots > 0 and self.blocker:
             # A message that waits for its key gets the slot of the handler that has the key.
             return min(slots, self._blocked_max() - buffered)
-        most = 0 if self.is_contended and pace.is_limited else pace.ahead_max
+        most = 0 if self._is_contended and pace.is_limited else pace.ahead_max
         self.ahead = min(self.rate.briefly(self._recent()), most)
         is_early = 2 * (buffered - slots) > self.ahead
         return 0 if is_early else slots + self.ahead - buffered
@@ -200,6 +367,8 @@ class Feed(Generic[AnyMessage]):
 
     def room(self) -> int:
         """The most messages that may arrive."""
+        if self.blocker and self.slots > 0 and (past := self._wanted_past()) is not None:
+            return past
         room = 0 if self.is_stalled else self.prefetch - self.unacked.count
         if self.pace and not self.pace.ahead_max:
             return max(min(room, self._wanted_at(self.pace)), 0)
@@ -211,9 +380,12 @@ class Feed(Generic[AnyMessage]):
     def _is_full(self) -> bool:
         return self.unacked.bytes + self.wanted_bytes() > self._prefetch_bytes
 
+    def _has_room(self) -> bool:
+        return self.unacked.count < self.prefetch and not self._is_full()
+
     def is_idle(self) -> bool:
         """Whether a slot waits for a message."""
-        return self.slots > (0 if self.is_blocked else len(self.buffer))
+        return self.slots > (0 if self.blocker else len(self.buffer))
 
     def is_ahead(self) -> bool:
         """Whether its demand was sized by the recent rate, which will not hold for long."""
@@ -225,15 +397,16 @@ class Feed(Generic[AnyMessage]):
 
     def is_awaited(self) -> bool:
         """Whether it would fill a slot with one receive, and cannot fill it otherwise."""
-        if not self.has_supply or self.is_stalled or self.is_held:
+        if not self.has_supply or self.is_stalled or self._is_held:
             return False
         is_empty = not (self.buffer or self.buffer.acknowledged())
         return self.unacked.count < self.prefetch if is_empty else self.can_look_past()
 
     def can_look_past(self) -> bool:
         """Whether its messages all wait for their keys, and it has room for others."""
-        has_room = self.unacked.count < self.prefetch and len(self.buffer) < self._blocked_max()
-        return self.is_blocked and has_room and not self._is_full()
+        if (past := self._wanted_past()) is not None:
+            return past > 0
+        return bool(self.blocker) and self._has_room() and len(self.buffer) < self._blocked_max()
 
     def keeps_slot(self) -> bool:
         """Whether it keeps a slot from other feeds."""

@@ -246,6 +246,11 @@ class Flow(Generic[AnyMessage]):
             self._is_planning = True
             self._start(self._plan())
 
+    def assume_ready(self) -> None:
+        """Before `run`: take from every group, without waiting for a notification."""
+        for lane in self._lanes.values():
+            lane.is_ready = True
+
     def _unwatched(self) -> list[_Lane]:
         standing = self._watches.standing
         return [it for group, it in self._lanes.items() if not (it.is_ready or group in standing)]

@@ -13,6 +13,7 @@ from typing import Final, Generic
 from raftq.client.consuming.acks import receipts_in
 from raftq.client.consuming.prefetch import PrefetchBuffer
 from raftq.client.consuming.settle import Runs, Settling
+from raftq.client.consuming.skipped import SkippedMessages
 from raftq.client.consuming.unacked import UnackedMessages
 from raftq.client.message import AnyMessage
 from raftq.client.ports import SECOND_US
@@ -33,6 +34,7 @@ class KeepAlive(Generic[AnyMessage]):
         settling: Settling,
         unacked: UnackedMessages,
         buffer: PrefetchBuffer[AnyMessage],
+        skipped: SkippedMessages,
         *,
         on_lost: Callable[[], None],
         on_extended: Callable[[], None],
@@ -41,6 +43,7 @@ class KeepAlive(Generic[AnyMessage]):
         self._now = settling.clock.monotonic
         self._unacked = unacked
         self._buffer = buffer
+        self._skipped = skipped
         self._on_lost = on_lost
         self._on_extended = on_extended
         self._visibility_us = 0
@@ -83,6 +86,7 @@ class KeepAlive(Generic[AnyMessage]):
             extended_at = now
             self._expect_extension(now)
             runs = self._unacked.runs()
+            self._skipped.add_deliveries(runs)
             await asyncio.gather(
                 *(self._extend({target: items}, pause) for target, items in runs.items())
             )
@@ -101,6 +105,7 @@ class KeepAlive(Generic[AnyMessage]):
             await self._settling.settle(runs, EXTEND, time_us=self._visibility_us, seconds=seconds)
         except StaleReceipt as error:
             self._unacked.lose(receipts_in(error))
+            self._skipped.lose(receipts_in(error))
             self._buffer.remove(lambda message: not self._unacked.holds(message))
             self._on_lost()
         except RaftqError:

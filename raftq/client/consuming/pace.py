@@ -8,6 +8,7 @@ import math
 from typing import Final, NamedTuple
 
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.limits import MAX_IN_FLIGHT_MESSAGES
 from raftq.rates import parse_rate
 
 _AHEAD_MAX: Final = 500
@@ -74,6 +75,17 @@ def pace_of(info: QueueInfo) -> Pace | None:
         limits_keys=bool(slots_per_key),
         is_one_by_one=bool(limits) and info.is_by_key and slots_per_key != 1,
     )
+
+
+def skip_limit(info: QueueInfo) -> int:
+    """How many messages of busy keys a worker may skip. They stay in flight, and are delivered again."""
+    config, pace = info.config, pace_of(info)
+    if config.get("ordering", "arrival") != "arrival" or config.get("priorities", 1) > 1:
+        return 0  # Skipped messages come back in the order of their offsets.
+    if pace is None:
+        return MAX_IN_FLIGHT_MESSAGES
+    has_tenants = pace.limits_keys or pace.key_slots > 1
+    return 0 if has_tenants or config.get("delivery_rate") else pace.ahead_max
 
 
 def _burst(rate: int | str | None, burst: int | None) -> int:

@@ -10,7 +10,7 @@ it returns. The rules that users rely on are in the guide to workers. They follo
 3. A message that has waited half a second goes back, unless it waits for its key (`Feed.tick`).
 4. A handler keeps its key and its slot until it ends, even if it is overdue.
 5. A suspect that must run alone waits for the other handlers, and nothing else starts until it ends.
-   Where handlers have processes of their own, the pool isolates it instead.
+   Where handlers have processes of their own, the pool isolates it instead, once it `admits` it.
 """
 
 from collections import Counter, defaultdict
@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from raftq.client.consuming.feed import TICK_US, Feed
+from raftq.client.consuming.feed import TICK_US, Blocker, Feed
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.wire.requests import ISOLATE
@@ -32,6 +32,9 @@ _QUICK_US: Final = 10_000
 
 _OFFERS_MAX: Final = 2
 """How often messages that wait for their key are offered to other workers."""
+
+_SUSPECT_DELIVERIES_MAX: Final = 4
+"""Likewise for a suspect that waits for a process. Many requeues would erase the crash from its history."""
 
 _OVERDUE_TICKS: Final = 5
 _OVERDUE_DOUBLINGS_MAX: Final = 4
@@ -70,7 +73,7 @@ def share_slots(
 ) -> dict[Feed[Any], int]:
     """Rule 2: for how many of the free slots each feed fetches. The lowest rank is served first."""
     if len(feeds) == 1:
-        feeds[0].is_shared, feeds[0].reserved = False, 0
+        feeds[0].stop_sharing()
         return {feeds[0]: free}
     spare = free - sum([feed.reserved for feed in feeds])
     awaited = sorted(filter(Feed.is_awaited, feeds), key=rank)
@@ -78,9 +81,8 @@ def share_slots(
     for position, feed in enumerate(awaited):
         slots[feed] = max(-(-spare // (len(awaited) - position)), 0)
         spare -= slots[feed]
-        feed.reserved += slots[feed] * feed.is_limited
     for feed in feeds:
-        feed.is_shared = True
+        feed.share(slots.get(feed, 0))
         slots[feed] = min(
             feed.reserved if feed.is_limited else slots.get(feed, max(spare, 0)), free
         )
@@ -106,13 +108,19 @@ class Scheduler:
     """
 
     def __init__(
-        self, now: Callable[[], int], *, isolates: bool = True, fetches_ahead: bool = True
+        self,
+        now: Callable[[], int],
+        *,
+        isolates: bool = True,
+        fetches_ahead: bool = True,
+        admits: Callable[[BaseMessage], bool] = lambda _: True,
     ) -> None:
         self.feeds: list[Feed[Any]] = []
         self.isolation_us: int | None = None
         """The longest wait by rule 5, for an application that may acknowledge in batches."""
         self._now = now
         self._isolates = isolates
+        self._admits = admits
         self.fetches_ahead = fetches_ahead
         self._queues = defaultdict[str, _Queue](_Queue)
         self._running: dict[BaseMessage, _Handler] = {}
@@ -158,15 +166,26 @@ class Scheduler:
         return feed.is_available and not feed.buffer.is_verifying
 
     def _first(self, feed: Feed[Any]) -> BaseMessage | None:
-        if not feed.buffer.pending or feed.is_blocked or not self._may_start(feed):
+        if not feed.buffer.pending or feed.blocker or not self._may_start(feed):
             return None
         keys = self._queues[feed.queue].keys
         pending: Iterable[BaseMessage] = feed.buffer.pending
+        refused: set[object] = set()
         for message in pending:
-            if not keys or keys[_key(feed, message)] < _key_slots(feed):
+            if keys and keys[_key(feed, message)] >= _key_slots(feed):
+                continue
+            if not self._is_refused(feed, message, refused):
                 return message
-        feed.is_blocked = True
+        feed.block(Blocker.SUSPECTS if refused else Blocker.KEYS)
         return None
+
+    def _is_refused(self, feed: Feed[Any], message: BaseMessage, keys: set[object]) -> bool:
+        """Whether it must wait for a process, or follows such a message. `keys` collects their keys."""
+        if not self._admits(message):
+            keys.add(_key(feed, message))
+            return True
+        key = _key(feed, message) if keys and _key_slots(feed) == 1 else None
+        return key is not None and key in keys
 
     def _rank(self, feed: Feed[Any]) -> tuple[int, int, int]:
         queue = self._queues[feed.queue]
@@ -180,9 +199,7 @@ class Scheduler:
         """The message from `next` has its slot and its key."""
         self.passed_on(message)
         now, queue, key = self._now(), self._queues[feed.queue], _key(feed, message)
-        feed.buffer.pending.remove(message)
-        feed.rate.taken += 1
-        feed.served_at = now
+        feed.started(message)
         self._running[message] = _Handler(feed, key, now)
         self._start_us = queue.used_us = max(queue.used_us, self._start_us)
         self._quick_until = now + _QUICK_US * (queue.last_us < _QUICK_US)
@@ -193,8 +210,9 @@ class Scheduler:
     def overdue(self, message: BaseMessage) -> None:
         """Its handler has exceeded the time limit, and cannot be stopped."""
         self._overdue[message] = self._running.pop(message)
-        for feed in self.feeds:
-            feed.is_stalled = self._free <= 0 and not self.is_isolating
+        if self._free <= 0 and not self.is_isolating:
+            for feed in self.feeds:
+                feed.stall()
 
     def ended(self, message: BaseMessage) -> None:
         handlers = self._running if message in self._running else self._overdue
@@ -207,8 +225,7 @@ class Scheduler:
         if (others := queue.keys.pop(key, 1) - 1) > 0:
             queue.keys[key] = others
         for each in self.feeds:
-            each.is_blocked &= key is None or each.queue != feed.queue
-            each.is_stalled = False
+            each.handler_ended(frees_key=key is not None and each.queue == feed.queue)
 
     # --- Isolation ---------------------------------------------------------------------------
 
@@ -246,17 +263,13 @@ class Scheduler:
             feed.fetch_for(slots.get(feed, 0), free)
             if feed.is_limited:
                 others = (each for each in slots if each.queue != feed.queue)
-                feed.is_contended = any(each.has_supply or each.buffer for each in others)
-            if not feed.is_available:
-                feed.reserved = 0
-            elif feed.is_shared and not (feed.slots or feed.is_limited) and feed.is_awaited():
-                feed.slots = int(self._now() < self._quick_until)
+                feed.set_contended(any(each.has_supply or each.buffer for each in others))
+            elif feed.is_available and feed.is_shared and not feed.slots and feed.is_awaited():
+                feed.fetch_for(int(self._now() < self._quick_until), free)
 
     def offer(self, feed: Feed[Any], readers: int) -> None:
         """`share` for a feed that is iterated."""
-        feed.is_held = self._is_held()
-        if feed.is_held:
-            readers = feed.reserved = 0
+        feed.set_held(self._is_held())
         feed.fetch_for(readers, readers)
 
     def tick(self, feed: Feed[Any]) -> Iterator[tuple[list[Any], int]]:
@@ -269,8 +282,14 @@ class Scheduler:
         is_exempt = feed.buffer.is_verifying or not (feed.is_automatic or feed.pace)
         yield feed.tick([] if is_exempt else list(self._movable(feed))), 0
 
+    def overshoot(self, feed: Feed[Any]) -> list[Any]:
+        """After a delivery and its starts: the messages to requeue because they found no slot."""
+        if not feed.may_overshoot():
+            return []
+        return feed.buffer.remove(set(self._movable(feed)).__contains__)
+
     def needs_tick(self, feed: Feed[Any]) -> bool:
-        return bool(feed.buffer) or feed.keeps_slot() or self.is_isolating
+        return bool(feed.buffer or feed.skipped.count) or feed.keeps_slot() or self.is_isolating
 
     def _behind_overdue(self, feed: Feed[Any]) -> Iterator[tuple[list[Any], int]]:
         """The handler may never end, so other workers must get a chance.
@@ -282,7 +301,7 @@ class Scheduler:
         full = {key for key, count in hanging.items() if count >= _key_slots(feed)} - {None}
         if behind := [each for each in feed.buffer.copy() if _key(feed, each) in full]:
             ticks = _OVERDUE_TICKS << min(behind[0].delivery_count - 1, _OVERDUE_DOUBLINGS_MAX)
-            is_jammed = feed.is_blocked and not feed.can_look_past()
+            is_jammed = bool(feed.blocker) and not (feed.skipped.count or feed.can_look_past())
             if is_jammed or not feed.ticks % ticks:
                 yield feed.buffer.remove(set(behind).__contains__), is_jammed * ticks * TICK_US
 
@@ -295,11 +314,18 @@ class Scheduler:
         keys, suspect = self._queues[feed.queue].keys, self._suspect and self._suspect.message
         is_busy = self._free <= 0 and not (feed.is_by_key or feed.is_limited or feed.rate.recent())
         stays: dict[object, bool] = {}
+        refused: set[object] = set()
         for message in feed.buffer.copy():
             if keys and keys[key := _key(feed, message)] >= _key_slots(feed):
                 is_offered = is_busy and message.delivery_count <= _OFFERS_MAX
                 if stays.setdefault(key, not is_offered):
                     continue
+            elif self._is_refused(feed, message, refused) and (
+                feed.is_limited
+                or _key(feed, message) is not None
+                or message.delivery_count > _SUSPECT_DELIVERIES_MAX
+            ):
+                continue
             if message is not suspect:
                 yield message
 

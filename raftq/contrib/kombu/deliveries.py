@@ -129,7 +129,7 @@ class UnackedDeliveries:
             if subscription.pace:
                 paced[subscription] = consumer.feed
             elif before:
-                consumer.feed.is_shared = False
+                consumer.feed.stop_sharing()
                 consumer.review()
             elif subscription.pool:
                 untracked += len(subscription.waiting)
