@@ -14,6 +14,8 @@ running       the worker's handler and its middleware
 attempts      the signals and the result of one attempt
 results       results in a cache
 cache_writer  the thread that writes them
+logs          makes failures reach the log and `ADMINS`
+shared_loop   the event loop of async tasks
 api           Django's task API, or its backport
 """
 

@@ -1,11 +1,10 @@
 """Runs the task of a message.
 
-The handler is a plain function for async tasks too. Django gives each of those an event loop, and
-runs its database calls on the handler's thread, whose connections the middleware looks after.
+The handler is a plain function for async tasks too. Django runs each of those on an event loop, and
+its database calls on the handler's thread, whose connections the middleware looks after.
 """
 
 import inspect
-import logging
 import os
 import socket
 import time
@@ -29,7 +28,9 @@ from raftq.contrib.django.attempts import (
     unknown_task_delay,
 )
 from raftq.contrib.django.declared import UnknownTask, import_tasks
+from raftq.contrib.django.logs import prepare_logging
 from raftq.contrib.django.messages import MalformedTask, decode
+from raftq.contrib.django.shared_loop import share_running_loop, use_shared_loop
 from raftq.worker.flags import parse_function
 from raftq.worker.hooks import check_hook
 from raftq.worker.jobs import JobOptions, Postponed, SupervisedHandler
@@ -56,8 +57,8 @@ class TaskHandler(SupervisedHandler):
         self._attempts: dict[BaseMessage, Attempt] = {}
         self.time_limits: dict[str, float] = {}
         """By queue, for tasks without their own. The wait for a cache stays within them."""
-        _log_to_stderr()
         import_tasks(self.backend.settings.imports)
+        prepare_logging()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._alias, self._overrides), {"time_limits": self.time_limits}
@@ -87,6 +88,7 @@ class TaskHandler(SupervisedHandler):
     def _run(self, attempt: Attempt) -> None:
         result, process = attempt.result, os.getpid()
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
+        use_shared_loop()
         attempt.start()
         try:
             value = _completed(result.task.call(*context, *result.args, **result.kwargs))
@@ -178,18 +180,9 @@ class DatabaseHook:
         return self._finish(result) if inspect.isawaitable(result) else result
 
     async def _finish(self, result: Awaitable[object]) -> None:
+        share_running_loop()
         await sync_to_async(_renew_connections)()
         try:
             await result
         finally:
             await sync_to_async(db.close_old_connections)()
-
-
-def _log_to_stderr() -> None:
-    """Django's default `LOGGING` would hide what the worker says."""
-    logger = logging.getLogger("raftq")
-    if not logging.getLogger("raftq.worker").hasHandlers():
-        output = logging.StreamHandler()
-        output.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-        logger.addHandler(output)
-        logger.setLevel(logger.level or logging.INFO)

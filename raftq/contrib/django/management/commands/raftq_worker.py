@@ -40,6 +40,11 @@ _DURATION: Final = {"metavar": "DURATION"}
 
 _WORKER_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "processes": ("Run tasks in this many child processes. Default: none.", {"type": int}),
+    "max_tasks": ("With --processes: replace a process after this many tasks.", {"type": int}),
+    "max_memory": (
+        "With --processes: replace a process that uses more memory after a task, such as 500MB.",
+        {"metavar": "SIZE"},
+    ),
     "subscription": ("The subscription to consume.", {}),
     "backoff": ("Delay before the first retry. Default: the queue's, or 1s.", _DURATION),
     "max_backoff": ("Longest delay before a retry. Default: 5m.", _DURATION),
@@ -106,7 +111,7 @@ class Command(BaseCommand):
             require_posix("a raftq worker")
             with _exiting_on_signals():
                 worker = _prepare(flags, stack)
-            db.connections.close_all()  # Tasks run on other threads, with connections of their own.
+            db.connections.close_all()  # Tasks open connections of their own.
             worker.run_as_command(partial(self._report, worker.stats, as_json=flags["json"]))
         except (RaftqError, ImproperlyConfigured, BadFlag) as error:
             raise CommandError(f"{type(error).__name__}: {error}") from error

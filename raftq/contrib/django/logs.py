@@ -1,0 +1,33 @@
+"""Makes a worker's failures visible, whatever the project's `LOGGING` leaves out."""
+
+import logging
+from typing import Final
+
+from django.utils.log import AdminEmailHandler
+
+from raftq.worker.logs import enable_loggers, log
+
+_BACKPORT: Final = "django_tasks"
+
+
+def prepare_logging() -> None:
+    """Call it once Django is set up and the tasks are imported."""
+    enable_loggers("django.tasks", _BACKPORT, "django.dispatch")
+    if not log.hasHandlers():
+        logger, output = logging.getLogger("raftq"), logging.StreamHandler()
+        output.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+        logger.addHandler(output)
+        logger.setLevel(logger.level or logging.INFO)
+    _mail_failures_of_backport()
+
+
+def _mail_failures_of_backport() -> None:
+    """Unlike `django.tasks`, its logger is not below `django`, which mails errors to `ADMINS`."""
+    logger = logging.getLogger(_BACKPORT)
+    if logger.propagate and not _mailers(logger) and not _mailers(logging.root):
+        for handler in _mailers(logging.getLogger("django")):
+            logger.addHandler(handler)
+
+
+def _mailers(logger: logging.Logger) -> list[logging.Handler]:
+    return [each for each in logger.handlers if isinstance(each, AdminEmailHandler)]

@@ -1,0 +1,57 @@
+"""A real worker reports each failure, and gives tasks the main thread and the loop of `on_start`."""
+
+import json
+import re
+
+import pytest
+from contrib_processes import wait_for
+from django_shop import Shop
+
+pytestmark = pytest.mark.cluster
+
+SETTINGS = """
+import django
+from shop.settings import *
+ADMINS = ["a@example.invalid" if django.VERSION >= (6,) else ("a", "a@example.invalid")]
+EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
+EMAIL_FILE_PATH = os.path.join(os.path.dirname(__file__), "mail")
+LOGGING = {
+    "version": 1,
+    "handlers": {"out": {"class": "logging.StreamHandler"}},
+    "root": {"handlers": ["out"], "level": "INFO"},
+}
+"""
+
+
+@pytest.mark.parametrize("flags", [[], ["--processes=1"]])
+def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, raftq_client, flags):
+    shop = Shop(
+        tmp_path,
+        {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")},
+        url=raftq_cluster.url,
+        queue_options={"delivery_limit": 1},
+        tasks={"shop.unruly.hangs": {"max_handling_time": 0.5}},
+    )
+    (tmp_path / "mailing.py").write_text(SETTINGS)
+    failures = {"raises": "ValueError", "dies": "ProcessDied", "hangs": "TimeoutError"}
+    if not flags:
+        del failures["dies"]
+    settings = "--settings=mailing", f"--pythonpath={tmp_path}"
+    hook = "--on-start=shop.unruly:start"
+    with shop.worker(*flags, *settings, hook, "--shutdown-timeout=0") as worker:
+        shop.wait_for_log("consuming 'default'")
+        for name in ("uses_loop", "uses_signals", *failures):
+            raftq_client.send("default", json.dumps({"task": f"shop.unruly.{name}"}).encode())
+            shop.wait_for_log(f"finished {name}")
+        wait_for(lambda: len(raftq_client.dead_letters("default")) == len(failures))
+        worker.terminate()
+        assert worker.wait(60) in {0, 1}
+    log = shop.log.read_text()
+    assert re.findall(r"finished (\w+) \['?(\w*)", log) == [
+        ("uses_loop", ""),
+        ("uses_signals", ""),
+        *failures.items(),
+    ]
+    assert re.findall(r"the handler failed on shop\.unruly\.(\w+)", log) == list(failures)
+    mail = "".join(each.read_text() for each in tmp_path.glob("mail/*"))
+    assert sorted(re.findall(r"Subject:.*?unruly\.(\w+)", mail, re.DOTALL)) == sorted(failures)
