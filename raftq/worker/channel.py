@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from raftq.client.message import BaseMessage, Target
 from raftq.env.threads import RealRLock
-from raftq.ids import Offset, Partition
+from raftq.ids import Micros, Offset, Partition
 from raftq.worker.recycling import ProcessLimits
 
 _LENGTH: Final = struct.Struct("!I")
@@ -52,6 +52,7 @@ class MessageCopy(NamedTuple):
     delivery: int
     delivery_count: int
     failures: int
+    log_time: Micros
     cluster: str | None
     """In a federation."""
 
@@ -61,7 +62,7 @@ class MessageCopy(NamedTuple):
         return cls(
             message.body, message.offset, message.key, message.headers,
             source.time_us(message.offset), source.target, source.partition,
-            source.delivery, source.delivery_count, source.failures,
+            source.delivery, source.delivery_count, source.failures, source.log_time,
             getattr(message, "cluster", None),
         )  # fmt: skip
 

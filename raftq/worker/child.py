@@ -67,6 +67,7 @@ class _CopiedSource(Source):
         self.delivery = copy.delivery
         self.delivery_count = copy.delivery_count
         self.failures = copy.failures
+        self.log_time = copy.log_time
         self.start = self.base_offset = copy.offset
         self.stop = Offset(copy.offset + 1)
         self.suspicion = 0

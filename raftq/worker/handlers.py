@@ -16,8 +16,9 @@ from raftq.client.message import BaseMessage, Message, Nack, Settler
 from raftq.env.process import never_finalize
 from raftq.env.threads import is_patched
 from raftq.parsing import Duration
-from raftq.worker.dispatch import Job, Outcome
+from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
 from raftq.worker.hooks import Hooks, Lifespan
+from raftq.worker.jobs import Postponed
 from raftq.worker.loading import Handler, is_async
 from raftq.worker.logs import describe, enable_loggers, log
 from raftq.worker.shutdown import flush_output
@@ -255,6 +256,8 @@ class HandlerRunner:
         self._end_fork(None, error, None)
         if error is None:
             return None
+        if isinstance(error, Postponed):
+            return NOT_STARTED
         log.error("the handler failed on %s", job.label, exc_info=error)
         return describe(error)
 
