@@ -131,3 +131,20 @@ def test_a_delta_is_small_and_expands_to_its_data(seed):
     for damaged, known in (deltas[0][:-1], parts), (deltas[-1], parts[:1]), (deltas[0] * 2, parts):
         with pytest.raises(Corrupted):
             delta.expand(damaged, known)
+
+
+def test_a_new_run_does_not_need_what_an_uncommitted_state_had_settled():
+    group, primary = Group(STANDBY), Group(PRIMARY).machine
+    (partition,) = primary.partitions_of(PRIMARY)
+    partition.publish([5], [50])
+    subscription = partition.subscriptions["default"]
+    partition.discard(subscription, 1, 4, "purged")
+    (captures := primary.captures()).add(partition, 1)
+    group.follow(1, 0)
+    transit = group.machine.transit(STANDBY, 0)
+    transit.offsets.add(0, 5)
+    transit.copied = 5
+    group.save(1, 1, 0, b"".join(captures.stream(partition)))
+    for run in 1, 2:
+        group.follow(run, 0)
+        assert [group.machine.first_needed(STANDBY, 0, start, 9) for start in (0, 1)] == [0, 4]

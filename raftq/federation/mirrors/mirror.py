@@ -107,7 +107,7 @@ class Mirror:
         self._stored: dict[int, int] = {}
         """By partition, the source offset up to which the target has acknowledged."""
         self._starting: set[int] = set()
-        """The partitions that are mirrored for the first time, until something is copied."""
+        """The partitions that are in their first pass; of a log, until something is copied."""
         self._opened: tuple[QueueInfo, ...] = ()
         """The source's and the target's queue, once a session has been opened."""
 
@@ -263,7 +263,7 @@ class Mirror:
 
     def _on_gap(self, partition: int, gap: range) -> None:
         if partition in self._starting:
-            return  # The oldest retained message is a later one by now.
+            return  # They were gone before the mirror could hold them.
         if not self._allow_gaps:
             raise OffsetOutOfRange(
                 f"retention removed {len(gap)} messages of queue {self._queue!r} before they "
@@ -290,7 +290,7 @@ class Mirror:
         producer = await producer_name(source, queue)
 
         async def open_one(partition: int) -> RepublishingCopy:
-            counter = self._counter(partition)
+            counter = self._counter(partition, is_log=queue.config.get("retain") == "log")
             copy = RepublishingCopy((source, queue), (target, other), partition, producer, counter)
             copy.on_gap = partial(self._on_gap, partition)
             copy.duplicates.holds = hold.subscriptions.names
@@ -320,11 +320,12 @@ class Mirror:
         holds = await list_holds(self._target, self._target_queue)
         return any(each.name == reverse for each in holds) or await lineage.upstream() is None
 
-    def _counter(self, partition: int) -> Callable[[int], None]:
+    def _counter(self, partition: int, *, is_log: bool) -> Callable[[int], None]:
         def count(messages: int) -> None:
             self.stats.copied += messages
             self._stored[partition] += messages
-            self._starting.discard(partition)
+            if is_log:  # Other queues have gaps behind an old message, throughout the first pass.
+                self._starting.discard(partition)
 
         return count
 

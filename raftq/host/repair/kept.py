@@ -5,7 +5,7 @@ remaining gaps with the state machine. A peer may have dropped a message that is
 so a pass that still lacks one is repeated, for ever.
 
 Messages that only a mirror holds cannot be required, because a hold can be set below messages that are gone.
-They are given up when all peers have responded, or a majority after a timeout.
+They are given up when all voters have responded, or a majority after a timeout.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -119,9 +119,11 @@ class KeptFetcher:
                 if machine.settled(*key[:2], Offset(start), Offset(stop)) != [(start, stop)]:
                     held = held or f"offsets {start} to {stop - 1} {name}"
             yield 1
-        if held and self._failed:
+        # After a forced recovery, `nodes` lists replicas that are no longer members, or not yet.
+        voters = set(filter(group.raft.membership.is_voter, group.nodes))
+        if held and (silent := self._failed & voters):
             self.lacks = f"waiting for the other replicas, which may have {held}"
-            if 2 * len(self._failed) >= len(group.nodes) or self._now - began < _HELD_MICROS:
+            if 2 * len(silent) >= len(voters) or self._now - began < _HELD_MICROS:
                 return
         if held:
             _log.warning(

@@ -1,0 +1,82 @@
+"""A queue with kept files and folded state is moved and mirrored to another cluster."""
+
+import asyncio
+from dataclasses import replace
+from functools import partial
+
+import federation_world
+import pytest
+from federation_world import FORGETFUL, bodies, simulate, take_all
+
+from raftq.errors import UnsupportedVersion
+from raftq.federation.mirrors.mirror import Mirror
+from raftq.queue.moving import source
+
+TUNING = replace(FORGETFUL, live_batches=10)
+
+
+def group_of(world, cluster):
+    return world.nodes[world.hosts[cluster][0]].host.groups[1]
+
+
+async def churn(client):
+    for _ in range(30):
+        await client.send("q", bytes(2_000))
+        await client.ack(await client.receive("q", wait=5))
+    await asyncio.sleep(5)
+
+
+async def age(world, client, **options):
+    await client.create_queue("q", audit_retention=0, **options)
+    await client.send("q", b"old")
+    await client.nack(await client.receive("q", wait=5), reject=True)
+    await churn(client)
+    group = group_of(world, "a")
+    assert group.log.kept.stored_bytes
+    assert all(each.is_folded for each in group.machine._state.partitions.values())
+
+
+async def check_dead_letter(client):
+    await client.redrive("q")
+    assert bodies(await take_all(client)) == [b"old"]
+
+
+def test_it_moves_and_its_source_frees_the_files():
+    async def scenario(world, client):
+        await age(world, client, clusters=["a"])
+        await client.move_queue("q", "b")
+        await churn(client)
+        assert group_of(world, "b").log.kept.stored_bytes
+        assert not group_of(world, "a").log.kept.stored_bytes
+        await check_dead_letter(client)
+
+    simulate(scenario, members="ab", tuning=TUNING)
+
+
+def test_an_older_target_refuses_before_the_source_is_fenced(monkeypatch):
+    def config(real, name, *rest, **options):
+        return real(name, *rest, **options, max_feature_level=4 if name.startswith("b") else 5)
+
+    async def scenario(world, client):
+        await age(world, client, clusters=["a"])
+        with pytest.raises(UnsupportedVersion, match="level 5"):
+            await client.move_queue("q", "b")
+        await check_dead_letter(client)
+
+    older = partial(config, federation_world.NodeConfig)
+    monkeypatch.setattr(federation_world, "NodeConfig", older)
+    monkeypatch.setattr(source, "detach", lambda *_: pytest.fail("the source was fenced"))
+    simulate(scenario, members="ab", tuning=TUNING)
+
+
+def test_a_mirror_skips_folded_messages_and_holds_later_ones():
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await age(world, a)
+            await Mirror(a, b, "q").run(once=True)
+            assert bodies(await take_all(b))[0] == b"old"
+            await churn(a)
+            await Mirror(a, b, "q").run(once=True)
+            assert len(await take_all(b)) == 30
+
+    simulate(scenario, members="", tuning=TUNING)
