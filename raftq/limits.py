@@ -85,7 +85,7 @@ SNAPSHOT_EVERY_BYTES = 256 * MIB
 SNAPSHOT_CHUNK_BYTES = 256 * KIB
 """Bytes of a snapshot in one message to a peer."""
 SNAPSHOT_MAX_BYTES = 1024 * MIB
-"""Bytes in one snapshot file."""
+"""Bytes of a snapshot that the limits on state aim to stay below. A larger one is written too."""
 SNAPSHOT_KEPT_MICROS = 30 * SECOND
 """Microseconds that a snapshot is kept after a peer last requested a chunk of it."""
 CATCH_UP_CHUNK_BYTES = 256 * KIB

@@ -30,7 +30,7 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 from raftq.env import Disk, File
 from raftq.errors import Corrupted
 from raftq.ids import Index, Micros, Term
-from raftq.limits import FORMAT_VERSION, KIB, MIB, SNAPSHOT_MAX_BYTES
+from raftq.limits import FORMAT_VERSION, KIB, MIB
 from raftq.raft.entry import Buffer
 from raftq.raft.membership import decode, encode
 from raftq.raft.ready import SnapshotMeta
@@ -192,12 +192,8 @@ class SnapshotWriter:
 
     def _put(self, vectors: tuple[Buffer, ...]) -> None:
         if self._file is not None and vectors:
-            size = sum(map(len, vectors))
-            if self._position + size > SNAPSHOT_MAX_BYTES:
-                self._give_up(f"it is longer than {SNAPSHOT_MAX_BYTES} bytes")
-                return
             self._file.write(self._position, vectors)
-            self._position += size
+            self._position += sum(map(len, vectors))
 
     def finish(self) -> None:
         """Sync the file, give it its final name, and call `done`."""

@@ -16,7 +16,7 @@ Rules:
 5. Everything waits behind a feature level activation, so a command is admitted and applied at one level, and
    behind a move's FENCE, so nothing is admitted to a partition that has left by the time it is applied.
 6. While the unapplied commands would take long to apply, all but cheap publishes wait (`apply_budget`).
-7. Publishes are refused well before the state outgrows a snapshot (`state_budget`).
+7. Publishes are refused while the per-message state is at its limit (`state_budget`).
 """
 
 from collections import deque

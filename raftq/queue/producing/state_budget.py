@@ -1,10 +1,12 @@
-"""Keeps a group's state small enough for a snapshot, by refusing sends.
+"""Keeps a group's state and its snapshots small, by refusing sends.
+
+Accepted messages may add state beyond the limits when they fail. Nothing is refused for that, nor does a snapshot fail.
 
 Rules:
 1. From `MAX_STATE_BYTES`, a partition takes sends only while its state is below an equal share of the room that
    is left under `STATE_CEILING_BYTES`. So small queues go on, such as those to which a backlog's consumers send.
 2. Transactions that acknowledge messages, and imports, go on up to the ceiling.
-3. What only a send removes, such as expired dedup ids, counts for the group and not against its partition.
+3. What a send would remove, such as expired dedup ids, counts for the group and not against its partition.
 4. Sizes are estimates, and may differ between replicas. Only admission uses them.
 5. Partitions are measured a few at a time, and the more often the less room is left.
 """
@@ -39,10 +41,10 @@ def state_bytes(partition: Partition) -> int:
 
 def _lasting_bytes(partition: Partition) -> int:
     size = partition.traits.size
-    ranges = len(partition.sizes) + len(partition.void)
+    ranges = len(partition.sizes) + len(partition.void) + len(partition.folded)
     ranges += sum(map(len, partition.origins.annulled.values()))
     for each in partition.subscriptions.values():
-        ranges += len(each.finished) + sum(map(len, each.discarded_ranges.values()))
+        ranges += sum(map(len, (each.finished, each.folded, *each.discarded_ranges.values())))
         size += each.ready_queue.stored_bytes + each.delayed.stored_bytes + each.dead.stored_bytes
         size += _DELIVERY_BYTES * len(each.in_flight)
     return size + _RANGE_BYTES * ranges
