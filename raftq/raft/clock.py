@@ -53,6 +53,8 @@ class VoterClocks:
         """The highest time that a quorum of all voters' clocks has passed, 0 if there is none."""
         if self._membership is not membership:
             self._membership = membership
+            for replica in list(filter(membership.has_removed, self._offsets)):
+                del self._offsets[replica]
             self._offset = self._quorum_offset(membership)
         return Micros(0) if self._offset is None else Micros(now + self._offset)
 

@@ -225,6 +225,14 @@ def test_time_that_a_quorum_of_three_has_passed(offsets, passed):
     assert clocks.passed(THREE, Micros(1_000)) == passed
 
 
+def test_the_clocks_of_removed_replicas_are_dropped():
+    clocks = VoterClocks()
+    for replica in range(1, 10):
+        clocks.observe(ReplicaId(replica), 7)
+    assert clocks.passed(THREE._replace(retired=8), Micros(0)) == 7
+    assert list(clocks._offsets) == [1, 2, 3, 9]
+
+
 def test_delayed_samples_only_raise():
     clocks = VoterClocks()
     clocks.observe_delayed(ReplicaId(1), 5_000)
