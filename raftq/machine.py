@@ -295,6 +295,8 @@ class PastBound(NamedTuple):
     offset: Offset
     passed: Offset
     arrival: int
+    audit_from: Offset | None = None
+    """Its first offset within the audit retention, if that is below `passed`."""
 
 
 class Passing(NamedTuple):

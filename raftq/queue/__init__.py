@@ -64,7 +64,7 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     63 RENEW_SUBSCRIPTION  [5] record that a subscription with an expiry is in use
     64 EXPIRE_SUBSCRIPTION  [5] UNSUBSCRIBE of one that was idle in the whole queue; TICK no longer deletes it
     65 RELEASE_PAST        [5] RELEASE_HISTORY that may pass needed messages, and starts folding
-    66 CLEAN_UP            [5] drop what deleted queues and subscriptions have left
+    66 CLEAN_UP            [5] drop what deleted queues and subscriptions have left, and what idle partitions no longer need
     67 DISCARD_LOST        [5] give up kept messages that no replica has, in a forced recovery
 
 Rules

@@ -35,6 +35,7 @@ from raftq.queue.administration import (
     sweeps,
     tick,
 )
+from raftq.queue.administration.idle_state import IdleScan
 from raftq.queue.administration.owners import Owners, claim, open_as
 from raftq.queue.administration.queries import Outgoing, PartitionStats, Standing
 from raftq.queue.administration.unsettled import undelivered, unsettled
@@ -345,6 +346,9 @@ class QueueMachine:
 
     def cleanup_command(self, are_deleted: cleanup.AreDeleted) -> bytes | None:
         return cleanup.next_command(self._state, are_deleted)
+
+    def idle_cleanup_command(self, scan: IdleScan, log_time: Micros) -> bytes | None:
+        return scan.next_command(self._state, log_time)
 
     def describe(self, queue: QueueId, partition: Partition) -> PartitionStats | None:
         """None if this group does not host the partition."""

@@ -10,7 +10,7 @@ from raftq.batch import encode
 from raftq.errors import InvalidArgument, ProducerFenced
 from raftq.machine import Passing, PastBound
 from raftq.queue import commands
-from raftq.queue.administration import cleanup, tick
+from raftq.queue.administration import cleanup, idle_state, tick
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.config import QueueConfig
@@ -173,6 +173,76 @@ def test_each_side_of_a_move_has_its_own_passed_offset():
     move.depart()
     assert [each.machine.kept_of(QUEUE, 0).passed for each in (source, target)] == [5, 2]
     assert source.machine.first_needed(QUEUE, 0, 0, 9) is None
+
+
+def test_a_replica_that_restarts_during_a_cancelled_move_has_the_same_state():
+    digests = []
+    for restarts in False, True:
+        source = Group(1)
+        source.send(commands.encode_configure(QUEUE, 0, 1, QueueConfig()))
+        source.send(b"\x01", encode([b"x"] * 5, queue=QUEUE, partition=0))
+        source.send(source.machine.release_past_command(1, CHAIN, (PastBound(QUEUE, 0, 0, 5, 0),)))
+        move = Transfer(1, source, Group(2), QUEUE)
+        move.fence()
+        if restarts:
+            source.restart()
+        move.unfence()
+        digests.append(source.machine.digest())
+    assert digests[0] == digests[1]
+
+
+def stay_idle(world, seconds):
+    """Returns the number of commands that the leader proposed."""
+    scan, proposed = idle_state.IdleScan(), 0
+    for _ in range(seconds):
+        world.now += SECOND
+        if header := world.machine.idle_cleanup_command(scan, world.now):
+            world.apply(header)
+            proposed += 1
+        while world.machine.next_deadline() == 0:
+            world.tick()
+    return proposed
+
+
+def test_a_passed_backlog_folds_once_it_is_drained(monkeypatch):
+    monkeypatch.setattr(idle_state, "_SEARCHED_RECORDS", 2)
+    world, client = behind_a_dead_letter(ordering="key")
+    world.publish(500, keys=[b"%d" % at for at in range(500)])
+    for _ in range(5):
+        client.ack(client.take(1))
+        client.nack(client.take(1), reject=True)
+    world.release_past()
+    assert not stay_idle(world, 60)
+    client.ack(client.take(500))
+    assert stay_idle(world, 120) == 1
+    (partition,) = world.machine.partitions_of(QUEUE)
+    assert partition.folded.count() == 495
+    assert partition.traits.size < 200
+
+
+def test_duplicates_stay_on_record_within_the_audit_retention():
+    world, client = behind_a_dead_letter(**CHURNED)
+    churn(world, client, 3)
+    world.apply(world.machine.enable_passing_command())
+    for audit_from, repeated, recorded_from in (0, [2, 6, 10], 0), (9, [10], 7), (13, [], 11):
+        bound = PastBound(QUEUE, 0, 0, 13, 0, audit_from)
+        world.apply(world.machine.release_past_command(3, CHAIN, (bound,)))
+        assert not stay_idle(world, 30)
+        page = world.machine.unsettled(QUEUE, 0, 0)
+        assert (offsets(*page["repeated"]), page["recorded_from"]) == (repeated, recorded_from)
+
+
+def test_an_idle_partition_drops_its_expired_dedup_ids(monkeypatch):
+    world = World(dedup_window=100)
+    ids = [b"%16d" % at for at in range(200)]
+    world.publish(200, dedup_hashes=ids)
+    assert not stay_idle(world, 300), "so few are not worth a feature level"
+    monkeypatch.setattr(idle_state, "_ACTIVATING_IDS", 200)
+    assert stay_idle(world, 60) == 2
+    assert not world.machine.partitions_of(QUEUE)[0].dedup
+    assert not world.publish(200, dedup_hashes=ids).repeated
+    assert not stay_idle(world, 99)
+    assert len(world.publish(200, dedup_hashes=ids).repeated) == 200
 
 
 def test_producer_epochs_wrap_and_still_fence():

@@ -35,9 +35,9 @@ async def fill(east, _west):
     await second.ack()
 
 
-def pass_all(site):
+def pass_all(site, audit_from=None):
     group, partition = hosted(site)
-    machine, bound = group.machine, PastBound(partition.queue, 0, 0, 4, 0)
+    machine, bound = group.machine, PastBound(partition.queue, 0, 0, 4, 0, audit_from)
     for header in (
         machine.enable_passing_command(),
         machine.release_past_command(*machine.released, (bound,)),
@@ -106,9 +106,25 @@ def test_an_older_cluster_refuses_folded_state(older_west):
         older_west.run(restored)
 
 
-def test_a_reader_that_skips_duplicates_gets_no_folded_message():
+def test_passed_messages_fold_when_they_are_settled_later():
+    async def settle(client):
+        await client.ack(await client.receive("q", wait=1))
+
+    with Sites() as sites:
+        sites.run(fill)
+        partition = pass_all(sites.east)
+        sites.run(settle, sites.east)
+        sites.east.run(12)
+        assert list(partition.folded) == [(1, 4)]
+
+
+@pytest.mark.parametrize(
+    ("audit_from", "skips", "between"),
+    [(4, True, ["gap"]), (4, False, ["gap"]), (0, True, [b"b"])],
+)
+def test_a_reader_never_takes_a_folded_duplicate_for_an_original(audit_from, skips, between):
     async def read(client):
-        found, reader = [], client.reader("q", start="earliest", skip_duplicates=True)
+        found, reader = [], client.reader("q", start="earliest", skip_duplicates=skips)
         while b"c" not in found:
             found.append("gap")
             with suppress(OffsetOutOfRange):
@@ -117,8 +133,8 @@ def test_a_reader_that_skips_duplicates_gets_no_folded_message():
 
     with Sites() as sites:
         sites.run(fill)
-        pass_all(sites.east)
-        assert sites.run(read, sites.east) == [b"a", "gap", b"c"]
+        assert pass_all(sites.east, audit_from).is_folded
+        assert sites.run(read, sites.east) == [b"a", *between, b"c"]
 
 
 def test_a_group_cleans_up_after_many_deleted_queues(monkeypatch):

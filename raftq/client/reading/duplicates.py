@@ -29,7 +29,7 @@ class Duplicates:
         self._unexplained: _Ranges = []
         """Discarded messages whose reason is lost, which is possible below feature level 3."""
         self._folded: _Ranges = []
-        """Finished messages without records. A reader that skips duplicates treats them as not retained."""
+        """Finished messages beyond the audit retention whose records are gone. They count as not retained."""
 
     async def learn(self, start: int, stop: int) -> int:
         """Fetch the records of at least these offsets, and return the first retained offset.
@@ -56,9 +56,7 @@ class Duplicates:
             if start < recorded_from and not discards_others:
                 until = _add_page(unexplained, page["discarded"], recorded_from)
                 listed_until = min(listed_until, until)
-            if self._are_skipped:
-                listed_until = min(listed_until, _add_page(folded, page.get("folded", ()), end))
-            start = listed_until
+            start = min(listed_until, _add_page(folded, page.get("folded", ()), end))
         held = await self._reads.held(self._partition)
         self._repeated, self._unexplained, self.known_until = repeated, unexplained, start
         self._folded = folded

@@ -297,7 +297,8 @@ class Retention:
             if lowest > each.released or (through > after and (is_empty or passed > each.passed)):
                 oldest = extent.first_offset_after(*key, after)
                 index = None if oldest is None else extent.index_of(*key, oldest)
-                plan.add(PastBound(*key, lowest, passed, each.arrival), index)
+                audit_from = None if past is None else past.start(each)
+                plan.add(PastBound(*key, lowest, passed, each.arrival, audit_from), index)
             if not visited % _PARTITIONS_PER_STEP:
                 yield 0
                 if log.holes:

@@ -13,6 +13,7 @@ from raftq import levels
 from raftq.ids import Partition, QueueId
 from raftq.limits import MAX_PARTITIONS
 from raftq.machine import Applied, Meta
+from raftq.queue.administration import idle_state
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.cleanup import CleanUp, encode_clean_up
 from raftq.queue.effects import Result
@@ -68,11 +69,14 @@ def _unused_turns(state: State) -> list[tuple[QueueId, str]]:
     ]
 
 
-def clean_up(state: State, _: Meta, command: CleanUp) -> Result[None]:
+def clean_up(state: State, meta: Meta, command: CleanUp) -> Result[None]:
     shared, zero = state.shared, Partition(0)
     state.touch(shared)
     for first, last in command.deleted:
         shared.dropped.include(partition_key(first, zero), partition_key(QueueId(last + 1), zero))
     for key in _unused_turns(state):
         del shared.rotation[key]
+    for queue, number, offset in command.partitions:
+        if partition := state.partitions.get((queue, number)):
+            idle_state.drop(state, partition, offset, meta.log_time)
     return Applied(None)

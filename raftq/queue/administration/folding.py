@@ -3,10 +3,11 @@
 Rules:
 1. Only messages that are gone, passed and not held are folded. Their outcomes go into the totals of released
    messages at once. Nothing below `needed_from` is folded, so a release in flight stays valid.
-2. A RELEASE_PAST starts the work for the partitions that it names, and ticks do it in steps.
+2. A RELEASE_PAST or CLEAN_UP starts the work for the partitions that it names, and ticks do it in steps.
 3. New offsets are visited once. Older ones are then revisited in turn, for as long as that finds something, so
    many dead letters do not make each release expensive.
 4. Nothing is folded while a subscription reads its backlog, or while a standby could not load the result.
+5. Duplicates and cancelled messages stay on record within the audit retention, because readers still get them.
 """
 
 from itertools import islice
@@ -20,11 +21,27 @@ UNFOLDED_UNTIL: Final = "raftq-unfolded-until"
 """A cursor whose offset is the log time until which a standby below the feature level forbids folding."""
 
 
-def begin(state: State, partition: Partition, now: int) -> None:
+def begin(state: State, partition: Partition, now: int, refold_from: int) -> None:
     if partition.needed_from < _limit(partition, now):
         state.touch(partition)
-        partition.is_folding = True
+        partition.is_folding, partition.refold_from = True, refold_from
         state.watch_folding(partition)
+
+
+def search(partition: Partition, start: int, now: int, most: int) -> tuple[int | None, int]:
+    """Read about `most` records. Returns the first offset to fold, and where to go on (0 at the end)."""
+    start, limit = max(start, partition.needed_from), _limit(partition, now)
+    if partition.is_folding or start >= limit:
+        return None, 0
+    stop = _reach(partition, start, limit, most)
+    for low, high in partition.gone(start, stop):
+        if (first := partition.folded.first_missing(low)) < high:
+            return first, first
+        for known in partition.origins.annulled.values():
+            first, _ = next(known.covered(low, high), (high, high))
+            if first < min(high, partition.audit_from):
+                return first, first
+    return None, stop if stop < limit else 0
 
 
 def step(state: State, partition: Partition, now: int, most: int) -> int:
@@ -35,14 +52,18 @@ def step(state: State, partition: Partition, now: int, most: int) -> int:
         partition.fold_from = _reach(partition, start, limit, most)
         work += _fold(partition, start, partition.fold_from)
     elif (start := max(partition.refold_from, partition.needed_from)) < limit:
-        stop, before = _reach(partition, start, limit, most), partition.folded.count()
+        stop, before = _reach(partition, start, limit, most), _progress(partition)
         work += _fold(partition, start, stop)
         partition.refold_from = stop if stop < limit else 0
-        partition.is_folding = stop < limit and partition.folded.count() > before
+        partition.is_folding = stop < limit and _progress(partition) != before
     else:
         partition.refold_from, partition.is_folding = 0, False
     state.watch_folding(partition)
     return max(work, most // 4)
+
+
+def _progress(partition: Partition) -> list[int]:
+    return [each.count() for each in (partition.folded, *partition.origins.annulled.values())]
 
 
 def _limit(partition: Partition, now: int) -> int:
@@ -70,7 +91,9 @@ def _fold(partition: Partition, start: int, stop: int) -> int:
     work, whole = 0, []
     for low, high in partition.gone(start, stop):
         work += len(partition.void.take(low, high))
-        work += partition.origins.fold(low, high, partition.subscriptions.values())
+        work += partition.origins.fold(
+            low, high, partition.subscriptions.values(), partition.audit_from
+        )
         work += sum([1 + each.fold(low, high) for each in partition.subscriptions.values()])
         whole.append(partition.note_folded(low, high))
     partition.sizes.fold(whole)

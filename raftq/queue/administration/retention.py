@@ -210,16 +210,15 @@ def past_summary(
 ) -> ReleaseHistory:
     """`summary` for RELEASE_PAST. A partition in transit is listed too, without outcomes."""
     ranges = []
-    for queue, number, offset, passed, arrival in sorted(bounds):
+    for queue, number, offset, passed, arrival, audit_from in sorted(bounds):
         now = kept_of(state, queue, number)
         if now is None or now.arrival != arrival:
             continue
         released = max(min(offset, now.needed_from, passed), now.released)
         partition = state.partitions.get((queue, number))
         outcomes = _outcomes(partition, released) if partition else ()
-        ranges.append(
-            ReleasedRange(queue, number, now.released, released, outcomes, passed, arrival)
-        )
+        past = passed, arrival, passed if audit_from is None else min(audit_from, passed)
+        ranges.append(ReleasedRange(queue, number, now.released, released, outcomes, *past))
     return summary(state, through, chain, ())._replace(ranges=tuple(ranges), passes=True)
 
 
@@ -303,14 +302,14 @@ def _pass(state: State, found: ReleasedRange, now: int) -> None:
         return
     partition = state.partitions[found[:2]]
     passed = max(found.offset, min(found.passed, partition.next_offset))
-    if passed > partition.passed:
+    if passed > partition.passed or found.audit_from != partition.audit_from:
         state.touch(partition)
-        partition.passed = passed
-    folding.begin(state, partition, now)
+        partition.passed, partition.audit_from = max(passed, partition.passed), found.audit_from
+    folding.begin(state, partition, now, partition.refold_from)
 
 
 def _refused(state: State, found: ReleasedRange, *, passes: bool) -> InvalidArgument | None:
-    queue, number, before, offset, outcomes, _, _ = found
+    queue, number, before, offset, outcomes = found[:5]
     if passes and (transit := state.transits.get((queue, number))):
         now = _kept_in_transit(state, transit)
         if outcomes or not now.released == before <= offset <= max(now.needed_from, before):

@@ -61,7 +61,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
     RENEW_SUBSCRIPTION  kind, version, two zeros | queue u32 | subscription (a name)
     EXPIRE         kind, version, two zeros | count u32 | bounds
       a bound:     queue u32 | partition u32 | offset u64
-    CLEAN_UP       kind, version, two zeros | count u32 | count x (first queue u32 | last queue u32)
+    CLEAN_UP       kind, version | bounds u16 | count u32 | count x (first queue u32 | last queue u32) | bounds
     DISCARD_LOST   kind, version, two zeros | count u32 | count x (queue u32 | partition u32 | start u64 | stop u64)
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
                    | to partition u32 | sequence u64 | subscription (a name) | count ranges
@@ -74,6 +74,7 @@ The command that remains in the log as the summary of released entries:
       an outcome:    subscription (a name) u32 | outcome (a name) u32 | messages u64
       the outcomes are those of the first range, then those of the second, and so on
     RELEASE_PAST     the same, and each range ends with | passed u64 | arrival u32
+                     last, unless all are 0: audit_from u64 for each range
 """
 
 from struct import Struct
@@ -165,7 +166,7 @@ CONFIGURE_STRUCT: Final = Struct("<BBBxIIQ")
 RESTART_STRUCT: Final = Struct("<BB2xI")
 DROP_STRUCT: Final = Struct("<BBBxII")
 ATTACH_STRUCT: Final = Struct("<BB2xIQQ")
-CLEAN_UP_STRUCT: Final = Struct("<BB2xI")
+CLEAN_UP_STRUCT: Final = Struct("<BBHI")
 DISCARD_LOST_STRUCT: Final = Struct("<BB2xI")
 LOST_RANGE_STRUCT: Final = Struct("<IIQQ")
 QUEUES_STRUCT: Final = Struct("<II")
@@ -176,6 +177,7 @@ OPEN_AS_STRUCT: Final = Struct("<BBHIQ")
 RELEASE_HISTORY_STRUCT: Final = Struct("<BBHIQ16sQ16s")
 RELEASED_STRUCT: Final = Struct("<IIQQI")
 PASSED_STRUCT: Final = Struct("<IIQQIQI")
+AUDIT_FROM_STRUCT: Final = Struct("<Q")
 OUTCOME_STRUCT: Final = Struct("<IIQ")
 EXPIRE_STRUCT: Final = Struct("<BB2xI")
 LEASE_STRUCT: Final = Struct("<BB2xIIq16s16s")

@@ -31,7 +31,8 @@ class ReleasedRange(NamedTuple):
     outcomes: tuple[OutcomeCount, ...]
     passed: Offset = Offset(0)
     arrival: int = 0
-    """Only RELEASE_PAST has these two; see `PastBound`."""
+    audit_from: Offset = Offset(0)
+    """Only RELEASE_PAST has these three; see `PastBound`."""
 
 
 class ReleaseHistory(NamedTuple):
@@ -58,7 +59,7 @@ class Expire(NamedTuple):
 def encode_release_history(command: ReleaseHistory) -> bytes:
     names = Names()
     rows, outcomes = [], []
-    for queue, partition, before, offset, found, passed, arrival in command.ranges:
+    for queue, partition, before, offset, found, passed, arrival, _ in command.ranges:
         values = (queue, partition, before, offset, len(found))
         rows.append(
             packed(layout.PASSED_STRUCT, *values, passed, arrival)
@@ -80,7 +81,9 @@ def encode_release_history(command: ReleaseHistory) -> bytes:
         command.through,
         command.chain,
     )
-    return b"".join((head, *rows, *outcomes, names.encoded()))
+    starts = [each.audit_from for each in command.ranges]
+    audited = [packed(layout.AUDIT_FROM_STRUCT, each) for each in starts] if any(starts) else []
+    return b"".join((head, *rows, *outcomes, names.encoded(), *audited))
 
 
 def encode_expire(bounds: Iterable[Bound]) -> bytes:
@@ -101,7 +104,11 @@ def read_release_history(header: bytes) -> ReleaseHistory:
     if end > len(header):
         raise ProtocolError(f"a release claims more outcomes than there are in {len(header)} bytes")
     names, after_names = read_names(header, end, name_count)
-    check_end(header, after_names)
+    audited = header[after_names:]
+    if not passes or len(audited) != count * layout.AUDIT_FROM_STRUCT.size:
+        check_end(header, after_names)
+    for at, audit_from in enumerate(layout.AUDIT_FROM_STRUCT.iter_unpack(audited)):
+        rows[at] += audit_from
     found = layout.OUTCOME_STRUCT.iter_unpack(header[outcomes_at:end])
     ranges = []
     for queue, partition, before, offset, outcome_count, *past in rows:

@@ -63,6 +63,7 @@ def detach(state: State, partition: Partition, origin: int, now: int) -> Export:
     is_last = len(state.queues[partition.queue]) == 1
     deleted = shared.deleted.get(partition.queue, {}) if is_last else {}
     state.remove_partition(partition)
+    partition.reset_passing()
     moved, times = list(guests.values()), (now, shared.unfinished_tick)
     return Export(
         partition, moved, holders, shared.next_delivery, shared.lease_key, deleted, *times

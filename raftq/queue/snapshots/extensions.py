@@ -95,7 +95,8 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
 }
 
 PARTITION: Final = EXPORTED_PARTITION | {
-    name: attribute(name) for name in ("passed", "is_folding", "fold_from", "refold_from")
+    name: attribute(name)
+    for name in ("passed", "audit_from", "is_folding", "fold_from", "refold_from")
 }
 """The added fields refer to one group's log, so they stay there."""
 

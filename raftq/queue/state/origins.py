@@ -36,7 +36,7 @@ class Origins:
         self.periods: list[tuple[int, list[int] | None]] = []
         """Earlier options, oldest first, each with the offset where it ends. None is unknown."""
         self.annulled = {CANCELLED: RangeSet(), REPEATED: RangeSet()}
-        """What removed subscriptions had discarded. The others have their own records."""
+        """What subscriptions had discarded before they were removed, or folded their own records."""
         self.folded_below = 0
         """The end of the last duplicate or cancelled message whose record was folded."""
 
@@ -61,12 +61,18 @@ class Origins:
                 for part in list(known.missing(start, stop)):
                     known.add(*part)
 
-    def fold(self, start: int, stop: int, subscriptions: Iterable[Subscription]) -> int:
-        """Call it before the subscriptions fold these messages. Returns the number of records."""
-        parts = [part for known in self.annulled.values() for part in known.take(start, stop)]
+    def fold(
+        self, start: int, stop: int, subscriptions: Iterable[Subscription], keep_from: int
+    ) -> int:
+        """Call it before the subscriptions fold these messages. Returns the number of dropped records."""
         for each in subscriptions:
-            for gone in filter(None, map(each.discarded_ranges.get, self.annulled)):
-                parts += gone.covered(start, stop)
+            for reason, known in self.annulled.items():
+                if gone := each.discarded_ranges.get(reason):
+                    for part in gone.covered(start, stop):
+                        known.include(*part)
+        if (stop := min(stop, keep_from)) <= start:
+            return 0
+        parts = [part for known in self.annulled.values() for part in known.take(start, stop)]
         self.folded_below = max([self.folded_below, *(high for _, high in parts)])
         return len(parts)
 

@@ -52,6 +52,7 @@ class Partition:
     __slots__ = (
         "arrival",
         "arrivals",
+        "audit_from",
         "available",
         "config",
         "cursors",
@@ -181,14 +182,20 @@ class Partition:
         self.floor = 0
         """Retention has expired the messages below this offset. It never falls while the partition is a log."""
         self.released = 0
-        self.passed = 0
-        """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
         self.is_folded = False
         """Whether records of it were ever folded, or messages lost. Its state then needs `levels.KEPT_FILES`."""
         self.lost = empties.RANGES
         """The messages that a forced recovery has given up. In a log they are absent although not `gone`."""
         self.folded = empties.RANGES
         """The messages without records, until they are released; see `administration.folding`."""
+        self.reset_passing()
+
+    def reset_passing(self) -> None:
+        """These fields refer to one group's log, so an export does not have them."""
+        self.passed = 0
+        """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
+        self.audit_from = 0
+        """The passed messages below this offset are beyond the audit retention."""
         self.is_folding = False
         self.fold_from = 0
         self.refold_from = 0

@@ -6,6 +6,7 @@ from raftq import levels
 from raftq.ids import GroupId, Micros, QueueId
 from raftq.limits import SECOND
 from raftq.metadata import MetadataMachine
+from raftq.queue.administration.idle_state import IdleScan
 from raftq.queue.machine import QueueMachine
 from raftq.server.context import NodeContext
 
@@ -16,6 +17,7 @@ class GroupCleanup:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._proposing: set[GroupId] = set()
+        self._scans: dict[GroupId, IdleScan] = {}
         self._next_round = 0
         context.events.tick.listen(self._tick)
 
@@ -25,12 +27,14 @@ class GroupCleanup:
             return
         self._next_round = now + SECOND
         are_deleted = partial(_are_deleted, metadata)
+        scans, self._scans = self._scans, {}
         for number, group in list(host.groups.items()):
-            if (
-                group.leading
-                and number not in self._proposing
-                and isinstance(group.machine, QueueMachine)
-                and (header := group.machine.cleanup_command(are_deleted))
+            if not group.leading or not isinstance(machine := group.machine, QueueMachine):
+                continue
+            scan = self._scans[number] = scans.get(number) or IdleScan()
+            if number not in self._proposing and (
+                header := machine.cleanup_command(are_deleted)
+                or machine.idle_cleanup_command(scan, group.raft.log_time())
             ):
                 self._proposing.add(number)
                 group.propose(header, b"", partial(self._done, number), reserve=True)

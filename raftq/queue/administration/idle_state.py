@@ -1,0 +1,82 @@
+"""Finds the state that a partition no longer needs, and would keep until it is sent to again.
+
+Sends expire dedup ids, and releases of new messages start folding. For a partition without either, the leader
+proposes CLEAN_UP. It searches in rounds, a bounded part at a time.
+"""
+
+from typing import Final
+
+from raftq import levels
+from raftq.ids import Offset
+from raftq.limits import SECOND
+from raftq.machine import Bound
+from raftq.queue.administration import folding
+from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.commands.cleanup import CleanUp, encode_clean_up
+from raftq.queue.state.dedup import DedupIndex
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
+
+_ROUND_MICROS: Final = 10 * SECOND
+_RETRY_MICROS: Final = 60 * SECOND
+"""Expired ids stay this long, because the response to a retried send names its duplicates."""
+_IDS_MIN: Final = 64
+"""Fewer expired ids in a partition are not worth a command."""
+_ACTIVATING_IDS: Final = 250_000
+"""This many in a group are worth the feature level."""
+_SEARCHED_RECORDS: Final = 400
+_STEP_WORK: Final = 200
+_SEARCH_WORK: Final = 50
+"""Visiting a partition counts as 1."""
+
+
+class IdleScan:
+    """A leader's position in one group."""
+
+    def __init__(self) -> None:
+        self._round: list[tuple[int, int]] = []
+        self._next_round = 0
+        self._expired_ids = 0
+        self._offsets: dict[tuple[int, int], int] = {}
+        """Where the search continues in the partitions that need several rounds."""
+
+    def next_command(self, state: State, now: int) -> bytes | None:
+        """What the leader should propose at this log time, in a cluster that has `levels.CLEANUP`."""
+        if not self._round and now >= self._next_round:
+            self._round, self._next_round = list(state.partitions), now + _ROUND_MICROS
+            self._offsets = {
+                key: at for key, at in self._offsets.items() if key in state.partitions
+            }
+            self._expired_ids = 0
+        found, work = [], 0
+        while self._round and work < _STEP_WORK:
+            work += 1
+            if (partition := state.partitions.get(key := self._round.pop())) is None:
+                continue
+            first, start = None, self._offsets.pop(key, 0)
+            if partition.needed_from < partition.passed:
+                first, self._offsets[key] = folding.search(partition, start, now, _SEARCHED_RECORDS)
+                work += _SEARCH_WORK
+            self._expired_ids += (ids := _expired_ids(partition, now))
+            if ids or first is not None:
+                found.append(Bound(partition.queue, partition.number, Offset(first or 0)))
+        if not found:
+            return None
+        if state.has(levels.CLEANUP):
+            return encode_clean_up(CleanUp((), tuple(found)))
+        is_worthwhile = self._expired_ids >= _ACTIVATING_IDS
+        return encode_activate_level(levels.CLEANUP.level) if is_worthwhile else None
+
+
+def _expired_ids(partition: Partition, now: int) -> int:
+    """The number of its dedup ids if all have expired, and otherwise 0."""
+    ids, since = len(partition.dedup), now - partition.config.dedup_window_us - _RETRY_MICROS
+    return 0 if ids < _IDS_MIN or partition.dedup.stored_bytes(after=since) else ids
+
+
+def drop(state: State, partition: Partition, fold_from: int, now: int) -> None:
+    if _expired_ids(partition, now):
+        state.touch(partition)
+        partition.dedup = DedupIndex()
+        state.rest(partition)
+    folding.begin(state, partition, now, fold_from)
