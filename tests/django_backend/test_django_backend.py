@@ -1,7 +1,6 @@
 """The backend for django.tasks, and its worker on a thread of this process."""
 
 import asyncio
-import itertools
 import json
 import math
 import socket
@@ -9,47 +8,35 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from queue import SimpleQueue
 from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
-import django
+import django_in_process as here
 import pytest
 from asgiref.sync import sync_to_async
 from contrib_processes import wait_for
-from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.test import override_settings
+from django_in_process import called, calls, receiving, working
 from django_shop import BACKEND
 
 import raftq
 from raftq.contrib.django import RaftqBackend
 from raftq.contrib.django.api import InvalidTask, base, signals, task_backends
 from raftq.contrib.django.declared import UnknownTask, find_task
-from raftq.contrib.django.management.commands import raftq_worker
 from raftq.contrib.django.messages import level_of
 from raftq.embedded import Node
-from raftq.embedded.testing import ControlledCluster
 from raftq.launcher.processes import Processes
 
-settings.configure(
-    INSTALLED_APPS=["raftq.contrib.django"],
-    TASKS={"default": {"BACKEND": BACKEND}},
-    LOGGING_CONFIG=None,
-    TIME_ZONE="Asia/Tokyo",
-)
-django.setup()
+cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
 
 ECHO, FLAKY = f"{__name__}.echo", f"{__name__}.flaky"
 HOURLY = {"task": ECHO, "every": "1h"}
 
-calls = SimpleQueue()
 gate = threading.Event()
-prefixes = (f"t{number}." for number in itertools.count())
 
 
 @base.task
@@ -92,61 +79,6 @@ def renamed():
 
 renamed_task = base.task(renamed)
 nameless = (lambda: None,)
-
-
-def called():
-    return calls.get(timeout=60)
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with ControlledCluster(data=tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with cluster.client() as client:
-        yield client
-
-
-@pytest.fixture
-def prefix():
-    yield next(prefixes)
-    assert calls.empty()
-
-
-@pytest.fixture
-def configured(cluster, prefix):
-    def configured(queues_allowed=("default", "mail"), **options):
-        options = {"url": cluster.url, "queue_prefix": prefix} | options
-        params = {"BACKEND": BACKEND, "QUEUES": queues_allowed, "OPTIONS": options}
-        other = {"BACKEND": BACKEND, "OPTIONS": options | {"queue_prefix": f"other.{prefix}"}}
-        return override_settings(TASKS={"default": params, "other": other})
-
-    return configured
-
-
-@contextmanager
-def working(*arguments):
-    parser = raftq_worker.Command().create_parser("manage.py", "raftq_worker")
-    worker = raftq_worker._prepare(vars(parser.parse_args(["--backoff=10ms", *arguments])))
-    with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(worker.run)
-        try:
-            yield worker
-        finally:
-            worker.stop()
-            running.result()
-
-
-@contextmanager
-def receiving(signal, receiver):
-    signal.connect(receiver)
-    try:
-        yield
-    finally:
-        signal.disconnect(receiver)
 
 
 def test_a_task_gets_its_arguments_in_a_queue_made_on_first_use(configured, client, prefix):
@@ -378,6 +310,14 @@ def plain_receiver(**_):
         ({"schedules": {"s": HOURLY | {"args": [{1}]}}}, "E003", "Unsupported type"),
         ({"schedules": {"s": HOURLY | {"queue_name": "x"}}}, "E003", "'x' is not valid"),
         ({"schedules": {"s": HOURLY}, "queue_options": {"dedup_window": "1h"}}, "E003", "3901"),
+        ({"schedules": {"s": HOURLY | {"key": "{missing}"}}}, "E003", "missing"),
+        ({"enqueue_on_commit": "yes"}, "E001", "enqueue_on_commit"),
+        ({"results_ttl": 0}, "E001", "results_ttl"),
+        ({"results": "missing"}, "E004", "CACHES"),
+        ({"results": "default"}, "W003", "local to a process"),
+        ({"tasks": {ECHO: {"retries": 1}}}, "E001", "there is no option 'retries'"),
+        ({"tasks": {FLAKY: {"key": "{order}"}}}, "E005", "'order'"),
+        ({"tasks": {"gone.task": {}}}, "W004", "gone.task"),
         ({"url": None}, "W002", "RAFTQ_URL"),
     ],
 )

@@ -1,0 +1,91 @@
+"""Tasks that end their process keep their own options, and have results."""
+
+import json
+import os
+import subprocess
+import sys
+
+import django
+import pytest
+from contrib_processes import running, wait_for
+from django_shop import BACKEND, stop
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0 passes no options on"),
+]
+
+JOBS = """
+import os, time
+from raftq.contrib.django.api import base
+
+@base.task(delivery_limit=2, backoff="10ms")
+def killed(): os.kill(os.getpid(), 9)
+
+@base.task(delivery_limit=1, max_handling_time=1)
+def hung(): time.sleep(600)
+
+@base.task(delivery_limit=1)
+def fatal(): os.kill(os.getpid(), 9)
+
+def outcomes(*ids):
+    results = map(hung.get_backend().get_result, ids)
+    return [[each.status, *(e.exception_class.__name__ for e in each.errors)] for each in results]
+"""
+"""The worker does not import this module at its start."""
+
+ENV = {"DJANGO_SETTINGS_MODULE": "settings"}
+
+
+@pytest.fixture
+def site(tmp_path, raftq_cluster):
+    cache = {
+        "BACKEND": "django.core.cache.backends.filebased.FileBasedCache",
+        "LOCATION": str(tmp_path / "cache"),
+    }
+    backend = {"BACKEND": BACKEND, "OPTIONS": {"url": raftq_cluster.url, "results": "default"}}
+    (tmp_path / "jobs.py").write_text(JOBS)
+    (tmp_path / "settings.py").write_text(
+        "INSTALLED_APPS = ['raftq.contrib.django']\n"
+        f"CACHES, TASKS = dict(default={cache}), dict(default={backend})"
+    )
+
+    def evaluate(text):
+        code = f"import django, json; django.setup(); from jobs import *; print(json.dumps({text}))"
+        return json.loads(
+            subprocess.check_output(
+                [sys.executable, "-c", code], cwd=tmp_path, env=os.environ | ENV
+            )
+        )
+
+    return evaluate
+
+
+def test_a_killed_task_has_its_own_attempts_and_a_result(site, tmp_path, raftq_client):
+    ids = site("[hung.enqueue().id, killed.enqueue().id]")
+    raftq_client.send(
+        "default", b'{"task": "new.task"}', headers={"raftq-schedule": "s"}, timestamp=1.0
+    )
+    flags = "--processes=1", "--backoff=1h", "--json"
+    with running(
+        "django", "raftq_worker", *flags, env=ENV, cwd=tmp_path, stdout=subprocess.PIPE
+    ) as worker:
+        wait_for(lambda: raftq_client.describe_queue("default").dead == 2)
+        stop(worker)
+        counts = json.loads(worker.communicate()[0])
+    assert (counts["succeeded"], counts["failed"]) == (0, 3)
+    assert site(f"outcomes(*{ids})") == [
+        ["FAILED", "TimeoutError"],
+        ["FAILED", "ProcessDied", "ProcessDied"],
+    ]
+
+
+def test_the_next_worker_ends_a_task_that_kills_workers(site, tmp_path, raftq_client):
+    ids = site("[fatal.enqueue().id]")
+    for _ in range(2):  # The cluster cannot tell which task caused a first crash.
+        with running("django", "raftq_worker", env=ENV, cwd=tmp_path) as worker:
+            assert worker.wait(60) == -9
+    with running("django", "raftq_worker", env=ENV, cwd=tmp_path) as worker:
+        wait_for(lambda: raftq_client.describe_queue("default").dead)
+        stop(worker)
+    assert site(f"outcomes(*{ids})") == [["FAILED", "ProcessDied"]]

@@ -1,0 +1,319 @@
+"""Transactions, the options of tasks, results and deploys."""
+
+import asyncio
+import json
+import threading
+import time
+from datetime import UTC, datetime, timedelta
+
+import django
+import django_in_process as here
+import pytest
+from asgiref.sync import async_to_sync
+from contrib_processes import wait_for
+from django.core.cache.backends.locmem import LocMemCache
+from django.db import transaction
+from django_in_process import called, calls, receiving, working
+
+import raftq
+from raftq.contrib.django import declared, transactions
+from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base, signals
+
+cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
+
+gate = threading.Event()
+
+
+@base.task
+def ship(order, region="eu"):
+    return object() if order == "opaque" else [order, region]
+
+
+@base.task(takes_context=True)
+def charge(context, order, failures=0):
+    if context.attempt <= failures:
+        raise OSError(order)
+    return context.attempt
+
+
+@base.task
+def held():
+    calls.put("held")
+    gate.wait(60)
+
+
+def undeclared(order):
+    return order
+
+
+@pytest.fixture(autouse=True)
+def isolated(monkeypatch):
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    gate.clear()
+    yield
+    gate.set()
+
+
+@pytest.fixture
+def queue(prefix):
+    return f"{prefix}default"
+
+
+def drain(client, queue):
+    found = []
+    while messages := client.receive(queue, max_messages=100, wait=0):
+        found += messages
+        for each in messages:
+            each.ack()
+    return found
+
+
+def orders(client, queue):
+    return [json.loads(each.body)["args"][0] for each in drain(client, queue)]
+
+
+def finished(result):
+    wait_for(lambda: result.refresh() or result.is_finished)
+    return result
+
+
+@pytest.mark.parametrize("using", ["default", "second"])
+@pytest.mark.parametrize(
+    "enqueue", [ship.enqueue, async_to_sync(ship.aenqueue)], ids=["sync", "async"]
+)
+def test_a_task_is_sent_at_the_commit(configured, client, queue, using, enqueue):
+    seen = []
+    with (
+        configured(enqueue_on_commit=True),
+        receiving(signals.task_enqueued, lambda task_result, **_: seen.append(task_result.id)),
+    ):
+        first = enqueue("at once")
+        with transaction.atomic(using):
+            second = enqueue(order := ["kept"])
+            order.clear()
+            with transaction.atomic(using):
+                enqueue("dropped")
+                transaction.set_rollback(True, using)
+            assert (orders(client, queue), seen) == (["at once"], [first.id])
+    assert (orders(client, queue), seen) == ([["kept"]], [first.id, second.id])
+
+
+@pytest.mark.parametrize("undone", [None, "default", "second"])
+def test_every_database_must_commit(configured, client, queue, undone):
+    client.create_queue(queue)
+    with configured(enqueue_on_commit=True, results="default"):
+        with transaction.atomic("second"):
+            with transaction.atomic():
+                (result := ship.enqueue(1)).refresh()
+                transaction.set_rollback(undone == "default")
+            assert not orders(client, queue)
+            transaction.set_rollback(undone == "second", "second")
+        assert orders(client, queue) == ([] if undone else [1])
+        if undone:
+            with pytest.raises(TaskResultDoesNotExist):
+                result.refresh()
+
+
+def test_a_bad_call_is_refused_before_the_commit(configured):
+    options = {"tasks": {ship.module_path: {"key": "{region}"}}, "enqueue_on_commit": True}
+    with configured(queue_options={"max_message_bytes": "4 KiB"}, **options), transaction.atomic():
+        with pytest.raises(TypeError):
+            ship.enqueue(object())
+        with pytest.raises(raftq.MessageTooLarge):
+            ship.enqueue("x" * 5_000)
+        with pytest.raises(InvalidTask, match="at most 1024 bytes"):
+            ship.enqueue(1, "x" * 2_000)
+        with pytest.raises(raftq.InvalidArgument):
+            ship.using(run_after=datetime(3000, 1, 1, tzinfo=UTC)).enqueue(1)
+
+
+@pytest.mark.parametrize(("options", "warnings"), [({}, 1), ({"enqueue_on_commit": False}, 0)])
+def test_otherwise_it_is_sent_at_once(configured, client, queue, caplog, options, warnings):
+    transactions.warn_once.cache_clear()
+    with configured(**options):
+        ship.enqueue(0)
+        assert "enqueue_on_commit" not in caplog.text
+        with transaction.atomic():
+            async_to_sync(ship.aenqueue)(1)
+            assert caplog.text.count("enqueue_on_commit") == warnings
+            ship.enqueue(2)
+            assert orders(client, queue) == [0, 1, 2]
+    assert caplog.text.count("enqueue_on_commit") == warnings
+
+
+@pytest.mark.parametrize(
+    ("key", "expected"),
+    [("{region}-{order}", b"eu-7"), ("{0}", b"7"), (b"{", b"{"), (lambda order: order + 1, b"8")],
+)
+def test_a_key_comes_from_the_arguments(configured, client, queue, key, expected):
+    with configured(tasks={ship.module_path: {"key": key}}):
+        ship.enqueue(7)
+        ship.enqueue(order=7)
+    assert [each.key for each in drain(client, queue)] == [expected] * 2
+
+
+@pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="Django 6.0 passes no options on")
+def test_the_decorator_takes_options_and_the_settings_replace_them(configured, client, queue):
+    for bad in (
+        {"key": "{"},
+        {"key": "{x}"},
+        {"dedup_id": 1},
+        {"delivery_limit": 0},
+        {"backoff": "x"},
+    ):
+        with pytest.raises(InvalidTask, match=next(iter(bad))):
+            base.task(**bad)(undeclared)
+    task = base.task(key="own-{order}")(undeclared)
+    with configured():
+        task.using(priority=1).enqueue(1)
+    with configured(tasks={task.module_path: {"key": "set-{order}"}}):
+        task.enqueue(2)
+    assert [each.key for each in drain(client, queue)] == [b"own-1", b"set-2"]
+
+
+@pytest.mark.parametrize(
+    ("options", "keys"),
+    [
+        ({}, 1),
+        ({"tasks": {held.module_path: {"key": "k"}}}, 3),
+        ({"schedules": {"s": {"task": held.module_path, "every": 1, "key": "k"}}}, 3),
+    ],
+)
+def test_tasks_without_a_key_share_one_unless_any_is_declared(
+    configured, client, queue, options, keys
+):
+    with configured(queue_options={"ordering": "key"}, **options):
+        for order in range(3):
+            ship.enqueue(order)
+    assert len({each.key for each in drain(client, queue)}) == keys
+
+
+def test_ticks_have_their_schedules_key_or_one_each(configured, client, queue):
+    often = {"task": ship.module_path, "args": [7], "every": 0.1}
+    schedules = {"keyed": often | {"key": "sync-{order}"}, "free": often}
+    with configured(queue_options={"ordering": "key"}, schedules=schedules), working("-q", "mail"):
+        wait_for(lambda: client.describe_queue(queue).depth >= 6)
+    keys = {name: [] for name in schedules}
+    for each in drain(client, queue):
+        keys[each.headers["raftq-schedule"]].append(each.key)
+    assert set(keys["keyed"]) == {b"sync-7"}
+    assert len(set(keys["free"]) - {None}) == len(keys["free"]) > 0
+
+
+def test_duplicates_run_once_and_share_the_result(configured):
+    tasks = {each.module_path: {"dedup_id": "{order}"} for each in (ship, charge)}
+    tasks[held.module_path] = {"key": "k"}
+    spread = {"ordering": "key", "partitions": 4}
+    with configured(tasks=tasks, results="default", queue_options=spread), working() as worker:
+        results = [*(ship.enqueue(1, region) for region in "abcd"), charge.enqueue(1)]
+        assert [finished(each).return_value for each in results] == [*[[1, "a"]] * 4, 1]
+    assert worker.stats.succeeded == 2
+
+
+@pytest.mark.parametrize(("own", "attempts"), [(2, 2), (None, 3), (9, 3)])
+def test_a_task_has_its_own_attempts_up_to_the_queues(configured, client, queue, own, attempts):
+    client.create_queue(queue, delivery_limit=3)
+    with configured(tasks={charge.module_path: {"delivery_limit": own}}, results="default"):
+        result = charge.enqueue(1, failures=99)
+        for _ in range(4):
+            client.receive(queue, wait=60)[0].nack(count=False)
+        with working() as worker:
+            wait_for(lambda: client.describe_queue(queue).dead)
+        assert finished(result).status == "FAILED"
+    assert [each.exception_class for each in result.errors] == [OSError] * attempts
+    assert result.attempts == worker.stats.failed == attempts
+
+
+def test_a_task_out_of_time_gets_its_backoff_and_ends_once(configured, client, queue):
+    tasks = {held.module_path: {"max_handling_time": "300ms", "backoff": "2h"}}
+    seen = []
+    with (
+        configured(tasks=tasks, results="default"),
+        receiving(signals.task_finished, lambda task_result, **_: seen.append(task_result.status)),
+    ):
+        result = held.enqueue()
+        with working():
+            called()
+            wait_for(lambda: client.describe_queue(queue).delayed)
+            gate.set()
+        wait_for(lambda: result.refresh() or result.errors)
+    assert (result.status, result.errors[0].exception_class, seen) == (
+        "READY",
+        TimeoutError,
+        ["FAILED"],
+    )
+    assert client.describe_queue(queue).outlook.next_deadline > time.time() + 3_000
+
+
+def test_a_result_follows_its_task(configured):
+    with configured(results="default"):
+        assert ship.get_backend().supports_get_result
+        waiting, retried, opaque = held.enqueue(), charge.enqueue(1, 1), ship.enqueue("opaque")
+        assert asyncio.run(held.aget_result(waiting.id)) == waiting
+        with working():
+            called()
+            wait_for(lambda: held.get_result(waiting.id).status == "RUNNING")
+            gate.set()
+            assert (finished(retried).return_value, retried.attempts, len(retried.errors)) == (
+                2,
+                2,
+                1,
+            )
+            assert retried.started_at < retried.last_attempted_at <= retried.finished_at
+            assert finished(opaque).return_value is None
+            assert opaque.errors[0].exception_class is TypeError
+        for name in ("missing", "a b", 7, f"{waiting.id}:enqueued"):
+            with pytest.raises(TaskResultDoesNotExist):
+                ship.get_result(name)
+
+
+def test_a_result_is_kept_for_its_ttl_after_it_is_due(configured, monkeypatch):
+    monkeypatch.setattr(LocMemCache, "set", lambda *given: calls.put(given[-1]))
+    with configured(results="default", results_ttl="1h"):
+        ship.enqueue(1)
+        ship.using(run_after=datetime.now(UTC) + timedelta(hours=9)).enqueue(1)
+        assert (called(), called()) == (3_600, pytest.approx(36_000, abs=100))
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_broken_cache_neither_fails_nor_repeats_a_task(
+    configured, client, queue, monkeypatch, caplog, hangs
+):
+    def broken(*_):
+        gate.wait(None if hangs else 0)
+        raise ConnectionError
+
+    monkeypatch.setattr(LocMemCache, "set", broken)
+    with configured(results="default"), working() as worker:
+        for order in range(3):
+            ship.enqueue(order)
+        wait_for(lambda: client.describe_queue(queue).depth == 0)
+    assert (worker.stats.succeeded, worker.stats.failed) == (3, 0)
+    assert "the cache 'default'" in caplog.text
+
+
+def test_an_unknown_task_waits_an_hour_without_spending_attempts(configured, client, queue):
+    call, old = {"task": f"{__name__}.undeclared", "args": [1]}, time.time() - 3_700
+    body, deferred = (json.dumps(call | {"run_after": due}).encode() for due in (None, time.time()))
+    with configured(queue_options={"delivery_limit": 1}, results="default"), working() as worker:
+        client.send(queue, body)
+        client.send(queue, deferred, timestamp=old)
+        client.send(queue, body, timestamp=old, headers={"raftq-schedule": "late"})
+        overdue = client.send(queue, json.dumps(call | {"id": "overdue"}).encode(), timestamp=old)
+        wait_for(lambda: overdue.offset in [each.offset for each in client.dead_letters(queue)])
+        result = finished(base.task(undeclared).get_result("overdue"))
+        assert (result.status, result.errors[0].exception_class) == ("FAILED", declared.UnknownTask)
+        wait_for(lambda: client.describe_queue(queue).depth == 0)
+    assert (worker.stats.succeeded, worker.stats.failed) == (3, 1)
+
+
+def test_a_worker_warns_of_a_queue_that_differs(configured, client, queue, caplog):
+    wanted = {"backoff": "2s", "delivery_limit": 7}
+    with configured(queue_options=wanted), working():
+        assert "WARNING" not in caplog.text
+    client.update_queue(queue, delivery_limit=3)
+    tasks = {ship.module_path: {"key": "k", "delivery_limit": 4}}
+    with configured(queue_options=wanted, tasks=tasks), working():
+        assert f"{queue!r} differs from the settings: delivery_limit is 3, not 7." in caplog.text
+        assert "ship cannot have its 4" in caplog.text
+        assert "is not ordered by key" in caplog.text
