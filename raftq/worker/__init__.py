@@ -1,37 +1,37 @@
 """Workers: a function is called for each message of one or more queues.
 
-    worker     the public class: its options, threads and event loop
-    dispatch   on the client's thread: starts handlers, acks, nacks and shuts down
-               (`raftq.client.consuming.scheduler` decides what starts)
-    handlers   on the application's threads or event loop: calls the function
-    hooks      middleware, `on_start` and `on_stop`
+    worker       the public class: its options, threads and event loop
+    dispatch     on the client's thread: starts handlers, acks, nacks and shuts down
+                 (`raftq.client.consuming.scheduler` decides what starts)
+    handlers     on the application's threads or event loop: calls the function
+    hooks        middleware, `on_start` and `on_stop`
     main_thread  gives that thread to the handler of a process with one slot
-    jobs       options for single jobs, and reports of those that were killed
-    loading    imports a handler or a hook by name
-    flags      parses the text of command-line flags
-    logs       escapes the text of exceptions
-    health     counts of jobs, and the rules of liveness and readiness
-    admin      serves them over HTTP
+    jobs         options for single jobs, and reports of those that were killed
+    loading      imports a handler or a hook by name
+    flags        parses the text of command-line flags
+    logs         escapes the text of exceptions
+    health       counts of jobs, and the rules of liveness and readiness
+    admin        serves them over HTTP
 
 Recurring messages:
 
-    schedule   the public class: when a message is due, and what it contains
-    ticks      which tick to send next
-    recurring  on the client's thread: checks the queue and the clock, and sends
+    schedule     the public class: when a message is due, and what it contains
+    ticks        which tick to send next
+    recurring    on the client's thread: checks the queue and the clock, and sends
 
 With `processes`, the worker keeps the connections and the messages, and only handlers run elsewhere:
 
-    pool       assigns messages to processes, restarts them, and decides which message is at fault
-    process    the worker's end of one handler process
-    child      the program of a handler process
-    recycling  `max_tasks` and `max_memory`
-    channel    what the two send each other
+    pool         assigns messages to processes, restarts them, and decides which message is at fault
+    process      the worker's end of one handler process
+    child        the program of a handler process
+    recycling    `max_tasks` and `max_memory`
+    channel      what the two send each other
 
 Ending, whatever a handler is doing:
 
-    shutdown   stop signals, and the deadlines that follow them
-    forks      default signal handling for a handler's forked children
-    watchdog   a small process that kills what cannot end by itself
+    shutdown     stop signals, and the deadlines that follow them
+    forks        default signal handling for a handler's forked children
+    watchdog     a small process that kills what cannot end by itself
 """
 
 from raftq.worker.schedule import Schedule

@@ -44,8 +44,11 @@ def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, r
             raftq_client.send("default", json.dumps({"task": f"shop.unruly.{name}"}).encode())
             shop.wait_for_log(f"finished {name}")
         wait_for(lambda: len(raftq_client.dead_letters("default")) == len(failures))
+        if flags:  # Otherwise `hangs` still has the slot. To be abandoned is no failure.
+            raftq_client.send("default", b'{"task": "shop.unruly.waits"}')
+            shop.wait_for_log("waiting\n")
         worker.terminate()
-        assert worker.wait(60) in {0, 1}
+        assert worker.wait(60) == 1
     log = shop.log.read_text()
     assert re.findall(r"finished (\w+) \['?(\w*)", log) == [
         ("uses_loop", ""),

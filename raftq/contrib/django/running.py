@@ -30,7 +30,7 @@ from raftq.contrib.django.attempts import (
 from raftq.contrib.django.declared import UnknownTask, import_tasks
 from raftq.contrib.django.logs import prepare_logging
 from raftq.contrib.django.messages import MalformedTask, decode
-from raftq.contrib.django.shared_loop import share_running_loop, use_shared_loop
+from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
 from raftq.worker.flags import parse_function
 from raftq.worker.hooks import check_hook
 from raftq.worker.jobs import JobOptions, Postponed, SupervisedHandler
@@ -93,6 +93,8 @@ class TaskHandler(SupervisedHandler):
         try:
             value = _completed(result.task.call(*context, *result.args, **result.kwargs))
         except BaseException as error:
+            if is_abandoned(error):
+                raise Postponed from error
             if os.getpid() == process:  # Otherwise the task's own fork is exiting.
                 attempt.fail(error)
             raise

@@ -5,14 +5,21 @@ Without such a hook each task has a loop of its own, so that one that blocks del
 
 import asyncio
 import os
+from typing import Any
 
 from asgiref.sync import SyncToAsync
 
-_shared: list[asyncio.AbstractEventLoop] = []
+_shared: list[asyncio.Task[Any]] = []
+"""The task of the hooks. It ends after `on_stop`."""
 
 
 def share_running_loop() -> None:
-    _shared[:] = [asyncio.get_running_loop()]
+    _shared[:] = filter(None, [asyncio.current_task()])
+
+
+def is_abandoned(error: BaseException) -> bool:
+    """Whether the shutdown has cancelled the task, which is no failure."""
+    return isinstance(error, asyncio.CancelledError) and any(hooks.done() for hooks in _shared)
 
 
 def use_shared_loop() -> None:
@@ -20,6 +27,6 @@ def use_shared_loop() -> None:
 
     Database calls then still come back to this thread. asgiref has no argument for the loop.
     """
-    for loop in _shared:
-        SyncToAsync.threadlocal.main_event_loop = loop if loop.is_running() else None
+    for hooks in _shared:
+        SyncToAsync.threadlocal.main_event_loop = None if hooks.done() else hooks.get_loop()
         SyncToAsync.threadlocal.main_event_loop_pid = os.getpid()

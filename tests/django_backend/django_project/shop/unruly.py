@@ -32,6 +32,12 @@ async def uses_loop():
 
 
 @base.task
+async def waits():
+    os.write(1, b"waiting\n")
+    await asyncio.sleep(600)
+
+
+@base.task
 def uses_signals():
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
 
