@@ -377,6 +377,17 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan 
         [Work(1, "q", 10)] * 2 + [Work(10, "q", 0.1)] * 20,
         [Restart(3, 0), Restart(7, 0)],
     ),
+    "hot-key-fills-buffer": FleetPlan(
+        {"q": {"partitions": 1}},
+        [WorkerPlan(("q",), concurrency=4, prefetch=0)],
+        [Work(1, "q", 0.1, b"hot")] * 60 + [Work(2, "q", 0.1, b"cold")],
+    ),
+    "suspects-take-all-processes": FleetPlan(
+        {"q": {}},
+        [WorkerPlan(("q",), processes=2)],
+        [Work(1, "q", 10)] * 2 + [Work(10, "q", 0.1)] * 5,
+        [Restart(3, 0), Restart(7, 0)],
+    ),
     "first-queue-first": FleetPlan(
         {"a": {}, "b": {}}, [WorkerPlan(("a", "b"))], [Work(0, "a", 0.1)] * 80 + [Work(1, "b", 0.1)]
     ),

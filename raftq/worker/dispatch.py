@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from raftq.backoff import Backoff
 from raftq.client import tracing
@@ -126,6 +126,18 @@ class Runner(Protocol):
     async def close(self, seconds: float) -> None: ...
 
 
+@runtime_checkable
+class Isolation(Protocol):
+    """What a runner with processes adds: it limits how many of them suspects occupy."""
+
+    deferred: int
+    """The jobs that wait for that limit after their process has died. They take no slot."""
+
+    def admits(self, message: BaseMessage) -> bool:
+        """Whether the limit lets the message start now."""
+        ...
+
+
 def settle_span(message: BaseMessage, reason: Outcome) -> AbstractContextManager[None]:
     """The span of the ack or nack that follows a handler."""
     if not tracing.is_enabled:
@@ -157,8 +169,12 @@ class JobDispatcher:
         self._stats = stats
         self._deadline = deadline
         self._loop = asyncio.get_running_loop()
+        self._isolation = runner if isinstance(runner, Isolation) else None
         self._scheduler = Scheduler(
-            self._now, isolates=not runner.is_isolated, fetches_ahead=policy.fetches_ahead
+            self._now,
+            isolates=not runner.is_isolated,
+            fetches_ahead=policy.fetches_ahead,
+            admits=self._isolation.admits if self._isolation else lambda _: True,
         )
         for consumer in consumers:
             consumer.join(self._scheduler, self._schedule)
@@ -233,7 +249,8 @@ class JobDispatcher:
                 consumer.info = await consumer.current_info() or consumer.info
 
     def _free(self) -> int:
-        return min(self._policy.slots - len(self._running), self._runner.free)
+        deferred = self._isolation.deferred if self._isolation else 0
+        return min(self._policy.slots - len(self._running) + deferred, self._runner.free)
 
     def _schedule_soon(self) -> None:
         """Handlers that end together share one round, and one receive."""

@@ -8,6 +8,7 @@ The worker keeps each message until its handler has ended, so a dead process los
    cancelled. The process's other messages run again: together the first time, and then alone.
 4. If that process does not respond, any of its handlers may be blocking the rest, so rule 2 applies.
 5. A message that has killed a process runs alone when it is redelivered, as does an isolated suspect.
+   Such messages leave one process to the others, if there are several.
 """
 
 import asyncio
@@ -106,6 +107,8 @@ class ProcessPool:
         self._waiting: list[_Call] = []
         self._open_to_all: list[_Child] = []
         """The children that take messages, except those reserved for one that must run alone."""
+        self._may_isolate = True
+        self.deferred = 0
         self._culprits: dict[tuple[int, int, int], None] = {}
         self._lost: list[channel.Lost] = []
         self._numbers = itertools.count()
@@ -166,9 +169,19 @@ class ProcessPool:
         slots, most = self._setup.concurrency, self._setup.limits.tasks
         return (min(slots, most - child.finished_calls) if most else slots) - len(child.calls)
 
+    def _runs_alone(self, message: BaseMessage) -> bool:
+        return must_run_alone(message) or _identity(message) in self._culprits
+
+    def admits(self, message: BaseMessage) -> bool:
+        return self._may_isolate or not self._runs_alone(message)
+
+    def _isolation_room(self) -> int:
+        """How many more processes may be given to messages that run alone."""
+        taken = sum([child.is_exclusive for child in self._children if child.calls])
+        return max(self._size - 1, 1) - taken
+
     def start(self, job: Job) -> asyncio.Future[Outcome]:
-        is_alone = must_run_alone(job.message) or _identity(job.message) in self._culprits
-        call = _Call(job, self._loop.create_future(), is_alone)
+        call = _Call(job, self._loop.create_future(), self._runs_alone(job.message))
         self._waiting.append(call)
         self._assign()
         return call.outcome
@@ -186,6 +199,7 @@ class ProcessPool:
             and not any(call.is_overdue for call in child.calls.values())
         ]
         waiting, self._waiting = self._waiting, []
+        room, self.deferred = self._isolation_room(), 0
         for call in waiting:
             if self._is_stopping and call.job.confirm and not call.outcome.done():
                 call.outcome.set_result(NOT_STARTED)
@@ -193,6 +207,11 @@ class ProcessPool:
                 call.outcome.cancel()
             if call.outcome.done():
                 continue
+            if call.is_alone and room <= 0:
+                self._waiting.append(call)
+                self.deferred += 1
+                continue
+            room -= call.is_alone
             child = min(filter(self._room, children), key=lambda it: len(it.calls), default=None)
             if child is None or (call.is_alone and child.calls):
                 self._waiting.append(call)
@@ -200,7 +219,7 @@ class ProcessPool:
                     children.remove(child)
             else:
                 self._run(child, call)
-        self._open_to_all = children
+        self._open_to_all, self._may_isolate = children, room > 0 or self._size == 1
         while self._lost and children:
             children[0].process.send(self._lost.pop())
 

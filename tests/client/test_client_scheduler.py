@@ -19,6 +19,7 @@ class Item:
         self.key, self.suspicion, self.delivery_count = key, suspicion, deliveries
         self.source = self.batch = self
         self.data, self.partition = bytes(size), 0
+        self.target, self.delivery = "target", 1
         self.offset = self.start = next(self.offsets)
         self.stop = self.start + 1
 
@@ -115,6 +116,35 @@ def test_messages_behind_an_overdue_handler_are_delayed_only_to_make_room(prefet
     behind = worker.deliver(feed, Item(b"a"), Item(b"a"))
     worker.wait(5)
     assert worker.back == dict.fromkeys(behind, 500_000 * is_delayed)
+
+
+@pytest.mark.parametrize(("size", "backlog"), [(1, 5_000), (300_000, 50)])
+def test_a_search_keeps_the_buffer_within_its_limits(size, backlog):
+    worker = Worker(8)
+    feed = worker.feed()
+    worker.deliver(feed, Item(b"hot"), Item(b"hot"))
+    worker.wait(5)
+    while feed.skipped.count < backlog:
+        count = min(feed.wanted(), feed.wanted_bytes() // size)
+        assert count
+        worker.deliver(feed, *(Item(b"hot", size=size) for _ in range(count)))
+        assert feed.unacked.count <= 1_000
+        assert feed.unacked.bytes <= 10**6
+    (cold,) = worker.deliver(feed, Item(b"cold"))
+    assert cold in worker.running
+
+
+def test_a_suspect_that_waits_for_a_process_holds_up_only_its_key():
+    worker = Worker(3)
+    worker.scheduler = Scheduler(
+        lambda: 0, isolates=False, admits=lambda it: not (it.suspicion and worker.running)
+    )
+    messages = Item(suspicion=2), Item(b"a", suspicion=2), Item(b"a"), Item(b"b")
+    first, second, _, other = worker.deliver(worker.feed(), *messages)
+    assert list(worker.running) == [first, other]
+    worker.end(other)
+    worker.end(first)
+    assert list(worker.running) == [second]
 
 
 def test_a_suspect_of_a_lost_cluster_holds_up_nothing():

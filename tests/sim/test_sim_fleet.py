@@ -1,14 +1,34 @@
 """The scheduling rules, on exact plans and on drawn fleets."""
 
+import re
+from collections import Counter
+
 import pytest
 
+from raftq.client.consuming import feed, skipped
 from raftq.sim.bugs import BUGS, run_bug
-from raftq.sim.fleet.plan import WorkerPlan
+from raftq.sim.fleet.plan import GENEROUS, Change, FleetPlan, Restart, Work, WorkerPlan
 from raftq.sim.fleet.run import run_fleet
 
 pytestmark = pytest.mark.simulation
 
 QUICK_BEHIND_LONG = BUGS["busy-worker-keeps-jobs"]
+HOT_KEY = BUGS["hot-key-fills-buffer"]
+
+
+def starts_of(plan):
+    """The worker and offset of each start, in a run that keeps the rules."""
+    result = run_fleet(1, plan, table=True)
+    assert result.violations == ()
+    found = (re.match(r"(\w+) starts q/0/(\d+)", event.text) for event in result.events)
+    return [(each[1], int(each[2])) for each in found if each]
+
+
+def assert_keys_in_order(plan):
+    offsets = [offset for _, offset in starts_of(plan)]
+    for key in {job.key for job in plan.jobs}:
+        sent = [offset for offset, job in enumerate(plan.jobs) if job.key == key]
+        assert [offset for offset in offsets if offset in sent] == sent
 
 
 @pytest.mark.parametrize(
@@ -18,6 +38,8 @@ QUICK_BEHIND_LONG = BUGS["busy-worker-keeps-jobs"]
         ("limited-without-slot", 2),
         ("overdue-loses-key", 3),
         ("suspect-takes-worker", 1),
+        ("hot-key-fills-buffer", 1),
+        ("suspects-take-all-processes", 4),
         ("first-queue-first", 5),
     ],
 )
@@ -36,6 +58,54 @@ def test_a_rated_queue_beside_a_backlog_gets_its_rate():
     result = run_fleet(1, BUGS["limited-without-slot"], table=True)
     starts = [event.now for event in result.events if "starts mails" in event.text]
     assert starts[6] - starts[0] < 41e6  # Each waits for a token, and then for a report to end.
+
+
+@pytest.mark.parametrize(
+    ("queues", "prefetch", "options"),
+    [
+        (("q",), None, {"visibility_timeout": 2}),
+        (("q", "other"), None, {}),
+        (("q", "other"), 0, {"max_in_flight": GENEROUS}),
+    ],
+)
+def test_skipped_keys_stay_in_order(queues, prefetch, options, monkeypatch):
+    monkeypatch.setattr(feed, "DEFAULT_PREFETCH", 20)
+    jobs = [Work(1, "q", 0.15, b"slow"), Work(1, "q", 0.05, b"quick")] * 40
+    jobs += [Work(at, "q", 0.1, key) for at in (2, 3, 4) for key in (b"slow", b"cold")]
+    worker = WorkerPlan(queues, concurrency=3, prefetch=prefetch)
+    assert_keys_in_order(
+        FleetPlan(dict.fromkeys(queues, options | {"partitions": 1}), [worker], jobs)
+    )
+
+
+def test_a_backlog_that_trickles_in_is_skipped_too(monkeypatch):
+    monkeypatch.setattr(skipped, "CHUNKS_MAX", 12)
+    trickle = [Work(5 + number / 20, "q", 0.01, b"hot") for number in range(60)]
+    jobs = [Work(1, "q", 11, b"hot"), *HOT_KEY.jobs[:10], *trickle, Work(9, "q", 0.1, b"cold")]
+    assert_keys_in_order(HOT_KEY._replace(jobs=jobs))
+
+
+@pytest.mark.parametrize("slots", [1, 4])
+def test_a_worker_that_skips_a_backlog_shares_it(slots):
+    workers = [*HOT_KEY.workers, WorkerPlan(("q",), concurrency=slots, prefetch=0)]
+    plan = HOT_KEY._replace(workers=workers, events=[Restart(2, 1, is_kill=False)])
+    shares = Counter(worker for worker, _ in starts_of(plan))
+    assert shares["w1"] < 40
+    assert shares["w3"] > 10
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [Restart(2, 0, is_kill=False)],
+        [Change(2, "q", {"paused": True}), Change(8, "q", {"paused": False})],
+    ],
+)
+def test_a_stop_or_a_pause_requeues_what_was_skipped(events):
+    plan = HOT_KEY._replace(jobs=[Work(1, "q", 6, b"hot"), *HOT_KEY.jobs[:30]], events=events)
+    result = run_fleet(1, plan, table=True)
+    assert result.violations == ()
+    assert next(it.now for it in result.events if "w1 no longer holds q/0/30" in it.text) < 6e6
 
 
 def test_drawn_fleets_keep_the_rules():

@@ -64,6 +64,7 @@ from raftq.storage.kept.lookup import KeptLookup
 from raftq.storage.kept.store import KeptStore
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import Patches
+from raftq.worker.pool import ProcessPool
 
 Function = Callable[..., Any]
 
@@ -434,6 +435,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "suspect_takes_worker": [
         Wrap(scheduler.Scheduler, "__init__", lambda init, it, now, **_: init(it, now))
     ],
+    # A worker stops fetching once its buffer is full of messages that wait for their keys.
+    "hot_key_fills_buffer": [Wrap(Feed, "_is_searching", _returns(False))],
+    # Isolated suspects may occupy every process.
+    "suspects_take_all_processes": [Wrap(ProcessPool, "_isolation_room", _returns(1_000))],
     # A worker always prefers the same queue.
     "first_queue_first": [Wrap(scheduler.Scheduler, "_rank", lambda _, __, feed: (0, feed.queue))],
     # A leader reports the end of a partition without confirming that it still leads.

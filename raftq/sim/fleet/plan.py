@@ -91,6 +91,8 @@ def draw_fleet(seed: int) -> FleetPlan:
                 jobs.append(each)
             else:
                 events.append(each)
+    if plain := [name for name, options in queues.items() if list(options) == ["partitions"]]:
+        jobs += _hot_key(choose, choose.choice(plain))
     return FleetPlan(queues, workers, jobs, events, conditions)
 
 
@@ -150,6 +152,14 @@ def _jobs(choose: random.Random, queue: str, options: dict[str, Any]) -> Iterato
             )
             failures = choose.randint(1, 2) if choose.random() < 0.03 else 0
             yield Work(at + number * gap, queue, round(seconds, 4), choose.choice(keys), failures)
+
+
+def _hot_key(choose: random.Random, queue: str) -> list[Work]:
+    """Sometimes a backlog behind a long job of its key, which may exceed a worker's prefetch."""
+    [count] = choose.choices((0, 40, 1_100), weights=(7, 2, 1))
+    at = choose.uniform(0, SECONDS / 2)
+    backlog = [Work(at, queue, 5, b"hot"), *[Work(at, queue, 0.001, b"hot")] * count]
+    return [*backlog, Work(at + 1, queue, 0.01, b"cold")] if count else []
 
 
 def _events(

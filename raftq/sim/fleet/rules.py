@@ -3,7 +3,7 @@
 1. No message that could start waits for `patience` beside a worker that could start it all that time.
 2. A delivery from a limited queue starts at once.
 3. A worker's handlers stay within its slots, and within what their key allows.
-4. An isolated suspect has a process to itself. Rule 1 covers the other processes.
+4. An isolated suspect has a process to itself, but never the last of several. Rule 1 covers the others.
 5. A worker that keeps starting jobs passes over no queue and no key.
 
 Each obstacle is kept as the last time at which it applied, so one that comes and goes between two
@@ -33,7 +33,7 @@ LEARN_SECONDS: Final = 3.0
 """A consumer follows a changed option within this time."""
 
 LOOK_PAST: Final = 3
-"""A worker must fetch past this many messages whose keys it is running, unless a limit counts them."""
+"""With a chosen prefetch, a worker must fetch past this many messages whose keys it is running."""
 
 TURN_SECONDS: Final = 0.25
 """Queues share a slot by time. One may run quick jobs for this long, and then a long one."""
@@ -71,8 +71,12 @@ class Tracked:
         return subscription.messages.get(self.position[2])
 
     @property
+    def is_isolated(self) -> bool:
+        return bool(self.holding and self.holding.suspicion >= ISOLATE)
+
+    @property
     def may_run_alone(self) -> bool:
-        return self.has_lost_process or bool(self.holding and self.holding.suspicion >= ISOLATE)
+        return self.has_lost_process or self.is_isolated
 
     @property
     def may_be_kept(self) -> bool:
@@ -122,7 +126,7 @@ class Seen:
     """The times of its starts, without those that follow the last one within a turn or a fetch."""
     repeats: Counter[Tracked] = field(default_factory=Counter)
     occupied_at: float = 0.0
-    """When it last had no idle process."""
+    """When it last had no process for a suspect."""
     disturbed_at: float = 0.0
     """When it last stopped, lost a process or had a suspect."""
     key_at: dict[Key, float] = field(default_factory=lambda: defaultdict(float))
@@ -132,10 +136,17 @@ class Seen:
     barred_at: dict[QueueId, float] = field(default_factory=lambda: defaultdict(float))
     """When its chosen prefetch, or messages that it cannot start, last kept it from fetching."""
 
+    def isolated(self) -> int:
+        """How many of its handlers are certain to run alone."""
+        holdings = (run.message.holding for run in self.running if run.message.is_isolated)
+        return sum(bool(held and held.worker is self) for held in holdings)
+
     def room(self) -> int:
         """Its free slots, without those that isolation takes."""
         alone = [run.process for run in self.running if run.message.may_run_alone]
         drained = sum(message.may_run_alone for message in self.waiting)
+        if self.plan.processes > 1:
+            drained = min(drained, max(self.plan.processes - 1 - self.isolated(), 0))
         used = Counter(run.process for run in self.running)
         rooms = [self.plan.concurrency - used[each] for each in self.processes if each not in alone]
         return sum(sorted(rooms, reverse=True)[drained:])
@@ -153,6 +164,13 @@ class Seen:
 def _is_limited(config: QueueConfig) -> bool:
     limits = (config.max_in_flight % GENEROUS, config.delivery_rate, config.paused)
     return bool(any(limits) or config.max_in_flight_per_key or config.delivery_rate_per_key)
+
+
+def _look_past(config: QueueConfig, plan: WorkerPlan) -> int:
+    """Past how many messages of busy keys a worker must fetch."""
+    if _is_limited(config) or config.ordering == BY_KEY:
+        return 0
+    return LOOK_PAST if plan.prefetch else config.max_in_flight // 16 or NEVER - 1
 
 
 def _key_slots(config: QueueConfig, key: Key) -> int:
@@ -290,8 +308,12 @@ class Rules:
         messages = [run.message for run in worker.running]
         if worker.is_stopping or worker.room() <= len(ends):
             worker.full_at = max(worker.full_at, now)
-        if len({run.process for run in worker.running}) >= len(worker.processes):
+        is_capped = 0 < worker.plan.processes - 1 <= sum(each.may_run_alone for each in messages)
+        if is_capped or len({run.process for run in worker.running}) >= len(worker.processes):
             worker.occupied_at = now
+        for each in worker.waiting if is_capped else ():
+            if each.may_run_alone and _key_slots(each.partition.config, each.key) == 1:
+                worker.key_at[each.key] = now  # Later messages of its key wait behind it.
         if (
             worker.is_stopping
             or len(worker.processes) < worker.plan.processes
@@ -365,6 +387,8 @@ class Rules:
         for each in beside if worker.plan.processes and len(beside) > 1 else ():
             if (held := each.holding) and held.worker is worker and held.suspicion >= ISOLATE:
                 self._violated("rule 4", f"{text}; the suspect {each.label} shares its process")
+        if 1 < worker.plan.processes <= worker.isolated():
+            self._violated("rule 4 (last process)", f"{text}, so suspects occupy every process")
 
     def _check_prompt(self, message: Tracked, holding: Holding) -> None:
         is_late = self._clock() - holding.at > PROMPT_SECONDS + self._fetch
@@ -454,8 +478,7 @@ class Rules:
         self, worker: Seen, queue: QueueId, ready: list[tuple[Tracked, float, Seen | None]]
     ) -> None:
         now, config = self._clock(), self._configs[queue][-1][1]
-        is_limited, recently = _is_limited(config), now - SCAN_SECONDS
-        is_plain = not (is_limited or config.ordering == BY_KEY)
+        look_past, recently = _look_past(config, worker.plan), now - SCAN_SECONDS
         obstacles, is_ahead = 0, True
         for message, ready_since, holder in sorted(ready, key=lambda each: each[2] is not worker):
             since = max(ready_since, worker.key_at[message.key])
@@ -469,7 +492,7 @@ class Rules:
                 barred_at = min(worker.barred_at[queue], worker.waiting[message].at)
                 self._check_wait(worker, message, max(since, barred_at), holder)
             elif holder is None or not message.may_be_kept:
-                if is_ahead and obstacles > LOOK_PAST * is_plain:
+                if is_ahead and obstacles > look_past:
                     worker.barred_at[queue] = now
                 is_ahead &= holder is not None
                 self._check_wait(worker, message, max(since, worker.barred_at[queue]), holder)
