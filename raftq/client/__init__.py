@@ -6,6 +6,7 @@
 - `producing/`, `consuming/`, `transactions/`, `administration/`: the operations.
 - `transport/`: URLs, connections, routing, retries and sessions.
 - `message`, `options`, `results`: received messages, arguments and administrative results.
+- `task_names`: the task that a message calls, for lists of dead letters.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
 - `partitions`: batch-level access for connectors. `ports`: the clock, network and randomness.
 - `compat/`, `scaling`: released import paths and pickles, and the errors of older nodes.

@@ -199,7 +199,7 @@ class BaseMessage(msgspec.Struct, eq=False, gc=False):
     def failures(self) -> int:
         """Earlier deliveries that count against the queue's `delivery_limit`. A redrive resets it.
 
-        Below feature level 5 it is `delivery_count - 1`, which is never too low.
+        Below feature level 5 it may be `delivery_count - 1`, which is never too low.
         """
         return self.source.failures
 

@@ -16,6 +16,7 @@ results       results in a cache
 cache_writer  the thread that writes them
 logs          makes failures reach the log and `ADMINS`
 shared_loop   the event loop of async tasks
+reloading     restarts the worker when code changes
 api           Django's task API, or its backport
 """
 
