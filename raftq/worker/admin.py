@@ -29,7 +29,7 @@ from raftq.worker.logs import log
 def serving(address: Address, health: WorkerHealth) -> Iterator[str]:
     """Listen during the block, and yield the bound address. Raises: InvalidArgument."""
     registry = CollectorRegistry()
-    registry.register(_WorkerCollector(health))
+    registry.register(WorkerCollector(health))
     ProcessCollector(registry=registry)
     pages = health_pages(health.not_ready, health.not_live)
     pages["/metrics"] = lambda: HttpResponse(200, METRICS_TYPE, generate_latest(registry))
@@ -48,7 +48,9 @@ def serving(address: Address, health: WorkerHealth) -> Iterator[str]:
         yield bound
 
 
-class _WorkerCollector(Collector):
+class WorkerCollector(Collector):
+    """Reads `health` at each scrape."""
+
     def __init__(self, health: WorkerHealth) -> None:
         self._health = health
 

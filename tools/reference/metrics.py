@@ -19,6 +19,9 @@ from raftq.observability.certificates import CertificateCollector
 from raftq.standby.metrics import StandbyCollector
 from raftq.standby.progress import QueueProgress, StandbyProgress
 from raftq.wire import operations as ops
+from raftq.worker.admin import WorkerCollector
+from raftq.worker.health import WorkerHealth
+from raftq.worker.shutdown import ShutdownDeadline
 from reference.page import codes, escaped, table, with_generated
 
 
@@ -70,6 +73,7 @@ def render(current: str) -> str:
         "Nodes": text_string_to_metric_families(asyncio.run(_of_node())),
         "Gateways": _of_gateway(),
         "Nodes and gateways with TLS": CertificateCollector([certificate]).collect(),
+        "Workers": WorkerCollector(WorkerHealth(["jobs"], 1, ShutdownDeadline(0))).collect(),
         "Mirrors": MirrorCollector("jobs", MirrorStats()).collect(),
         "Mirrors with --standby": StandbyCollector(
             StandbyProgress(int, {"jobs": QueueProgress()})
