@@ -14,6 +14,8 @@ Nodes only serve the bytes.
     cluster      logs fetched from the leaders of a running cluster
     files        logs in the data directories of nodes, running or not
     directory    reads one replica's directory for a replay (also for audits)
+    kept         reads one replica's kept files
+    kept_checks  checks them against the state machine, and against other replicas
     location     read-only access to a local or remote directory
     inventory    finds the nodes and replicas in data directories
     catalog      the groups and queues, replayed from the metadata group

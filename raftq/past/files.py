@@ -18,9 +18,12 @@ from raftq.parsing import parse_path
 from raftq.past import directory as directories
 from raftq.past.catalog import read_metadata
 from raftq.past.inventory import scan_directory
+from raftq.past.kept import open_kept, read_piece
+from raftq.past.location import list_names
 from raftq.past.record import ReplayableRange, Start
 from raftq.raft.entry import Entry, commands, replaced
 from raftq.storage.batch_index import stamped
+from raftq.storage.kept.entries import as_entry
 from raftq.storage.offline import GROUP_PREFIX, find_replicas, open_directory
 from raftq.storage.reader import Replica, read_replica
 from raftq.wire import operations as ops
@@ -133,4 +136,17 @@ class _Replica(NamedTuple):
                     if not read_stamp(header).is_imported:
                         return entry
                     found = entry
-        return found
+        return found or self._find_kept(queue, partition, offset)
+
+    def _find_kept(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
+        files = open_kept(self.directory, list_names(self.directory))
+        key, problems = (queue, partition, files.arrival(queue, partition)), list(files.problems)
+        for piece in files.pieces(key, offset, offset + 1):
+            intact, damage = read_piece(self.directory, piece)
+            problems += [damage] if damage else []
+            for each in intact:
+                if each.base_offset <= offset < each.base_offset + each.count:
+                    return as_entry(key, each)
+        if problems:
+            raise Corrupted(f"{self.directory}: {problems[0]}; give the directory of another node")
+        return None

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from contextlib import closing
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -11,9 +12,14 @@ import cbor2
 from raftq.env.process import is_alive
 from raftq.errors import Busy, Corrupted, InvalidArgument
 from raftq.host import identity as identities
+from raftq.ids import METADATA_GROUP
 from raftq.limits import MIB
 from raftq.parsing import LOST_AND_FOUND
+from raftq.past.kept import open_kept
+from raftq.past.kept_checks import KeptBatches, check_kept
 from raftq.past.location import CachedDirectory, Location, list_names, open_file, read_small_file
+from raftq.storage.kept.files import KeptFiles
+from raftq.storage.kept.format import file_name
 from raftq.storage.offline import GROUP_PREFIX
 from raftq.storage.reader import Replica, read_replica
 from raftq.storage.segment import is_index, is_segment, is_spare, read_segment_header, sequence_of
@@ -25,7 +31,8 @@ _SEARCH_DEPTH: Final = 2
 _MANIFEST: Final = "replicas"
 _LOCKS: Final = Path("/proc/locks")
 _SCAN_ATTEMPTS: Final = 3
-_KEPT_SNAPSHOT_BYTES: Final = 4 * MIB
+_CACHED_BYTES: Final = 4 * MIB
+"""Of each snapshot, and of a replica's kept files together."""
 
 
 class NodeFiles(NamedTuple):
@@ -52,6 +59,7 @@ class ReplicaFiles(NamedTuple):
     replica: Replica
     lost_after: int
     """A sealed segment whose successor is missing, or 0."""
+    kept: KeptBatches = KeptBatches()
 
 
 def group_of(name: str) -> int | None:
@@ -127,6 +135,12 @@ def scan(node: NodeFiles, group: int, *, keep_snapshots: bool = False) -> Replic
     A busy node replaces its snapshots within seconds. `keep_snapshots` holds them in memory.
     """
     directory = node.directory / f"{GROUP_PREFIX}{group}"
+    return _retry_scan(node, group, directory, keep_snapshots=keep_snapshots)
+
+
+def _retry_scan(
+    node: NodeFiles, group: int, directory: Location, *, keep_snapshots: bool = False
+) -> ReplicaFiles:
     # A running node appends and removes files during the scan, which can look like damage.
     for _ in range(_SCAN_ATTEMPTS - 1 if node.running else 0):
         try:
@@ -141,18 +155,39 @@ def scan(node: NodeFiles, group: int, *, keep_snapshots: bool = False) -> Replic
 def scan_directory(path: Path) -> ReplicaFiles:
     """Scan a replica directory by its path, including one that was moved aside."""
     (node,) = local_nodes({str(path.parent): path.parent})
-    return _scan(node, group_of(path.name.partition(".")[0]) or 0, path)
+    return _retry_scan(node, group_of(path.name.partition(".")[0]) or 0, path)
 
 
 def _scan(
     node: NodeFiles, group: int, directory: Location, *, keep_snapshots: bool = False
 ) -> ReplicaFiles:
     names = list_names(directory)
-    if keep_snapshots and node.running:
+    files = open_kept(directory, names)
+    if files.manifest and node.running:
+        directory = CachedDirectory(directory, _smallest(files), _CACHED_BYTES)
+        names = list_names(
+            directory
+        )  # The log must have the settlement of all that they leave out.
+    if (keep_snapshots or files.manifest) and node.running:
         snapshots = [name for name in names if index_of(name) is not None]
-        directory = CachedDirectory(directory, snapshots, _KEPT_SNAPSHOT_BYTES)
+        directory = CachedDirectory(directory, snapshots, _CACHED_BYTES)
     replica = read_replica(names, partial(open_file, directory))
-    return ReplicaFiles(node, group, directory, replica, _lost_after(directory, names))
+    found = ReplicaFiles(node, group, directory, replica, _lost_after(directory, names))
+    if group == METADATA_GROUP:
+        return found
+    checked, kept = check_kept(directory, replica, files)
+    if node.running and checked.problems != replica.problems:
+        now = open_kept(directory, list_names(directory))
+        if (now.manifest, now.problems) != (files.manifest, files.problems):
+            raise Busy(f"the kept files of {directory} changed while they were read; try again")
+    return found._replace(replica=checked, kept=kept)
+
+
+def _smallest(files: KeptFiles) -> list[str]:
+    """The kept files that fit in the cache. A node merges small ones most often."""
+    by_size = sorted(files.files.values(), key=lambda file: file.size)
+    totals = zip(by_size, accumulate(file.size for file in by_size), strict=True)
+    return [file_name(file.number) for file, total in totals if total <= _CACHED_BYTES]
 
 
 def _lost_after(directory: Location, names: list[str]) -> int:

@@ -267,7 +267,7 @@ class _Tracker:
         for header, body in commands(entry):
             if self._is_batch(header):
                 stamp = read_stamp(header)
-                event = self._event(PUBLISHED, entry.log_time, entry.index, entry.term)
+                event = self._event(PUBLISHED, entry.log_time, entry.index, entry.term or None)
                 if stamp.is_imported:
                     event = Event(PUBLISHED, Micros(stamp.appended_at))
                 self._publish(event, header, body)

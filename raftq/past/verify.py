@@ -7,6 +7,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
+from raftq.past import kept_checks
 from raftq.past.coverage import Coverage, Verdict, assess, lost_tails, one_cluster
 from raftq.past.inventory import (
     ReplicaFiles,
@@ -16,8 +17,9 @@ from raftq.past.inventory import (
     scan,
     scan_directory,
 )
+from raftq.past.kept_checks import KeptBatches
 from raftq.storage.offline import GROUP_PREFIX, OpenFile, open_directory
-from raftq.storage.reader import FoundEntry, Replica, entries_in, read_replica
+from raftq.storage.reader import FoundEntry, Replica, entries_in
 from raftq.storage.walk import Condition
 
 _SEARCH_DEPTH = 8
@@ -30,13 +32,12 @@ class Directory(NamedTuple):
     group: str
     replica: Replica
     open_file: OpenFile
+    kept: KeptBatches = KeptBatches()
 
 
 def read_directory(path: Path) -> Directory:
     """Walk one replica's directory."""
-    names, open_file = open_directory(path)
-    replica = read_replica(names, open_file)
-    return Directory(path, path.name.removeprefix(GROUP_PREFIX), replica, open_file)
+    return _directory(scan_directory(path))
 
 
 def entries_of(directory: Directory) -> Iterator[FoundEntry]:
@@ -125,7 +126,7 @@ def _data_directories(roots: list[Path]) -> dict[str, Path]:
 def _directory(files: ReplicaFiles) -> Directory:
     path = Path(str(files.directory))
     group = path.name.removeprefix(GROUP_PREFIX)
-    return Directory(path, group, files.replica, open_directory(path)[1])
+    return Directory(path, group, files.replica, open_directory(path)[1], files.kept)
 
 
 def _check(directory: Directory) -> Checked:
@@ -182,4 +183,9 @@ def compare(checked: list[Checked]) -> list[str]:
                     f"group {group} differs from index {unequal} on: {first.directory.path} and "
                     f"{other.directory.path} are not replicas of one log"
                 )
+        stored = {str(each.path): (each.path, each.replica, each.kept) for each, *_ in replicas}
+        differences += [
+            f"group {group}, queue {queue}, partition {partition}, offset {offset}: {detail}"
+            for queue, partition, offset, detail in kept_checks.differences(stored)
+        ]
     return differences

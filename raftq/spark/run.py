@@ -8,6 +8,7 @@ process, because starting Spark's Python workers would take longer than the read
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
@@ -102,8 +103,7 @@ def audit(
             return _run_backup(saved, Tasks(spark), progress, allow_partial=allow_partial)
     request = _prepare(directories, url, tls_ca, ledger, only)
     local = [node.directory for node in request.nodes if isinstance(node.directory, Path)]
-    size = sum(path.stat().st_size for each in local for path in each.glob("group-*/*.log"))
-    is_small = size < _SMALL_BYTES
+    is_small = sum(map(_stored_bytes, local)) < _SMALL_BYTES
     progress("starting Spark", 0, len(request.chosen) + 2)
     with ThreadPoolExecutor(1) as pool:
         read_here = local and is_small and is_local(master)
@@ -143,6 +143,14 @@ def audit_with(
         spark, request, logs, machine_entries_max, progress, is_complete=ledger_is_complete
     )
     return replace(report, allow_partial=allow_partial)
+
+
+def _stored_bytes(directory: Path) -> int:
+    size = 0
+    for path in (*directory.glob("group-*/*.log"), *directory.glob("group-*/*.kept")):
+        with suppress(FileNotFoundError):  # A running node may delete it.
+            size += path.stat().st_size
+    return size
 
 
 def _listed(paths: Paths) -> list[str]:

@@ -16,9 +16,9 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-import pyarrow as pa
 from msgspec import structs
 from server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
+from server_offline import audited, exported, life, rows, save
 from server_world import SHORT_LOGS, World
 from typer.testing import CliRunner
 
@@ -39,19 +39,12 @@ from raftq.past.states import queue_at
 from raftq.queue.commands import move as commands
 from raftq.queue.moving import loading, pieces, state_stream
 from raftq.queue.state.dead_letters import DeadLetters
-from raftq.spark.audits import lifecycle
 from raftq.spark.audits import moves as moves_audit
-from raftq.spark.audits.history import read_history
 from raftq.spark.audits.scanned_logs import read_logs
 from raftq.spark.logs.copies import find_copies
-from raftq.spark.logs.plan import by_group
-from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.export import _export, _prepare
 from raftq.spark.pipeline.recordings import archive, log_files
-from raftq.spark.pipeline.recordings.recording import Cursor
 from raftq.spark.run import audit_with
-from raftq.spark.source import RaftqDataSource
-from raftq.spark.tables import arrow_schema, schema_of
 from raftq.spark.tasks import IN_PROCESS
 from raftq.storage.sizes import Sizes
 from raftq.wire import operations as ops
@@ -90,14 +83,6 @@ def record(root, scenario, tuning=SHORT_LOGS, *, retried=None):
     return root
 
 
-def save(world, root):
-    disk = world.machines["n1"].disk
-    for name in disk.paths():
-        path = root / "n1" / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(disk.contents(name))
-
-
 async def fill(client, offsets, name="q"):
     for offset in offsets:
         assert (await client.send(name, body(offset))).offset == offset
@@ -114,53 +99,6 @@ async def troubled(client, **options):
     await dead.nack(reject=True, reason="poison")
     await retried.nack(delay=500)
     return held
-
-
-def rows(root, table, columns, **options):
-    schema = schema_of(table, columns)
-    reader = RaftqDataSource({"path": str(root), "table": table, **options}).reader(schema)
-    found = [each for partition in reader.partitions() for each in reader.read(partition)]
-    table = pa.Table.from_batches(found, arrow_schema(schema))
-    return sorted(zip(*table.to_pydict().values(), strict=True))
-
-
-def exported(root, name="q"):
-    """The offset, body and log time of each message, in the order in which an export gets them."""
-
-    async def read():
-        recording = log_files.open_directories([root], [name])
-        cursor = Cursor(recording, None)
-        return [
-            message
-            for shard in recording.shards
-            async for window in cursor.read(shard)
-            for found in window.values()
-            for block in found
-            for message in zip(
-                blocks.offsets_of(block),
-                block["body"].to_pylist(),
-                block["log_time"].to_pylist(),
-                strict=True,
-            )
-        ]
-
-    return asyncio.run(read())
-
-
-def life(root, offset, name="q"):
-    events = asyncio.run(history(Files(root), name, offset))
-    return [each for each in events if each.subscription != "idle"]
-
-
-def audited(root):
-    """The violations of the audits that need no Spark, and the figures of `moves`."""
-    planned, evidence = read_logs(local_nodes(data_directories([root])), IN_PROCESS)
-    copies = find_copies(planned, evidence.catalog, with_digests=True)
-    found, _, figures = moves_audit.moves(planned, copies, evidence.catalog)
-    found += read_history(planned).findings
-    for group, members in by_group(planned).items():
-        found += lifecycle.audit_group(members).findings if group else []
-    return [each for each in found if not each.is_note], figures
 
 
 class Journey:

@@ -367,6 +367,15 @@ def test_order_finds_a_key_whose_messages_changed_places(spark, tmp_path):
     assert told(tables.order()) == ([("n1", 0, 4, detail)], [])
 
 
+def test_order_follows_epochs_that_wrap(spark, tmp_path):
+    author, last = Author(), 2**32 - 1
+    for sequence, epoch in enumerate((2**30, last, 1, last)):
+        author.publish({"bodies": [b"x"], "producer": 5, "epoch": epoch, "sequence": sequence})
+    write_cluster(tmp_path, author, nodes=1)
+    violations, _ = told(Tables(spark, tmp_path).order())
+    assert [each[2] for each in violations] == [3]
+
+
 def test_order_allows_batches_of_different_keys_to_change_places(spark, tmp_path):
     author = Author()
     author.publish({"bodies": [b"x"], "keys": [b"a"], "producer": 5, "sequence": 1})

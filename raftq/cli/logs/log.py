@@ -109,7 +109,7 @@ def inspect(
         ],
     )
     for directory in directories:
-        for sentence in _truncation_notes(directory.replica):
+        for sentence in _truncation_notes(directory):
             print_text(f"{directory.path}: {sentence}")
     for directory in directories:
         for problem in directory.replica.problems:
@@ -127,15 +127,17 @@ def _not_whole(replica: Replica) -> int:
     return sum(live.not_whole for live in replica.ranges)
 
 
-def _truncation_notes(replica: Replica) -> list[str]:
+def _truncation_notes(directory: Directory) -> list[str]:
     """Describe the history that a replica has truncated or compacted, which is not data loss."""
-    found = []
+    found, replica = [], directory.replica
     base = replica.base
     if base.index:
         how = "were released" if replica.released else "are in the snapshot that the log began with"
         found.append(
             f"history begins at entry {replica.first_index}: entries up to {base.index} {how}"
         )
+    if count := directory.kept.messages:
+        found.append(f"{count} older messages are in kept files")
     if count := _not_whole(replica):
         found.append(
             f"{count} entries up to {replica.not_whole_through} are compacted: bodies of "
@@ -172,6 +174,7 @@ def replica_map(directory: Directory) -> dict[str, Any]:
         "commit_index": replica.commit_index,
         "commit_chain": replica.commit_chain,
         **_truncation_map(replica),
+        "kept_messages": directory.kept.messages,
         "segments": list(replica.segments),
         "packed": [packed._asdict() for packed in replica.packed],
         "patches": [
@@ -300,6 +303,7 @@ def _show_verification(result: Verification, verdict: str, *, as_json: bool) -> 
                 "commit_index": each.directory.replica.commit_index,
                 "commit_chain": each.directory.replica.commit_chain,
                 **_truncation_map(each.directory.replica),
+                "kept_messages": each.directory.kept.messages,
                 "problems": each.problems,
                 "repaired": list(each.directory.replica.repaired),
             }
@@ -333,7 +337,7 @@ def _show_verification(result: Verification, verdict: str, *, as_json: bool) -> 
                 print_text(f"{each.directory.path}: {problem}")
             for reason in each.directory.replica.repaired:
                 print_text(f"{each.directory.path}: {reason} (repaired)")
-            for sentence in _truncation_notes(each.directory.replica):
+            for sentence in _truncation_notes(each.directory):
                 print_text(f"{each.directory.path}: {sentence}")
         for line in (*differences, *coverage.lines()):
             print_text(line)

@@ -21,16 +21,17 @@ from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
 from raftq.server.compat import old_audits
 from raftq.server.context import NodeContext
-from raftq.server.controller.feature_level import applied_level
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.read_budget import ReadBudget
 from raftq.server.routing.server_call import ServerCall
+from raftq.storage.kept.entries import as_entry
 from raftq.storage.segment import segment_name
 from raftq.wire import operations as ops
 
 _NODE_FILES: Final = re.compile(r"node|replicas|group-[0-9]+")
 _REPLICA_FILES: Final = re.compile(
     r"segment-[0-9]+\.(log|index)|patch-[0-9]+-[0-9]+\.log|snapshot-[0-9]+|horizon"
+    r"|kept|[0-9]+\.kept"
 )
 """No other file is listed or read: a data directory may also hold keys."""
 
@@ -81,7 +82,7 @@ class LogExport:
             with closing(self._context.environment.disk.open(path)) as file:
                 if path == IDENTITY_PATH:
                     stored = bytes(file.read(0, file.size()))
-                    log_levels = map(applied_level, self._context.host.groups.values())
+                    log_levels = map(old_audits.log_level, self._context.host.groups.values())
                     whole = old_audits.identity_file(stored, log_levels)
                     data, size = whole[fields["position"] :][: fields["length"]], len(whole)
                 else:
@@ -170,6 +171,8 @@ def _entry_of(group: Group, queue: QueueId, partition: Partition, offset: Offset
     if not batches:
         return b""
     index = batches[0].index
+    if index <= group.log.compaction.base.index:
+        return b"".join(as_entry(group.log.below.key(queue, partition), batches[0]).vectors)
     (entry,) = group.log.held(index, Index(index + 1), 1)
     return b"".join(entry.vectors)
 

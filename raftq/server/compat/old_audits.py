@@ -6,10 +6,18 @@ once `LOG_LEVEL` has reached `FEATURE_LEVEL`.
 
 from collections.abc import Iterable
 
+from raftq import levels
 from raftq.errors import Corrupted
+from raftq.host import Group
 from raftq.host import identity as identities
 from raftq.limits import LOG_LEVEL
+from raftq.server.controller.feature_level import applied_level
 from raftq.storage import small_file
+
+
+def log_level(group: Group) -> int:
+    """The level that reading a replica needs. After a restart, its files are ahead of its state."""
+    return max(applied_level(group), levels.KEPT_FILES.level if group.log.kept.is_used else 0)
 
 
 def identity_file(stored: bytes, log_levels: Iterable[int]) -> bytes:

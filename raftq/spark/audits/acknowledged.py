@@ -15,6 +15,8 @@ The log is compared with the clients' ledgers. There are four outcomes:
 The ledger has a digest of the bodies and the log has one of the whole batch, so they cannot be compared.
 But the acknowledged chain value covers the batch, which proves that a compacted batch is what was sent.
 
+A batch in a kept file has no chain value. It is present if it has the acknowledged offsets and bodies.
+
 A receipt names the entry in the group that had the partition then. If that entry or its body is gone, the
 imported copy is compared with the ledger. A retry after a move gets a receipt that names the entry in which
 the new group loaded the partition's state.
@@ -42,6 +44,8 @@ class Compaction(NamedTuple):
     """One row for each partition of a group: `raftq.spark.audits.history.CompactionBound`."""
     entries: DataFrame
     """The stored entries, with the columns group, index and chain."""
+    unkept: DataFrame | None = None
+    """The rows of `GroupHistory.unkept`; None if no group has passed messages."""
 
 
 def acknowledged(
@@ -57,7 +61,8 @@ def acknowledged(
     imported and chosen. Without `compaction`, no entry counts as truncated. `loads` has the queue,
     partition, index and chain of the entries that loaded a moved state; it is None if nothing has moved.
     """
-    log = _stored_batches(batches)
+    unkept = compaction.unkept if compaction else None
+    log = _stored_batches(batches if unkept is None else _with_kept_once(batches))
     # A row that was recorded twice must not be counted twice, or it could hide a missing message.
     rows = ledger.dropDuplicates().withColumnsRenamed(
         {
@@ -69,13 +74,14 @@ def acknowledged(
         }
     )
     acked, originals = _with_release(rows, compaction), log.where("not imported")
-    if loads is None:
-        outcomes = _outcomes(acked.withColumn("copy_digest", F.lit(None).cast("bigint")), log)
-        acked = rows
-    else:
+    if loads is not None:
         acked = _redirected(acked, log, loads)
-        outcomes = _outcomes(_with_copy(acked, log), log)
-        acked = _of_originals(acked, originals)
+    if loads is None and unkept is None:
+        compared = acked.withColumn("copy_digest", F.lit(None).cast("bigint"))
+    else:
+        compared = _with_copy(acked, log)
+    outcomes = _outcomes(compared if unkept is None else _unless_lost(compared, unkept), log)
+    acked = rows if loads is None else _of_originals(acked, originals)
     queues = _queues_without_producers(rows)
     found = joined(
         _missing(outcomes),
@@ -99,6 +105,28 @@ def acknowledged(
         bodies_compared=F.sum(F.when(good & F.col("is_compared"), messages)),
     )
     return QueryResult(found, figures)
+
+
+def _with_kept_once(batches: DataFrame) -> DataFrame:
+    """Without the kept batches whose entry some log has. After an arrival, the others may be copies."""
+    in_log = batches.where("chain is not null")
+    kept = batches.where("chain is null").join(
+        in_log.select("group", "index"), ["group", "index"], "left_anti"
+    )
+    return joined(in_log, kept.withColumn("imported", F.col("arrival") > 0))
+
+
+def _unless_lost(rows: DataFrame, unkept: DataFrame) -> DataFrame:
+    """The ledger's rows, without `is_released` where a message is still needed and has no copy."""
+    ranges = unkept.groupBy("queue", "partition").agg(
+        F.collect_list(F.struct("start", "stop")).alias("unkept")
+    )
+    is_lost = F.expr(
+        "copy_digest is null and unkept is not null and "
+        "exists(unkept, gap -> gap.start < row_offset + row_count and row_offset < gap.stop)"
+    )
+    known = rows.join(F.broadcast(ranges), ["queue", "partition"], "left")
+    return known.withColumn("is_released", F.col("is_released") & ~is_lost).drop("unkept")
 
 
 def _stored_batches(batches: DataFrame) -> DataFrame:
@@ -154,8 +182,8 @@ def _with_release(rows: DataFrame, compaction: Compaction | None) -> DataFrame:
 
 
 def _with_copy(rows: DataFrame, log: DataFrame) -> DataFrame:
-    """The ledger's rows, with the digest of their batch if only an imported copy has its body."""
-    copies = log.where("imported and chosen and not body_released").select(
+    """The ledger's rows, with the digest of their batch if only an imported or kept copy has its body."""
+    copies = log.where("(imported or chain is null) and chosen and not body_released").select(
         "queue",
         "partition",
         F.col("base_offset").alias("row_offset"),
@@ -216,7 +244,7 @@ def _shared() -> Column:
 
 def _outcomes(rows: DataFrame, log: DataFrame) -> DataFrame:
     """The ledger's rows, with how many messages of each are in the log, and the `problem` if any."""
-    is_match = (F.col("chain") == F.col("row_chain")) & (F.col("shared") > 0)
+    is_match = F.expr("chain is null or chain = row_chain") & (F.col("shared") > 0)
     batch_agrees = _digest_of("base_offset", "count", "digest")
     run_agrees = _digest_of("run_offset", "run_count", "run_digest")
     agrees = F.coalesce(run_agrees, batch_agrees)
@@ -237,12 +265,9 @@ def _outcomes(rows: DataFrame, log: DataFrame) -> DataFrame:
         F.max("row_group").alias("row_group"),
     )
     problem = (
-        F.when(~F.col("copy_agrees"), F.lit("the imported bodies are not those that were sent"))
-        .when(
-            F.col("known") >= F.col("row_count"),
-            F.when(~F.col("agrees"), F.lit("the bodies are not those that were sent")),
-        )
-        .when(F.col("is_released"), F.lit(None))
+        F.when(~F.col("agrees"), F.lit("the bodies are not those that were sent"))
+        .when(~F.col("copy_agrees"), F.lit("the imported bodies are not those that were sent"))
+        .when((F.col("known") >= F.col("row_count")) | F.col("is_released"), F.lit(None))
         .when(
             F.col("elsewhere") >= F.col("row_count"),
             F.lit("the entry has another chain value than was acknowledged"),

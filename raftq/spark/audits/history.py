@@ -20,6 +20,7 @@ from raftq.batch import Stamp
 from raftq.errors import Busy
 from raftq.ids import METADATA_GROUP, Offset, Partition, QueueId
 from raftq.past.directory import Chains
+from raftq.past.kept_checks import needed_gaps
 from raftq.past.moves import EVERYTHING, state_of
 from raftq.queue.machine import QueueMachine
 from raftq.spark.logs.machine_replay import starts, states
@@ -71,6 +72,8 @@ class LogStart(NamedTuple):
 class CompactionBound(NamedTuple):
     """For one partition: the entries up to `released_index` held exactly the offsets below `released`,
     and all of those are settled. `released` is EVERYTHING if the partition was dropped, or has moved since.
+
+    In a group with kept files they held only offsets below it, which are settled, kept or `unkept`.
     """
 
     group: int
@@ -86,6 +89,17 @@ class GroupHistory(NamedTuple):
     group: int
     bounds: tuple[CompactionBound, ...]
     findings: tuple[Finding, ...]
+    unkept: Sequence[tuple[int, int, int, int]] | None = None
+    """(queue, partition, start, stop) of the passed messages that are needed, but in no replica's kept
+    files. None if the group has passed nothing."""
+
+
+def _unkept(machine: QueueMachine, members: list[Planned]) -> Iterator[tuple[int, int, int, int]]:
+    ranges = (each for one in members for each in one.kept.ranges)
+    for (queue, number, _), start, stop in needed_gaps(machine, ranges):
+        if state := state_of(machine, queue, number):
+            for part in state.gone(start, stop).missing(start, stop):
+                yield queue, number, *part
 
 
 def _bounds(
@@ -99,6 +113,8 @@ def _bounds(
     for queue_id, number in dict.fromkeys(keys):
         state = state_of(machine, queue_id, number)
         released = EVERYTHING if state is None else state.released
+        if machine.passing and (kept := machine.kept_of(queue_id, number)):
+            released = max(released, kept.passed)
         found.append(CompactionBound(group, queue_id, number, through, released))
     known = {(bound.queue, bound.partition) for bound in found}
     for queue, partition in sorted(set(partitions) - known):
@@ -118,6 +134,11 @@ class CompactionHistory(NamedTuple):
     @property
     def bounds(self) -> list[CompactionBound]:
         return [bound for group in self.groups for bound in group.bounds]
+
+    @property
+    def passing(self) -> list[int]:
+        """The groups whose releases pass needed messages."""
+        return [each.group for each in self.groups if each.unkept is not None]
 
     def bounds_after(
         self, activations: Mapping[int, Mapping[tuple[int, int], int]]
@@ -259,9 +280,9 @@ def _verify_with(
                 for finding in _unauthorized(machine, member, gone[member.node])
             ]
             if not found or index == end:
-                return GroupHistory(
-                    one.group, _bounds(one.group, machine, partitions), tuple(found)
-                )
+                bounds = _bounds(one.group, machine, partitions)
+                unkept = list(_unkept(machine, members)) if machine.passing else None
+                return GroupHistory(one.group, bounds, tuple(found), unkept)
     raise AssertionError("states end at their stop, or raise")
 
 

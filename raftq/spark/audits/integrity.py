@@ -5,6 +5,7 @@ in the table `replicas`; the entries that it cannot read show as missing indexes
 verified over every entry, across units and segments. Each batch has its producer's checksum.
 
 A compacted batch has no checksum. Its digest is in its entry, and the entry's chain value covers that.
+The scan also reports kept files that are damaged or lack a needed message (`raftq.past.kept_checks`).
 """
 
 from typing import Final

@@ -7,13 +7,15 @@ The first offset depends on how the log starts:
 
 - A complete log starts at 0, or at the first offset of its generation if the group was abandoned.
 - A truncated log starts, in each partition, at the lowest offset that the RELEASE command keeps. It may
-  start lower, if the replica has not yet truncated all that it may.
+  start lower, if the replica has not yet truncated all that it may, or if the release passes messages.
+  Kept batches have gaps by design; the audit `integrity` checks those.
 - A log that started from another replica's snapshot may start anywhere.
 
 Each arrival of a partition is checked by itself. An import leaves out compacted batches, so it may have
 gaps; the audit `moves` checks that nobody needed them.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from pyspark.sql import DataFrame, Window
@@ -33,9 +35,11 @@ def offsets(
     batches: DataFrame,
     ledger: DataFrame | None,
     bounds: DataFrame | None = None,
+    passing: Sequence[int] = (),
 ) -> QueryResult:
     """`batches` needs the columns node, group, index, queue, partition, base_offset, count, arrival and
     imported. `bounds` has a `history.CompactionBound` for each partition of a compacted group.
+    `passing` lists the groups whose releases pass messages.
     """
     known = batches.where("base_offset is not null")
     in_order = Window.partitionBy(*_PARTITION, "arrival", "imported").orderBy(
@@ -43,7 +47,7 @@ def offsets(
     )
     end_before = F.lag(F.col("base_offset") + F.col("count")).over(in_order)
     gaps = (
-        _with_first(known.withColumn("end_before", end_before), replicas, bounds)
+        _with_first(known.withColumn("end_before", end_before), replicas, bounds, passing)
         .withColumn("expected", F.coalesce("end_before", "first"))
         .where(
             "base_offset != expected and (end_before is not null or base_offset > first or exact)"
@@ -69,7 +73,9 @@ def offsets(
     return QueryResult(found, summary(known, F.count("*"), partitions=partitions))
 
 
-def _with_first(batches: DataFrame, replicas: DataFrame, bounds: DataFrame | None) -> DataFrame:
+def _with_first(
+    batches: DataFrame, replicas: DataFrame, bounds: DataFrame | None, passing: Sequence[int]
+) -> DataFrame:
     """Adds `first`, the expected first offset or null. Unless `exact` is set, it is an upper bound."""
     bases = F.broadcast(replicas.select("node", "group", "base_index"))
     based = batches.join(bases, ["node", "group"], "left")
@@ -83,7 +89,8 @@ def _with_first(batches: DataFrame, replicas: DataFrame, bounds: DataFrame | Non
         based = based.join(F.broadcast(known), list(_PARTITION[1:]), "left")
         is_released = F.col("base_index").between(1, F.col("released_index"))
         first = F.when(is_whole, start).when(is_released, F.col("released"))
-        exact = is_whole | (F.col("base_index") == F.col("released_index"))
+        is_at_release = F.col("base_index") == F.col("released_index")
+        exact = is_whole | (is_at_release & ~F.col("group").isin(*passing))
     return based.withColumn("first", first).withColumn("exact", exact)
 
 

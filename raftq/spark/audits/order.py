@@ -18,6 +18,10 @@ NAME: Final = "order"
 
 _PRODUCER: Final = ("node", "group", "queue", "partition", "arrival", "producer")
 
+_EPOCHS: Final = 1 << 32
+_STALE_EPOCHS: Final = 1 << 24
+"""Epochs wrap. One that is at most this far behind the previous one is older; any other is newer."""
+
 
 def suspicions(batches: DataFrame) -> DataFrame:
     """The producers, by node, group, partition and arrival, that have a batch out of order.
@@ -52,7 +56,11 @@ def order(batches: DataFrame, suspects: DataFrame, messages: DataFrame | None) -
 
 def _out_of_order(rows: DataFrame, keys: tuple[str, ...], position: str) -> DataFrame:
     """The rows whose sequence number is below that of an earlier row with the same `keys`."""
-    before = Window.partitionBy(*keys).orderBy(position).rowsBetween(Window.unboundedPreceding, -1)
-    latest = F.max(F.struct("epoch", "sequence")).over(before)
-    is_late = F.struct("epoch", "sequence") < F.col("latest")
-    return rows.withColumn("latest", latest).where(is_late)
+    in_order = Window.partitionBy(*keys).orderBy(position)
+    change = F.col("epoch") - F.lag("epoch", 1, 0).over(in_order)
+    step = F.pmod(change + _STALE_EPOCHS, F.lit(_EPOCHS)) - _STALE_EPOCHS
+    unwrapped = F.sum("step").over(in_order.rowsBetween(Window.unboundedPreceding, 0))
+    number = F.struct("unwrapped", "epoch", "sequence")
+    latest = F.max(number).over(in_order.rowsBetween(Window.unboundedPreceding, -1))
+    numbered = rows.withColumn("step", step).withColumn("unwrapped", unwrapped)
+    return numbered.withColumn("latest", latest).where(number < F.col("latest"))

@@ -13,6 +13,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
 
 from raftq.ids import METADATA_GROUP
+from raftq.past.kept_checks import differences
 from raftq.spark.audits import (
     acknowledged,
     duplicates,
@@ -48,6 +49,7 @@ _LIMITED: Final = frozenset({"offsets", "acknowledged", "duplicates", "order"})
 
 _BOUNDS: Final = "group long, queue long, partition long, released_index long, released long"
 _LOADS: Final = "queue long, partition long, index long, chain binary"
+_UNKEPT: Final = "queue long, partition long, start long, stop long"
 _SHUFFLE: Final = "spark.sql.shuffle.partitions"
 
 _AT_ONCE: Final = 3
@@ -65,6 +67,8 @@ class AuditTables(NamedTuple):
     """Retention bounds of partitions in compacted groups; None when there are none."""
     loads: DataFrame | None = None
     """The entries in which moves loaded a partition's state; None when nothing has moved."""
+    unkept: DataFrame | None = None
+    """Needed messages that no kept file has; None when no release has passed messages."""
 
 
 @contextmanager
@@ -86,6 +90,7 @@ def audit_runner(
     copies = find_copies(planned, logs.evidence.catalog, tasks, with_digests=True)
     bounds = history.bounds_after({each.group: each.activations() for each in copies})
     loads = [row for each in copies for row in each.loads()]
+    unkept = [row for each in history.groups for row in each.unkept or ()]
     with task_errors(), ExitStack() as stack:
         entries = _headers(spark, tasks, planned, choose(copies)).cache()
         stack.callback(entries.unpersist)
@@ -98,11 +103,13 @@ def audit_runner(
         in_entry = ("node", "group", "`index`", "chain", "chain_ok", "marked", "inline(batches)")
         tables = AuditTables(
             replicas=spark.createDataFrame(pa.Table.from_batches([listed])).coalesce(1),
-            entries=entries.drop("batches"),
+            # The other rows only carry kept batches.
+            entries=entries.where("chain is not null or error is not null").drop("batches"),
             batches=entries.selectExpr(*in_entry),
             ledger=None if ledger is None else spark.createDataFrame(ledger).coalesce(partitions),
             bounds=spark.createDataFrame(bounds, _BOUNDS).coalesce(1) if history.groups else None,
             loads=spark.createDataFrame(loads, _LOADS).coalesce(1) if copies else None,
+            unkept=spark.createDataFrame(unkept, _UNKEPT).coalesce(1) if history.passing else None,
         )
         pool = ThreadPoolExecutor(_AT_ONCE)
         stack.callback(pool.shutdown, cancel_futures=True)
@@ -194,15 +201,34 @@ class AuditRunner:
             return skipped(name, "no ledger was given")
         summary = _collected(name, self._query(name))
         limits = self.history.limits(name) if name in _LIMITED else []
-        findings = (*summary.findings, *limits)[:FINDINGS_MAX]
-        return replace(summary, findings=findings, notes=summary.notes + len(limits))
+        different = self._compare_kept() if name == "replicas" else []
+        return replace(
+            summary,
+            findings=(*different, *summary.findings, *limits)[:FINDINGS_MAX],
+            violations=summary.violations + len(different),
+            notes=summary.notes + len(limits),
+        )
+
+    def _compare_kept(self) -> list[Finding]:
+        groups = {
+            group: {one.node: (one.directory, one.replica, one.kept) for one in members}
+            for group, members in by_group(self.logs.planned).items()
+            if any(one.kept.ranges for one in members)
+        }
+        results = self.tasks.run([partial(differences, each) for each in groups.values()])
+        return [
+            Finding(replicas.NAME, False, None, group, *each)
+            for group, found in zip(groups, results, strict=True)
+            for each in found
+        ]
 
     def _query(self, name: str) -> QueryResult:
-        replica_table, entries, batches, ledger, bounds, loads = self.tables
+        replica_table, entries, batches, ledger, bounds, loads, unkept = self.tables
         if name == "integrity":
             return integrity.integrity(replica_table, entries, batches)
         if name == "offsets":
-            return offsets.offsets(replica_table, batches, ledger, bounds)
+            in_log = batches.where("chain is not null")
+            return offsets.offsets(replica_table, in_log, ledger, bounds, self.history.passing)
         if name == "replicas":
             return replicas.replicas(replica_table, entries, self.logs.evidence.unknown_majorities)
         if name == "duplicates":
@@ -211,7 +237,7 @@ class AuditRunner:
             return self._order()
         assert name == "acknowledged"
         assert ledger is not None
-        compaction = None if bounds is None else acknowledged.Compaction(bounds, entries)
+        compaction = None if bounds is None else acknowledged.Compaction(bounds, entries, unkept)
         return acknowledged.acknowledged(
             batches, ledger, compaction, loads=loads, is_complete=self.ledger_is_complete
         )

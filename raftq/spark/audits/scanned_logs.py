@@ -18,8 +18,11 @@ class Logs(NamedTuple):
 
     @property
     def entries(self) -> int:
-        """On all replicas together."""
-        return sum(one.replica.last_index - one.replica.first_index + 1 for one in self.planned)
+        """On all replicas together. A kept batch counts as one."""
+        kept = sum(each.piece.batches for one in self.planned for each in one.kept.ranges)
+        return kept + sum(
+            one.replica.last_index - one.replica.first_index + 1 for one in self.planned
+        )
 
 
 def read_logs(nodes: Sequence[NodeFiles], tasks: Tasks) -> Logs:

@@ -107,7 +107,7 @@ class TableScan:
 
 def _position(row: EntryRow) -> str:
     chunk = row.chunk
-    where = f"{chunk.directory}/{chunk.live.name}"
+    where = f"{chunk.directory}/{chunk.name}"
     if row.found is not None:
         where += f" at {row.found.position}"
     return f"node {chunk.node}, group {chunk.group}, entry {row.index} in {where}"
@@ -165,9 +165,7 @@ class RaftqReader(DataSourceReader):
             choose(find_copies(planned, catalog) if has_batches else ()),
             options.all_copies,
         )
-        shares = (
-            plan.pack(plan.distinct_chunks(planned)) if options.once else plan.portions(planned)
-        )
+        shares = plan.portions(planned, once=options.once, with_kept=options.table != ENTRIES)
         return [InputPartition(partial(scan.read, share)) for share in shares]
 
     def _nodes(self) -> list[NodeFiles]:

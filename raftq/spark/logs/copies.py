@@ -19,15 +19,15 @@ from raftq.errors import RaftqError
 from raftq.ids import METADATA_GROUP
 from raftq.past.catalog import Catalog
 from raftq.past.moves import MoveStep, steps_in
-from raftq.queue.commands.move import ACTIVATE, BATCHES, FOLLOW, LOAD, VERIFY
+from raftq.queue.commands.move import ABORT, ACTIVATE, BATCHES, FOLLOW, LOAD, VERIFY
 from raftq.queue.structures.ranges import RangeSet
-from raftq.spark.logs.plan import Planned, by_group, distinct_chunks
+from raftq.spark.logs.plan import Planned, by_group, portions
 from raftq.spark.logs.rows import EntryRow, entry_rows, publishes
 from raftq.spark.tasks import IN_PROCESS, Tasks
 
 
 class Series(NamedTuple):
-    """The batches of one arrival of a partition that were imported, or those published after it."""
+    """The batches of one arrival of a partition that were imported, or the kept ones and later publishes."""
 
     group: int
     queue: int
@@ -91,10 +91,22 @@ class GroupCopies(NamedTuple):
             for s, _, _ in self.steps
             if s.action == FOLLOW and (s.queue, s.partition) in promoted
         }
+        # A release may have passed the steps that name a series' move, but not the one that ends it.
+        ends = [each for each in self.steps if each.command.action in (ACTIVATE, ABORT)]
+
+        def ends_in_service(key: Series, stored: Stored) -> bool:
+            later = (step for step, index, _ in ends if index >= stored.indexes.stop)
+            end = next((each for each in later if (each.queue, each.partition) == key[1:3]), None)
+            return (
+                end is not None and end.action == ACTIVATE and (end.is_promotion or not stored.move)
+            )
+
         return {
             key: stored
             for key, stored in self.series.items()
-            if not key.is_imported or (stored.move, key.queue, key.partition) in moves
+            if not key.is_imported
+            or (stored.move, key.queue, key.partition) in moves
+            or ends_in_service(key, stored)
         }
 
 
@@ -136,7 +148,7 @@ def _read_group(
     members: Sequence[Planned], moved: Collection[tuple[int, int]] | None, *, with_digests: bool
 ) -> GroupCopies:
     found = GroupCopies(members[0].group, {}, [], moved)
-    for chunk in distinct_chunks(members):
+    for chunk in (each for portion in portions(members, once=True) for each in portion):
         for row in entry_rows(chunk):
             try:
                 _note(found, row, with_digests=with_digests)
@@ -146,24 +158,23 @@ def _read_group(
 
 
 def _note(found: GroupCopies, row: EntryRow, *, with_digests: bool) -> None:
-    if row.found is None:
-        return
     importing = {}
-    for step in steps_in(row.found.entry):
+    for step in steps_in(row.found.entry) if row.found else ():
         if step.command.action == BATCHES:
             importing[step.command.queue, step.command.partition] = step.command.move
         else:
             found.steps.append(step)
-    for stamp, body, is_compacted in publishes(row.found):
+    for stamp, body, is_compacted in publishes(row):
         partition = stamp.queue, stamp.partition
         if not found.covers(*partition):
             continue
         key = Series.of(found.group, stamp)
         if key not in found.series:
-            move = importing.get(partition, 0) if stamp.is_imported else 0
-            found.series[key] = Stored(move, range(row.index, row.index))
+            found.series[key] = Stored(0, range(row.index, row.index))
         stored = found.series[key]
-        stored.indexes = range(stored.indexes.start, row.index + 1)
+        if stamp.is_imported:
+            stored.move = stored.move or importing.get(partition, 0)
+        stored.indexes = range(min(stored.indexes.start, row.index), row.index + 1)
         offsets = stored.compacted if is_compacted else stored.whole
         offsets.include(stamp.base_offset, stamp.base_offset + stamp.count)
         if with_digests:

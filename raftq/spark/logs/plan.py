@@ -22,7 +22,11 @@ from raftq.limits import MIB
 from raftq.past.catalog import Catalog, read_catalog
 from raftq.past.directory import Chains, entry_at
 from raftq.past.inventory import NodeFiles, ReplicaFiles, data_directories, local_nodes, scan
+from raftq.past.kept import KeptRange, distinct
+from raftq.past.kept_checks import KeptBatches
 from raftq.past.location import Location
+from raftq.queue.structures.ranges import union
+from raftq.storage.kept.format import file_name
 from raftq.storage.reader import LiveRange, Replica
 
 PORTION_BYTES: Final = 128 * MIB
@@ -41,10 +45,15 @@ class Planned(NamedTuple):
     marked_through: int
     lost_after: int = 0
     """A sealed segment whose successor is missing, or 0."""
+    kept: KeptBatches = KeptBatches()
 
     def chunks(self) -> Iterator["SegmentChunk"]:
         for live in self.replica.ranges:
             yield SegmentChunk(self.node, self.group, self.directory, live, self.marked_through)
+
+    def kept_chunk(self, kept: KeptRange) -> "KeptChunk":
+        is_arriving = kept.piece.key in self.kept.arriving
+        return KeptChunk(self.node, self.group, kept, self.marked_through, is_arriving)
 
 
 class SegmentChunk(NamedTuple):
@@ -58,8 +67,50 @@ class SegmentChunk(NamedTuple):
     only: range | None = None
     """The entry indexes to read; None for all."""
 
+    @property
+    def name(self) -> str:
+        return self.live.name
 
-LogPortion = list[SegmentChunk]
+    @property
+    def size(self) -> int:
+        return self.live.stop - self.live.start
+
+    @property
+    def rows(self) -> int:
+        return self.live.last_index - self.live.first_index + 1
+
+
+class KeptChunk(NamedTuple):
+    """Batches of one partition in a kept file."""
+
+    node: str
+    group: int
+    kept: KeptRange
+    marked_through: int
+    is_arriving: bool
+    """Their import has not been activated."""
+    skipped: Sequence[tuple[int, int]] = ()
+    """The ranges of entry indexes that are read from a log instead."""
+
+    @property
+    def directory(self) -> Location:
+        return self.kept.directory
+
+    @property
+    def name(self) -> str:
+        return file_name(self.kept.piece.file)
+
+    @property
+    def size(self) -> int:
+        return self.kept.piece.size
+
+    @property
+    def rows(self) -> int:
+        return self.kept.piece.batches
+
+
+Chunk = SegmentChunk | KeptChunk
+LogPortion = list[Chunk]
 """What one task reads."""
 
 
@@ -101,6 +152,7 @@ def plan_group(members: Sequence[ReplicaFiles]) -> list[Planned]:
             each.node.running,
             max(each.replica.commit_index, _common(best, own, best.replica.commit_index)),
             each.lost_after,
+            each.kept,
         )
         for each, own in zip(members, chains, strict=True)
     ]
@@ -129,22 +181,25 @@ def _common(one: Chains, other: Chains, limit: int) -> int:
     return equal
 
 
-def portions(planned: Sequence[Planned]) -> list[LogPortion]:
-    """Tasks that read all replicas."""
-    return pack(chunk for one in planned for chunk in one.chunks())
+def portions(
+    planned: Sequence[Planned], *, once: bool = False, with_kept: bool = True
+) -> list[LogPortion]:
+    """Tasks that read all replicas, or with `once` each entry and batch from one of them."""
+    if once:
+        kept, logs = distinct_kept(planned), distinct_chunks(planned)
+    else:
+        kept = (one.kept_chunk(each) for one in planned for each in one.kept.ranges)
+        logs = (chunk for one in planned for chunk in one.chunks())
+    return pack([*kept, *logs] if with_kept else logs)
 
 
-def pack(chunks: Iterable[SegmentChunk]) -> list[LogPortion]:
+def pack(chunks: Iterable[Chunk]) -> list[LogPortion]:
     """Pack chunks into tasks, keeping their order."""
     packed: list[LogPortion] = []
     waiting: LogPortion = []
     load = 0.0
     for chunk in chunks:
-        live = chunk.live
-        share = max(
-            (live.stop - live.start) / PORTION_BYTES,
-            (live.last_index - live.first_index + 1) / PORTION_ENTRIES,
-        )
+        share = max(chunk.size / PORTION_BYTES, chunk.rows / PORTION_ENTRIES)
         if waiting and load + share > 1:
             packed.append(waiting)
             waiting, load = [], 0.0
@@ -201,6 +256,19 @@ def distinct_chunks(planned: Sequence[Planned]) -> Iterator[SegmentChunk]:
             if chosen is not None:
                 joined = list(run)
                 yield chosen._replace(only=range(joined[0][1], joined[-1][2]))
+
+
+def distinct_kept(planned: Sequence[Planned]) -> Iterator[KeptChunk]:
+    """Chunks that hold each kept batch once, unless `distinct_chunks` has it; by partition and offset."""
+    for members in by_group(planned).values():
+        if not (ranges := [each for one in members for each in one.kept.ranges]):
+            continue
+        read = (chunk.only for chunk in distinct_chunks(members) if chunk.only)
+        skipped = list(union((each.start, each.stop) for each in read))
+        nodes = {str(one.directory): one.node for one in members}
+        newest = max(members, key=lambda one: one.replica.commit_index)
+        for each in distinct(ranges):
+            yield newest.kept_chunk(each)._replace(node=nodes[str(each.directory)], skipped=skipped)
 
 
 def refuse_damage(planned: Sequence[Planned]) -> None:

@@ -8,6 +8,7 @@ replaced its body, and is never parsed as a batch.
 
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import groupby
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -18,8 +19,9 @@ from raftq.batch import Header, Stamp
 from raftq.errors import Corrupted, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, QueueId
 from raftq.past.location import open_file
-from raftq.spark.logs.plan import SegmentChunk
+from raftq.spark.logs.plan import Chunk, KeptChunk, SegmentChunk
 from raftq.storage.reader import FoundEntry, commands, entries_in, replaced
+from raftq.storage.reading import StoredBatch
 
 KINDS: Final = {0: "noop", 1: "commands", 2: "membership"}
 
@@ -27,20 +29,25 @@ KINDS: Final = {0: "noop", 1: "commands", 2: "membership"}
 class EntryRow(NamedTuple):
     """One entry. `chain_ok` is None if the previous entry is lost, so that it cannot be verified.
 
-    If `found` is None, the bytes at `index` could not be read, and `error` says why.
+    If `found` is None, either only its `kept` batches are left, or `error` says why it cannot be read.
     """
 
-    chunk: SegmentChunk
+    chunk: Chunk
     index: int  # type: ignore[assignment]  # Shadows an unused tuple method.
     found: FoundEntry | None
     chain_ok: bool | None
     error: str | None
     batches: "tuple[BatchRow, ...]" = ()
     """Set only if the read asks for them."""
+    kept: tuple[StoredBatch, ...] = ()
 
     @property
     def size(self) -> int:
-        return 0 if self.found is None else self.found.entry.size
+        return (
+            sum(len(each.data) for each in self.kept)
+            if self.found is None
+            else self.found.entry.size
+        )
 
     @property
     def marked(self) -> bool:
@@ -72,7 +79,7 @@ class BatchRow(NamedTuple):
     @property
     def log_time(self) -> int | None:
         """When it was published. For an imported batch, that is before its entry was written."""
-        if self.stamp.is_imported:
+        if self.stamp.is_imported or self.row.kept:
             return self.stamp.appended_at
         return None if self.row.found is None else self.row.found.entry.log_time
 
@@ -85,8 +92,18 @@ class BatchRun(NamedTuple):
     digest: int
 
 
-def entry_rows(chunk: SegmentChunk) -> Iterator[EntryRow]:
+def entry_rows(chunk: Chunk) -> Iterator[EntryRow]:
     """The entries of a chunk, in order. Unreadable bytes end it, with a row that has the error."""
+    return _kept_rows(chunk) if isinstance(chunk, KeptChunk) else _segment_rows(chunk)
+
+
+def _kept_rows(chunk: KeptChunk) -> Iterator[EntryRow]:
+    for index, batches in groupby(chunk.kept.read(), key=lambda each: each.index):
+        if not any(start <= index < stop for start, stop in chunk.skipped):
+            yield EntryRow(chunk, index, None, None, None, kept=tuple(batches))
+
+
+def _segment_rows(chunk: SegmentChunk) -> Iterator[EntryRow]:
     live = chunk.live
     before = live.first_index - 1
     follows = live.previous_chain is not None
@@ -120,10 +137,10 @@ def batch_rows(
     An unreadable entry gives one row, which has the error. `check` verifies checksums. `contents`
     decompresses, which costs more than everything else.
     """
-    if row.found is None:
+    if row.error:
         return [BatchRow(row, NO_STAMP, memoryview(b""), None, None, row.error)]
     try:
-        found = publishes(row.found)
+        found = publishes(row)
     except RaftqError as error:
         return [BatchRow(row, NO_STAMP, memoryview(b""), None, None, str(error))]
     return [
@@ -134,8 +151,18 @@ def batch_rows(
     ]
 
 
-def publishes(found: FoundEntry) -> list[tuple[Stamp, memoryview, bool]]:
+def publishes(row: EntryRow) -> list[tuple[Stamp, memoryview, bool]]:
     """Each stamp of an entry, its body, and whether that is only the digest. Raises: RaftqError."""
+    if isinstance(row.chunk, KeptChunk):
+        queue, partition, arrival = row.chunk.kept.piece.key
+        # A kept file does not say which batches are copies. Only those of an open import surely are.
+        flags = arrival | batch.IMPORTED if row.chunk.is_arriving else arrival
+        return [
+            (Stamp(queue, partition, offset, count, flags, log_time), memoryview(data), False)
+            for offset, count, _, log_time, data in row.kept
+        ]
+    if (found := row.found) is None:
+        return []
     return [
         (batch.read_stamp(header), memoryview(body), is_compacted)
         for (header, body), is_compacted in zip(

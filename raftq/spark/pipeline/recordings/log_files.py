@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
+from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -15,10 +16,13 @@ from raftq.past.inventory import NodeFiles, data_directories, local_nodes
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.logs.copies import Choice, GroupCopies, Series, choose, find_copies
 from raftq.spark.logs.plan import (
+    Chunk,
+    KeptChunk,
     Planned,
     SegmentChunk,
     catalog_of,
     distinct_chunks,
+    distinct_kept,
     most_recent,
     plan_nodes,
 )
@@ -47,7 +51,7 @@ class _Batch(NamedTuple):
 class _Part(NamedTuple):
     """The batches of one log that a shard needs, in log order."""
 
-    chunks: list[SegmentChunk]
+    chunks: Sequence[Chunk]
     series: frozenset[Series] | None = None
     """None stands for the originals of all its partitions."""
 
@@ -62,15 +66,13 @@ class _GroupLog(NamedTuple):
 
     @property
     def weight(self) -> int:
-        return sum(
-            chunk.live.stop - chunk.live.start for part in self.parts for chunk in part.chunks
-        )
+        return sum(chunk.size for part in self.parts for chunk in part.chunks)
 
     def _read_part(self, part: _Part) -> Iterator[_Batch]:
         queues = frozenset(self.names)
         for chunk in part.chunks:
             for entry in entry_rows(chunk):
-                if entry.found is None or entry.chain_ok is False:
+                if entry.error or entry.chain_ok is False:
                     raise _corrupted(
                         chunk.directory, entry.error or f"entry {entry.index} breaks the hash chain"
                     )
@@ -168,6 +170,18 @@ def _with_copies(
     return shard._replace(parts=shard.parts + parts)
 
 
+def _with_kept(shard: _GroupLog, kept: Sequence[KeptChunk]) -> _GroupLog:
+    """Add a part for each kept series. They come first, and so precede the log at equal times."""
+    parts = [
+        _Part(list(chunks), frozenset([series]))
+        for series, chunks in groupby(
+            kept, lambda each: Series(each.group, *each.kept.piece.key, each.is_arriving)
+        )
+        if (shard.names.get(series.queue), series.partition) in shard.offsets
+    ]
+    return shard._replace(parts=parts + shard.parts)
+
+
 def _within(chunks: list[SegmentChunk], first: int, stop: int) -> list[SegmentChunk]:
     return [
         chunk._replace(only=only)
@@ -215,7 +229,8 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
     names = select(set(catalog.names.values()), wanted, where)
     groups = {group for name in names for group in catalog.groups_of(catalog.queue_id(name))}
     groups &= {group for node in nodes for group in node.groups}
-    copies = find_copies([one for group in sorted(groups) for one in replicas(group)], catalog)
+    planned = [one for group in sorted(groups) for one in replicas(group)]
+    copies, kept = find_copies(planned, catalog), list(distinct_kept(planned))
     choice = choose(copies)
     for name in names:
         info = catalog.queues[catalog.queue_id(name)]
@@ -236,4 +251,4 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
             has_one_window,
         )
     whole = [_with_copies(shard, group, copies, chunks) for group, shard in shards.items()]
-    return Recording(where, queues, whole)
+    return Recording(where, queues, [_with_kept(shard, kept) for shard in whole])

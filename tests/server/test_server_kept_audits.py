@@ -1,0 +1,244 @@
+"""Audits, log tables, exports and history follow kept files."""
+
+import asyncio
+import json
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+from server_moves import call, groups_of, move
+from server_offline import audited, exported, life, rows, save
+from server_world import CLIENT_PORT, SECOND, World
+
+from raftq.errors import Corrupted, OffsetOutOfRange
+from raftq.host.tuning import Tuning
+from raftq.past import inventory
+from raftq.past.cluster import Cluster
+from raftq.past.files import Files
+from raftq.past.kept import open_kept, read_piece
+from raftq.past.lives import history
+from raftq.past.location import list_names
+from raftq.past.states import queue_at
+from raftq.past.verify import verify
+from raftq.queue.machine import QueueMachine
+from raftq.server.compat import old_audits
+from raftq.spark.run import audit_with
+from raftq.storage import small_file
+from raftq.storage.kept import format as formats
+from raftq.storage.sizes import Sizes
+from raftq.wire import operations as ops
+
+TUNING = Tuning(
+    snapshot_entries=20,
+    retention_micros=SECOND,
+    live_batches=20,
+    sizes=Sizes(segment_bytes_first=32 * 1024, segment_bytes_max=32 * 1024),
+)
+EVENTS = [b"event %03d" % number for number in range(60)]
+
+
+async def churn(client, events):
+    for event in events:
+        await client.send("events", event)
+        for name in "jobs", "other":
+            await client.send(name, bytes(8_000))
+            await client.ack(await client.receive(name, wait=5))
+    await asyncio.sleep(5)
+
+
+async def begin(client):
+    """Group 2 has a dead letter, a reminder and a log."""
+    await client.create_queue("other", audit_retention=0)
+    await client.create_queue("jobs", audit_retention=0)
+    await client.create_queue("events", retain="log")
+    assert await groups_of(client, "jobs") == await groups_of(client, "events") == [2]
+    await client.send("jobs", b"dead letter")
+    await client.nack(await client.receive("jobs", wait=5), reject=True)
+    await client.send("jobs", b"reminder", delay=86_400)
+    await churn(client, EVENTS[:30])
+
+
+async def move_the_log(client):
+    await move(client, "events", group=1)
+    await churn(client, EVENTS[30:])
+
+
+@pytest.fixture(scope="module")
+def aged(tmp_path_factory):
+    """`early` has the files from before the move and the replacement of a replica."""
+    root, early = tmp_path_factory.mktemp("aged"), tmp_path_factory.mktemp("early")
+    with World(groups=2, tuning=TUNING) as world:
+        world.carry_out(begin, ledger=root / "ledger")
+        save(world, early)
+        world.carry_out(move_the_log, ledger=root / "ledger")
+        for name in world.names:  # A leader could send the whole log from memory.
+            world.kill(name)
+        world.wipe("n3", below="group-2/")
+        world.start()
+        world.run(25)
+        save(world, root)
+        yield SimpleNamespace(world=world, root=root, early=early)
+
+
+@pytest.fixture
+def root(aged, tmp_path):
+    return shutil.copytree(aged.root, tmp_path / "data")
+
+
+def file_with(directory, body=b"dead letter"):
+    [path] = [path for path in directory.glob("*.kept") if body in path.read_bytes()]
+    return path
+
+
+def flip(directory):
+    path = file_with(directory)
+    path.write_bytes(path.read_bytes().replace(b"dead letter", b"dead lettes"))
+
+
+def rewrite(directory, change):
+    """Merge the kept files into one with valid checksums, and `change` each batch."""
+    files, pieces, data = open_kept(directory, list_names(directory)), [], b""
+    for old in (piece for file in files.files.values() for piece in file.pieces):
+        batches = list(map(change, read_piece(directory, old)[0]))
+        piece, more = formats.encode_piece(old.key, batches, file=999, position=len(data))
+        pieces, data = [*pieces, piece], data + more
+    checksum, end = formats.encode_rows(pieces)
+    LOSSES["all"](directory)
+    (directory / formats.file_name(999)).write_bytes(data + end)
+    manifest = formats.encode_manifest(files.manifest._replace(checksums={999: checksum}))
+    (directory / "kept").write_bytes(small_file.encode(manifest))
+
+
+def alter(batch):
+    return batch._replace(data=bytes(batch.data).replace(EVENTS[3], b"event 999"))
+
+
+LOSSES = {
+    "bit": flip,
+    "file": lambda directory: file_with(directory).unlink(),
+    "manifest": lambda directory: (directory / "kept").unlink(),
+    "all": lambda directory: [path.unlink() for path in directory.glob("*kept")],
+}
+
+
+def violations(report):
+    return [each for audit in report.audits for each in audit.findings if not each.is_note]
+
+
+def test_an_aged_cluster_passes_with_its_ledger(aged, spark):
+    report = audit_with(
+        spark,
+        aged.root,
+        ledger=aged.root / "ledger",
+        ledger_is_complete=True,
+        only=["integrity", "offsets", "acknowledged", "order"],
+    )
+    assert (violations(report), report.verdict) == ([], "passed")
+    [figures] = [each.figures for each in report.audits if each.name == "acknowledged"]
+    assert figures["present"] == figures["bodies_compared"] >= len(EVENTS) + 2
+    assert figures["released"] > 50
+
+
+def test_an_audit_reports_lost_and_altered_messages(root, spark):
+    for directory in root.glob("n*/group-2"):
+        LOSSES["all"](directory)
+    rewrite(root / "n2/group-1", alter)
+    lines = list(map(json.loads, (root / "ledger").read_text().splitlines()))
+    [each for each in lines if each.get("bytes") == len(EVENTS[0])][31]["digest"] ^= 1
+    (root / "ledger").write_text("".join(json.dumps(each) + "\n" for each in lines))
+    report = audit_with(spark, root, ledger=root / "ledger", only=["replicas", "acknowledged"])
+    assert sorted((each.audit, each.group, each.offset) for each in violations(report)) == [
+        ("acknowledged", 1, 31),
+        ("acknowledged", 2, 0),
+        ("acknowledged", 2, 1),
+        ("replicas", 1, 3),
+    ]
+
+
+@pytest.mark.parametrize("nodes", ["n1", "n*"])
+@pytest.mark.parametrize("loss", LOSSES)
+def test_a_loss_never_reads_as_retention(root, loss, nodes):
+    directories = sorted(root.glob(f"{nodes}/group-2"))
+    for directory in directories:
+        LOSSES[loss](directory)
+    found = {each.directory.path: each.problems for each in verify([root]).checked if each.problems}
+    assert sorted(found) == directories
+    expected = "the manifest" if loss == "manifest" else "offset 0 of queue"
+    assert all(expected in str(problems) for problems in found.values())
+    with pytest.raises(Corrupted, match=expected):
+        rows(root, "messages", ["offset"], queue="jobs")
+    with pytest.raises(Corrupted, match=expected):
+        exported(root, "jobs")
+
+
+def test_verify_compares_replicas(root):
+    rewrite(root / "n2/group-1", alter)
+    [difference] = verify([root]).differences
+    assert "offset 3: 1 kept batches differ" in difference
+
+
+@pytest.mark.parametrize("when", ["early", "late", "one replica lags"])
+def test_tables_and_exports_have_each_message_once(aged, root, when):
+    if when == "one replica lags":
+        shutil.rmtree(root / "n1")
+        shutil.copytree(aged.early / "n1", root / "n1")
+    root, events = (aged.early, EVENTS[:30]) if when == "early" else (root, EVENTS)
+    columns = ["offset", "body", "log_time", "term"]
+    found = rows(root, "messages", columns, queue="events", replicas="one")
+    assert [each[:2] for each in found] == list(enumerate(events))
+    assert found[0][3] is None
+    assert exported(root, "events") == [each[:3] for each in found]
+    jobs = rows(root, "messages", ["offset", "body"], queue="jobs", replicas="one")
+    assert jobs[:2] == [(0, b"dead letter"), (1, b"reminder")]
+    assert all(kind for (kind,) in rows(root, "entries", ["kind"]))
+    assert verify([root]).verdict(allow_partial=False) == "passed"
+    assert audited(root)[0] == []
+
+
+def test_a_merge_on_a_running_node_is_no_loss(root, monkeypatch):
+    merges = [root / "n1/group-2"]
+
+    def merge_after_listing(directory):
+        names = list_names(directory)
+        if directory in merges:
+            rewrite(merges.pop(), lambda batch: batch)
+        return names
+
+    monkeypatch.setattr(inventory, "list_names", merge_after_listing)
+    found = inventory.scan(inventory.read_node("n1", root / "n1", running=True), 2)
+    assert (merges, found.replica.problems) == ([], ())
+    LOSSES["all"](root / "n1/group-2")
+    assert b"dead letter" in bytes(found.kept.ranges[0].read()[0].data)
+
+
+def test_history_recalls_the_publish_from_files_and_from_the_leader(aged):
+    dead, moved = life(aged.root, 0, "jobs"), life(aged.root, 3, "events")
+    assert [each.what for each in dead] == ["published", "delivered", "rejected", "dead", "found"]
+    assert [each.what for each in moved][:2] == ["published", "moved"]
+    with pytest.raises(OffsetOutOfRange, match="settled"):
+        life(aged.root, 5, "jobs")
+    last = Files(aged.root).record(2).replica.commit_index
+    [state] = asyncio.run(queue_at(Files(aged.root), "jobs", index=last))
+    assert [each.state for each in state.standings["default"]][:2] == ["dead", "delayed"]
+
+    async def online(_):
+        outside = aged.world.client_environment
+        async with Cluster(f"raftq://n1:{CLIENT_PORT}", outside=outside) as cluster:
+            assert (await history(cluster, "jobs", 0))[:4] == dead[:4]
+            assert (await history(cluster, "events", 3))[:2] == moved[:2]
+
+    aged.world.carry_out(online)
+
+
+def test_a_node_serves_kept_files_and_tells_released_audits_their_level(aged):
+    async def listed(client):
+        names = (await call(client, ops.LOG_FILES(group=2)))["names"]
+        assert "kept" in names
+        assert any(map(formats.number_of, names))
+
+    aged.world.carry_out(listed)
+    restarted = SimpleNamespace(machine=QueueMachine(), log=aged.world.group("n1", 2).log)
+    assert old_audits.log_level(restarted) == 5
