@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+from dataclasses import replace
+
 import pytest
 from server_world import NAMES, SECOND, World, read_bodies
 
@@ -231,3 +233,24 @@ def test_a_disk_that_is_full_of_kept_messages_frees_them_once_they_are_settled(n
         world.until(lambda: all(store.stored_bytes < 300_000 for store in stores), 30)
         world.run(2)
         world.carry_out(check)
+
+
+def test_a_damaged_message_within_audit_retention_does_not_read_as_a_gap():
+    bodies = [b"settled %d" % number for number in range(3)]
+
+    async def settle(client):
+        await client.create_queue("audited", partitions=1)
+        for body in bodies:
+            await client.send("audited", body)
+            await client.ack(await client.receive("audited", wait=5))
+
+    async def read(client):
+        assert [each.body async for each in client.reader("audited", follow=False)] == bodies
+
+    with World(groups=1, tuning=replace(TUNING, log_entries=1)) as world:
+        world.carry_out(settle)
+        world.carry_out(age)
+        world.run(5)
+        disk = world.machines[world.leader(1)].disk
+        disk.flip_bit(*find(disk, bodies[1]))
+        world.carry_out(read)

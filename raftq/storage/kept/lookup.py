@@ -103,16 +103,25 @@ class KeptLookup:
     def check_gaps(
         self, key: Key, gaps: Sequence[tuple[int, int]], *, records_damage: bool = True
     ) -> None:
-        """Raises: Corrupted, or else UnrecordedLossError, if a message in these ranges is needed."""
+        """Raises: Corrupted, or else UnrecordedLossError, if a message in these ranges is needed.
+
+        During a repair, so is any damaged one: a reader or a mirror may want it, and a peer may have it.
+        """
         for gap in gaps:
-            if (offset := self.first_needed(key[0], key[1], *gap)) is None:
+            offset = self.first_needed(key[0], key[1], *gap)
+            if offset is None and not self._is_in_repair(key, *gap):
                 continue
+            offset = Offset(gap[0]) if offset is None else offset
             error = Corrupted(f"offset {offset} of queue {key[0]}, partition {key[1]} is missing")
             if self._store.is_complete and not self._contents.entries.holes:
                 if not records_damage:
                     raise UnrecordedLossError(key, offset, error)
                 self._store.lose(error)
             raise error
+
+    def _is_in_repair(self, key: Key, start: int, stop: int) -> bool:
+        pieces = () if self._store.is_complete else self._files.pieces(key, start, stop)
+        return any(piece in self._files.excluded for piece in pieces)
 
     def gaps(self, kept: Stored, end: Offset) -> Iterator[list[tuple[int, int]]]:
         """A partition's unreleased ranges below the log that have no batch, in steps."""
