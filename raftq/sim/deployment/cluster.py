@@ -130,6 +130,7 @@ class SimCluster:
         self.corrupter = Corrupter()
         self.servers: dict[str, Node] = {}
         """The running nodes by name, including paused ones."""
+        self.had_full_disk = False
         self.held_level = 1
         self.held_back: set[str] = set()
         """Nodes that start with support for `held_level` only."""
@@ -436,7 +437,7 @@ class SimCluster:
 
     def fill_disk(self, node: str) -> None:
         """Leave less free space than the storage reserve, and sometimes none."""
-        self._full[node] = True
+        self._full[node] = self.had_full_disk = True
         disk = self._machines[node].disk
         reserve = self._tuning.sizes.reserve_bytes
         room = self._choose.choice((0, self._choose.randrange(reserve), reserve - 1))

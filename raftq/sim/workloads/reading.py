@@ -45,7 +45,7 @@ class Replayer(WorkloadWorker):
                 expected = await self._read(reader, plan.name, expected)
             except OffsetOutOfRange as error:
                 resumed = reader.next_offset
-                if not plan.messages_expire or resumed is None or resumed <= expected:
+                if not self.workload.may_have_gaps(plan) or resumed is None or resumed <= expected:
                     raise ViolationError(f"offsets that were read are gone: {error}") from error
                 expected = resumed
             except RaftqError as error:
@@ -215,7 +215,7 @@ class ReadOffsets:
         self._expected[message.partition] += 1
 
     def gap(self, error: OffsetOutOfRange) -> None:
-        if not self._plan.messages_expire or "does not exist yet" in str(error):
+        if not self._workload.may_have_gaps(self._plan) or "does not exist yet" in str(error):
             raise ViolationError(f"a reader reported a false gap: {error}") from error
         self._expected = self._reader.positions
 

@@ -45,7 +45,7 @@ from raftq.sim.deployment.users import EVERYTHING, Grants
 from raftq.sim.environment.clock import EPOCH
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS
-from raftq.sim.workloads.queues import draw_queues, with_limits
+from raftq.sim.workloads.queues import QueuePlan, draw_queues, with_limits
 
 SUBSCRIPTION = "default"
 SEPARATOR = b" "
@@ -170,6 +170,10 @@ class Workload:
         return AsyncClient(self.cluster.url_for(host), outside=environment, timeout=timeout)
 
     # --- Reporting results ---------------------------------------------------------------------
+
+    def may_have_gaps(self, plan: QueuePlan) -> bool:
+        """A nearly full disk ends audit retention early, but not that of a log."""
+        return plan.messages_expire or (self.cluster.had_full_disk and "log" not in plan.features)
 
     def succeeded(self, kind: str) -> None:
         self.operations += 1
