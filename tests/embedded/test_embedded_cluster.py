@@ -49,6 +49,8 @@ def test_a_node_becomes_ready_and_says_so(tmp_path):
                 "raftq_node_is_ready 1.0",
                 'raftq_group_is_leader{group="1"} 1.0',
                 'raftq_group_is_quarantined{group="0"} 0.0',
+                'raftq_group_is_incomplete{group="1"} 0.0',
+                'raftq_group_kept_bytes{group="1"} 0.0',
             ):
                 assert line in text.splitlines()
             assert node.is_running

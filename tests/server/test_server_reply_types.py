@@ -209,6 +209,8 @@ def use_groups(world, wire, queue):
         ops.LOG_RANGES(),
         ops.CHECK_ENTRIES(group=group, first=1, last=1),
         ops.CHECK_MESSAGE(group=group, queue=1, partition=0, arrival=0, offset=0),
+        ops.QUEUE_NAMES(prefix="", after="", limit=9),
+        ops.FEDERATION_NAMES(prefix="", after="", limit=9),
         ops.MOVE_COPIES(),
         ops.NODE_OLD_RECEIVERS(id=queue.id),
         ops.GROUP_HOLDINGS(group=group, version=0),
