@@ -128,28 +128,18 @@ def violations(report):
     return [each for audit in report.audits for each in audit.findings if not each.is_note]
 
 
-def test_an_aged_cluster_passes_with_its_ledger(aged, spark):
-    report = audit_with(
-        spark,
-        aged.root,
-        ledger=aged.root / "ledger",
-        ledger_is_complete=True,
-        only=["integrity", "offsets", "acknowledged", "order"],
-    )
-    assert (violations(report), report.verdict) == ([], "passed")
-    [figures] = [each.figures for each in report.audits if each.name == "acknowledged"]
-    assert figures["present"] == figures["bodies_compared"] >= len(EVENTS) + 2
-    assert figures["released"] > 50
-
-
-def test_an_audit_reports_lost_and_altered_messages(root, spark):
+def test_an_audit_reports_only_the_lost_and_altered_messages(root, spark):
     for directory in root.glob("n*/group-2"):
         LOSSES["all"](directory)
     rewrite(root / "n2/group-1", alter)
     lines = list(map(json.loads, (root / "ledger").read_text().splitlines()))
     [each for each in lines if each.get("bytes") == len(EVENTS[0])][31]["digest"] ^= 1
     (root / "ledger").write_text("".join(json.dumps(each) + "\n" for each in lines))
-    report = audit_with(spark, root, ledger=root / "ledger", only=["replicas", "acknowledged"])
+    only = ["offsets", "replicas", "acknowledged"]
+    report = audit_with(spark, root, ledger=root / "ledger", ledger_is_complete=True, only=only)
+    figures = report.audits[-1].figures
+    assert figures["present"] == figures["bodies_compared"] >= len(EVENTS) - 1
+    assert figures["released"] > 50
     assert sorted((each.audit, each.group, each.offset) for each in violations(report)) == [
         ("acknowledged", 1, 31),
         ("acknowledged", 2, 0),

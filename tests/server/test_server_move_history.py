@@ -391,7 +391,6 @@ def test_the_move_of_a_deleted_queue_has_no_findings(tmp_path):
 
 
 async def compacted_source(client, world, *, is_pinned):
-    """If the source's log is pinned by an older message, it loses only the bodies."""
     await client.create_queue("pin", audit_retention=1)
     if is_pinned:
         await client.send("pin", b"needed")
@@ -410,6 +409,12 @@ async def compacted_source(client, world, *, is_pinned):
         await asyncio.sleep(30)
 
 
+async def packed_source(client, world):
+    """No release passes the older message, so the source's log loses only bodies."""
+    with patch("raftq.host.snapshots.passing.choose", return_value=0):
+        await compacted_source(client, world, is_pinned=True)
+
+
 @pytest.fixture(scope="module")
 def truncated(tmp_path_factory):
     scenario = partial(compacted_source, is_pinned=False)
@@ -418,8 +423,7 @@ def truncated(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def without_bodies(tmp_path_factory):
-    scenario = partial(compacted_source, is_pinned=True)
-    return record(tmp_path_factory.mktemp("bodies"), scenario, COMPACTING, retried=29)
+    return record(tmp_path_factory.mktemp("bodies"), packed_source, COMPACTING, retried=29)
 
 
 @pytest.mark.parametrize("logs", ["truncated", "without_bodies"])
@@ -452,7 +456,7 @@ def test_receipts_are_checked_against_the_imported_copy(truncated, spark, tmp_pa
 
 def test_recorded_totals_convict_a_move_that_cannot_be_replayed(tmp_path):
     with sending_state(lose_dead_letters):
-        record(tmp_path, partial(compacted_source, is_pinned=True), COMPACTING)
+        record(tmp_path, packed_source, COMPACTING)
     found, figures = audited(tmp_path)
     assert figures["states_compared"] == 0
     assert any("other totals" in each.detail for each in found)
