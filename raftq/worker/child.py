@@ -40,7 +40,7 @@ from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import JobOptions
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr
-from raftq.worker.main_thread import MainThread, gets_main_thread, saved_stop_signals, uninterrupted
+from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
 from raftq.worker.recycling import resident_bytes
 from raftq.worker.watchdog import STOP_SIGNALS, kill_session
 from raftq.worker.worker import refusing_workers
@@ -161,11 +161,12 @@ class _Server:
 
     def run_jobs(self, jobs: channel.DirectChannel) -> None:
         """Runs on the main thread."""
-        restore_signals = saved_stop_signals()
+        restore_signals = saved_signals()
         while uninterrupted(jobs.wait):
             request = jobs.receive()
-            self._done(request.job, self._runner.call_here(self._accept(request)))
+            outcome = self._runner.call_here(self._accept(request))
             restore_signals()
+            self._done(request.job, outcome)
 
     async def serve(self, requests: channel.ProcessChannel, on_exit: Callable[[], object]) -> None:
         self._worker.send(channel.HandlerLoaded())

@@ -6,7 +6,8 @@ The event loop, which async hooks and the shutdown need meanwhile, moves to anot
 import inspect
 import signal
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
@@ -37,7 +38,7 @@ def gets_main_thread(handler: Handler, concurrency: int, hooks: Hooks) -> bool:
 
 
 def uninterrupted(wait: Callable[[], Item]) -> Item:
-    """Wait for the next job, although the last one may have left an alarm behind."""
+    """Wait for the next job, although the last one may have left a signal handler behind."""
     while True:
         try:
             return wait()
@@ -45,15 +46,35 @@ def uninterrupted(wait: Callable[[], Item]) -> Item:
             log.exception("a signal handler has raised between jobs")
 
 
-def saved_stop_signals() -> Callable[[], None]:
-    """Return a function that takes the stop signals back from a job."""
+def saved_signals() -> Callable[[], None]:
+    """Return a function that takes the stop signals back from a job, and cancels its alarm."""
     own = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+    wakeup = signal.set_wakeup_fd(-1)
+    had_alarm = any(signal.getitimer(signal.ITIMER_REAL))
 
     def restore() -> None:
+        left, interval = signal.getitimer(signal.ITIMER_REAL)
+        if left and not (interval or had_alarm):  # A repeating one may be a profiler's.
+            signal.alarm(0)
+        if wakeup >= 0:  # An event loop with signal handlers replaces it.
+            signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
         for number, handler in own.items():
             signal.signal(number, handler)
 
+    restore()
     return restore
+
+
+@contextmanager
+def _starting_daemons() -> Iterator[None]:
+    """Make new threads daemons by default, as they are when a handler runs on any other thread."""
+    thread = threading.current_thread()
+    was_daemon = thread.daemon
+    vars(thread)["_daemonic"] = True  # They inherit this. Its setter refuses a running thread.
+    try:
+        yield
+    finally:
+        vars(thread)["_daemonic"] = was_daemon
 
 
 class MainThread:
@@ -74,11 +95,12 @@ class MainThread:
         run = partial(copy_context().run, self._run_loop, main)
         thread = threading.Thread(target=run, name="raftq-loop", daemon=True)
         thread.start()
-        while work := uninterrupted(self._work.get):
-            self._is_busy = True
-            work()
-            self._after()
-            self._is_busy = False
+        with _starting_daemons():
+            while work := uninterrupted(self._work.get):
+                self._is_busy = True
+                work()
+                self._after()
+                self._is_busy = False
         self._returned.set_result(None)
         thread.join()
         self._result.result()

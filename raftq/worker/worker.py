@@ -46,7 +46,7 @@ from raftq.worker.health import WorkerHealth
 from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.jobs import SupervisedHandler
 from raftq.worker.loading import check_handler, is_async
-from raftq.worker.main_thread import MainThread, gets_main_thread, saved_stop_signals
+from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
 from raftq.worker.recurring import ScheduleSender
@@ -199,15 +199,16 @@ class Worker:
         require_posix("a raftq worker")
         run_loop(self._run(self._signals(_nothing), None))
 
-    def run_as_command(self, report: Callable[[], None]) -> None:
+    def run_as_command(self, report: Callable[[], None], *, must_return: bool = False) -> None:
         """Internal: `run` for a process that ends with it. `report` prints the result."""
         signals = self._signals(report)
-        if self._processes or not gets_main_thread(self._handler, self._concurrency, self._hooks):
+        keeps_thread = must_return or self._processes
+        if keeps_thread or not gets_main_thread(self._handler, self._concurrency, self._hooks):
             run_loop(self._run(signals, report))
             return
-        # `run` cannot do this, because it must return even if a handler does not.
+        # If a handler does not return, neither does this.
         with signals.installed():
-            thread = MainThread(after=saved_stop_signals())
+            thread = MainThread(after=saved_signals())
             self._submit = thread.submit
             thread.serve_during(self._run(signals, report))
 

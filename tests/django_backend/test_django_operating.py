@@ -1,4 +1,4 @@
-"""`--reload` and `--admin-listen` of `manage.py raftq_worker`."""
+"""`raftq_worker` with `--reload`, with `--admin-listen` and under `call_command`."""
 
 import asyncio
 import http.client
@@ -117,3 +117,23 @@ def test_it_is_live_while_it_waits_to_create_the_queues(shop):
         wait_for(lambda: status("/health/live") == 200)
         assert (status("/health/ready"), status("/metrics")) == (503, 200)
         stop(worker)
+
+
+CALLER = """
+from django.core.management import call_command
+try:
+    call_command("raftq_worker", "--shutdown-timeout=0")
+finally:
+    print("the caller cleans up", flush=True)
+"""
+
+
+def test_call_command_returns_from_an_abandoned_task(shop, raftq_cluster, raftq_client):
+    shop.configure(url=raftq_cluster.url)
+    raftq_client.create_queue("default")
+    raftq_client.send("default", b'{"task": "shop.unruly.waits"}')
+    with shop.start("manage", "shell", "-c", CALLER) as caller:
+        shop.wait_for_log("waiting")
+        caller.terminate()
+        assert caller.wait(60) == 1
+    assert "the caller cleans up" in shop.log.read_text()

@@ -120,7 +120,7 @@ def test_hooks_run_in_each_process_and_in_its_replacements(client, command):
 @pytest.mark.parametrize("options", ["", "--processes 1"])
 def test_a_handler_with_one_slot_can_use_signals(client, command, options):
     client.create_queue("jobs", delivery_limit=1)
-    client.send_many("jobs", [b"alarm", b"gated"])
+    client.send_many("jobs", [b"alarm", b"untidy", b"inspect", b"deaf"])
     command.start("job", options)
     until(lambda: command.pids("gated"))
     for pid in {command.process.pid, *command.pids("gated")}:

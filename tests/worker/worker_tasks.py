@@ -142,6 +142,19 @@ def job(message):
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.signal(signal.SIGALRM, ring)
             signal.raise_signal(signal.SIGALRM)
+        case "untidy":
+            threading.Thread(target=time.sleep, args=[600], name="leftover").start()
+            signal.alarm(600)
+            signal.set_wakeup_fd(-1)
+        case "inspect":
+            assert [each.daemon for each in threading.enumerate() if each.name == "leftover"] == [
+                True
+            ]
+            assert signal.alarm(0) == 0
+        case "deaf":
+            assert callable(signal.signal(signal.SIGTERM, lambda *_: None))
+            note("gated")
+            wait_for(Path("gate").exists)
         case "leak":
             leaked.append(b"x" * 200_000_000)
         case "exit":

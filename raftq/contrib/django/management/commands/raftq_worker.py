@@ -112,7 +112,8 @@ class Command(BaseCommand):
             with _exiting_on_signals():
                 worker = _prepare(flags, stack)
             db.connections.close_all()  # Tasks open connections of their own.
-            worker.run_as_command(partial(self._report, worker.stats, as_json=flags["json"]))
+            report = partial(self._report, worker.stats, as_json=flags["json"])
+            worker.run_as_command(report, must_return=not self._called_from_command_line)
         except (RaftqError, ImproperlyConfigured, BadFlag) as error:
             raise CommandError(f"{type(error).__name__}: {error}") from error
         finally:
