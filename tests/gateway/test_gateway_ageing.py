@@ -1,10 +1,12 @@
-"""Under churn and behind old messages, a deployment's disk, memory and descriptors level off.
+"""Under churn and behind old messages, a deployment's disk, memory, objects and descriptors level off.
 
 RAFTQ_SOAK_ROUNDS sets the length. With fewer than 160 rounds, the segments are still growing.
 """
 
 import asyncio
+import json
 import os
+import signal
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -17,7 +19,8 @@ import raftq
 from raftq.bench.ageing import file_sizes
 from raftq.bench.brokers.processes import Children, costs_of, free_ports
 from raftq.launcher.processes import Processes
-from raftq.limits import MIB, SEGMENT_BYTES_MAX
+from raftq.limits import KIB, MIB, SEGMENT_BYTES_MAX
+from raftq.sim.ageing.sizes import Sizes, growing
 
 ROUNDS = int(os.environ.get("RAFTQ_SOAK_ROUNDS", "600"))
 JOBS = 250
@@ -25,11 +28,35 @@ BODY = bytes(16_000)
 PASSWORD = "a password for the soak test"
 GROWTH_MAX = {
     "segments": SEGMENT_BYTES_MAX,
-    "other files": 4 * MIB,
+    "other files": MIB + 16 * KIB * ROUNDS,
     "memory": 16 * MIB,
     "descriptors": 4,
 }
 """Between the medians of the second and the last quarter. Audit records and sessions outlive the test."""
+ROUNDS_PER_WALK = ROUNDS // 20
+WORDS_PER_JOB_MAX = 0.5
+"""In any one attribute. Resident memory is too coarse to show a leak of this size."""
+STILL_FILLING = ("RaftLog._window", "KeptFiles._tables", "Producer.window")
+"""Two bounded caches, and the producers of departed clients, which expire after a day."""
+
+WALKER = """
+import asyncio, json, os, pathlib, signal
+
+def walk(*_):
+    from raftq.sim.ageing.sizes import Sizes
+    sizes = Sizes()
+    sizes.add_objects({"loop": asyncio.get_running_loop(), "tasks": asyncio.all_tasks()})
+    with pathlib.Path(__file__).with_name(f"{os.getpid()}.sizes").open("a") as file:
+        print(json.dumps(sizes.words), file=file)
+
+signal.signal(signal.SIGVTALRM, walk)
+"""
+TASKS = """
+async def job(message): pass
+
+async def leaky_job(message, offsets=[]):
+    offsets += [message.offset] * 4
+"""
 
 
 def use_sqs(endpoint, key, name):
@@ -74,6 +101,15 @@ def sample(nodes, processes):
     return found
 
 
+def walks(directory, process):
+    history = []
+    for line in (directory / f"{process}.sizes").read_text().split("\n")[:-1]:
+        history.append(Sizes())
+        history[-1].words.update(json.loads(line))
+    assert len(history) >= 16
+    return history
+
+
 async def run(directory, children):
     nodes = Processes(3, data=directory / "data", groups=1, admin_password=PASSWORD)
     async with nodes, nodes.client() as admin:
@@ -85,8 +121,12 @@ async def run(directory, children):
         await admin.send("reminders", b"later", delay="300d")
 
         [port] = await free_ports(1)
-        endpoint, worker = f"http://127.0.0.1:{port}", "worker tasks:job -q jobs --concurrency 16"
-        commands = {"gateway": f"gateway --listen 127.0.0.1:{port}", "w1": worker, "w2": worker}
+        endpoint, worker = f"http://127.0.0.1:{port}", "worker -q jobs --concurrency 16"
+        commands = {
+            "gateway": f"gateway --listen 127.0.0.1:{port}",
+            "worker": f"{worker} tasks:job",
+            "leaky": f"{worker} tasks:leaky_job",
+        }
         processes = {name: nodes.process_id(name) for name in nodes.names}
         for name, command in commands.items():
             children.start(
@@ -99,24 +139,28 @@ async def run(directory, children):
         for number in range(ROUNDS):
             await churn(admin, url, endpoint, f"user{number}")
             samples.append(sample(nodes, processes))
+            for process in () if number % ROUNDS_PER_WALK else processes.values():
+                os.kill(process, signal.SIGVTALRM)
 
         assert [each.body for each in await admin.dead_letters("jobs")] == [b"dead"]
         assert (await admin.describe_queue("reminders")).depth == 1
         await admin.subscribe("events", "late")
         [first] = await admin.receive("events", subscription="late", wait=20)
         assert first.body == b"user0"
-    return samples
+    return samples, processes
 
 
 @pytest.mark.soak
 @pytest.mark.cluster
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.timeout(120 + 5 * ROUNDS)
-def test_a_deployment_levels_off(tmp_path):
-    (tmp_path / "tasks.py").write_text("async def job(message): pass\n")
+@pytest.mark.timeout(120 + 10 * ROUNDS)
+def test_a_deployment_levels_off(tmp_path, monkeypatch):
+    (tmp_path / "tasks.py").write_text(TASKS)
+    (tmp_path / "sitecustomize.py").write_text(WALKER)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     children = Children(tmp_path)
     try:
-        samples = asyncio.run(run(tmp_path, children))
+        samples, processes = asyncio.run(run(tmp_path, children))
     finally:
         children.kill_all()
     quarters = samples[ROUNDS // 4 : ROUNDS // 2], samples[-ROUNDS // 4 :]
@@ -126,4 +170,12 @@ def test_a_deployment_levels_off(tmp_path):
         print(f"{name} {figure}: {early:,.0f}, then {late:,.0f}")
         if late - early > GROWTH_MAX[figure]:
             grown.append((name, figure))
+    leaks = [
+        (name, attribute, words / ROUNDS_PER_WALK / JOBS)
+        for name, process in processes.items()
+        for attribute, words in growing(walks(tmp_path, process)).items()
+        if words > WORDS_PER_JOB_MAX * JOBS * ROUNDS_PER_WALK
+        and not attribute.endswith(STILL_FILLING)
+    ]
+    assert [name for name, _, _ in leaks] == ["leaky"], f"only the planted leak may show: {leaks}"
     assert not grown
