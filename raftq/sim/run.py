@@ -12,6 +12,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Self
+from unittest.mock import patch
 
 from raftq import levels
 from raftq.client.client import AsyncClient
@@ -69,6 +70,7 @@ TERMS_PER_CRASH_SECOND = 3
 
 PROBE_SECONDS = 1.0
 MESSAGE_BYTES = 200
+SMALL_CACHE_BYTES = 16_384
 TIMER_SLACK = Micros(200)
 CLIENT_CRASHES_MAX = 3
 SCALING_ONE_IN = 5
@@ -151,7 +153,7 @@ def simulate(
 
 
 def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
-    with simulation(seed, table=table) as loop:
+    with simulation(seed, table=table, small_cache=_has_old_messages(seed, plan)) as loop:
         run: _Run | MistakeRun
         if is_mistake_run(plan.kinds):
             run = MistakeRun(loop, seed, nodes=plan.nodes, count=plan.faults, kinds=plan.kinds)
@@ -160,6 +162,11 @@ def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
             run = _Run(loop, seed, plan)
             violations = violations_of(loop, run.execute, run.cluster.monitor.violations)
         return Result.of(loop, seed, run.initial_nodes, violations, run.counters())
+
+
+def _has_old_messages(seed: int, plan: Plan) -> bool:
+    is_drawn = plan.scenario is None and plan.tuning is None and plan.faults > 0
+    return plan.old_messages or (is_drawn and has_small_budgets(seed))
 
 
 def violations_of(
@@ -197,7 +204,7 @@ class _Run:
         self._has_moves = (not moving.randrange(MOVES_ONE_IN) and draws_all) or plan.moves
         has_probes = plan.scenario is None and plan.faults > 0
         drawn = draw_setup(seed, levels.FAIR_QUEUES if plan.limits else levels.BASE)
-        is_old = plan.old_messages or (has_probes and not plan.tuning and has_small_budgets(seed))
+        is_old = _has_old_messages(seed, plan)
         nodes = plan.nodes or choose.choice((3, 3, 3, 5))
         groups = choose.choice((1, 1, 2)) + bool(self._has_moves)
         self.cluster = SimCluster(
@@ -448,10 +455,18 @@ def _logs_into(loop: SimLoop) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def simulation(seed: int, *, table: bool) -> Iterator[SimLoop]:
-    """The loop of one run, with raftq's log in its trace. With `table`, the trace keeps events."""
+def simulation(seed: int, *, table: bool, small_cache: bool = False) -> Iterator[SimLoop]:
+    """The loop of one run, with raftq's log in its trace. With `table`, the trace keeps events.
+
+    Without `small_cache`, a short run's released entries stay in memory, so few followers need a snapshot.
+    """
     trace = Trace(keeps_events=table)
     # The type stubs declare socket and thread methods abstract; SimLoop omits them on purpose.
     loop = SimLoop(seed=seed, timer_slack=TIMER_SLACK, trace=trace)  # type: ignore[abstract]
-    with loop, _logs_into(loop), seeded_logins(seed):
+    cache = (
+        patch("raftq.raft.log.CACHED_LOG_BYTES", SMALL_CACHE_BYTES)
+        if small_cache
+        else contextlib.nullcontext()
+    )
+    with cache, loop, _logs_into(loop), seeded_logins(seed):
         yield loop

@@ -81,8 +81,9 @@ def run_backups(
 
     With `is_busy`, queues come and go during most cuts and nothing moves, so no cut may be lost.
     """
-    with simulation(seed, table=table) as loop:
-        tuning = tuning_of(seed, small_budgets=not operations and has_small_budgets(seed))
+    is_small = not operations and has_small_budgets(seed)
+    with simulation(seed, table=table, small_cache=is_small and not conditions) as loop:
+        tuning = tuning_of(seed, small_budgets=is_small)
         run = _Run(loop, seed, conditions, tuning, is_busy=is_busy)
         work = partial(
             loop.run_until_complete, run.execute(operations, 0 if conditions else faults)

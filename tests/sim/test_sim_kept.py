@@ -1,0 +1,17 @@
+"""Ordinary runs pass old messages, and repair kept files."""
+
+import pytest
+
+from raftq.sim.deployment.cluster import has_small_budgets
+from raftq.sim.run import simulate
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+
+
+def test_short_seeds_pass_many_releases_and_repair_kept_files():
+    def covers(seed):
+        result = simulate(seed, seconds=16, operations=400, faults=3)
+        assert result.violations == ()
+        return result.counters["passing releases"] >= 5 and result.counters["kept repairs"]
+
+    assert any(map(covers, filter(has_small_budgets, range(12, 32))))
