@@ -11,6 +11,7 @@ The layers, highest first:
     backups/      a run of backups, restores, a standby and promotions
     failover.py   one fault after another, during which every call must end in time
     fleet/        fleets of real workers, and the scheduling rules
+    kept_scenario.py    power losses and lost files, while releases pass old messages
     quiet_scenario.py   failovers of quiet groups, and their time limits
     summary.py    totals over many runs
     progress/     the progress mode: slow hardware, on which every call must end in time

@@ -1,6 +1,6 @@
 """Scenarios that endanger kept files."""
 
-from raftq.sim.faults.kept import KeptFaults
+from raftq.sim.operators.kept_faults import KeptFaults
 from raftq.sim.scenario import ScenarioDriver
 from raftq.storage.kept.format import MANIFEST
 

@@ -28,7 +28,6 @@ from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop, SimulationError
 from raftq.sim.environment.process import PROCESS
 from raftq.sim.environment.trace import Trace, TraceEvent
-from raftq.sim.faults.kept import KeptFaults
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import (
     JUMP_ALL,
@@ -39,6 +38,7 @@ from raftq.sim.faults.plan import (
     draw_plan,
 )
 from raftq.sim.final import compare, has_converged, is_scrubbed, scrub
+from raftq.sim.operators.kept_faults import KeptFaults
 from raftq.sim.operators.mistake_run import MistakeRun, is_mistake_run
 from raftq.sim.operators.moving import PartitionShuffler
 from raftq.sim.operators.scaling import CRASHES_PER_CHANGE, Scaler

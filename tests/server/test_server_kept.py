@@ -2,8 +2,6 @@
 
 from dataclasses import replace
 
-from dataclasses import replace
-
 import pytest
 from server_world import NAMES, SECOND, World, read_bodies
 

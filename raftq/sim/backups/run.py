@@ -28,9 +28,9 @@ from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.throttle import CpuThrottle
-from raftq.sim.faults.kept import KeptFaults
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import QUIET_SHARE, count_faults, draw_plan
+from raftq.sim.operators.kept_faults import KeptFaults
 from raftq.sim.progress.conditions import Conditions, Cost, draw_conditions
 from raftq.sim.progress.phases import FAILURE_SECONDS
 from raftq.sim.progress.testbed import SimTestbed, set_client_link

@@ -7,7 +7,7 @@ import asyncio
 import itertools
 import random
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from raftq.client.client import AsyncClient
 from raftq.sim.checks.replication import ViolationError
@@ -42,7 +42,8 @@ class OldMessages:
         self._cluster.machine(HOST).kill()
 
     async def _create(self) -> None:
-        client, options = self._client, self._choose.choice(({}, {"ordering": "key"}))
+        client = self._client
+        options: dict[str, Any] = self._choose.choice(({}, {"ordering": "key"}))
         await client.create_queue(LOG, partitions=self._groups, retain="log", audit_retention=0)
         await client.create_queue(JOBS, partitions=1, audit_retention=0, **options)
         await client.send(JOBS, next(self._bodies), key=b"reminder", delay=REMINDER_SECONDS)
