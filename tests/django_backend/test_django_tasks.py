@@ -114,6 +114,42 @@ def test_every_database_must_commit(configured, client, queue, undone):
                 result.refresh()
 
 
+@pytest.mark.parametrize("is_outage", [False, True])
+def test_a_failed_send_does_not_drop_the_commits_other_tasks(
+    configured, client, prefix, monkeypatch, caplog, is_outage
+):
+    error = raftq.Timeout("down") if is_outage else raftq.MessageTooLarge("refused")
+    send, results = raftq.Client.send, []
+
+    def failing(self, queue, body, **options):
+        if b'"fails"' in body:
+            raise error
+        return send(self, queue, body, **options)
+
+    @transaction.atomic
+    def view():
+        mail = ship.using(queue_name="mail")
+        results.extend(map(ship.enqueue, ["before", "fails", "after"]))
+        for using in ("default", "second"):
+            with transaction.atomic(using):
+                mail.enqueue("rolled back")
+                transaction.set_rollback(True, using)
+        mail.enqueue("elsewhere")
+
+    monkeypatch.setattr(raftq.Client, "send", failing)
+    with configured(enqueue_on_commit=True), pytest.raises(type(error)):
+        view()
+    assert orders(client, f"{prefix}default") == (["before"] if is_outage else ["before", "after"])
+    assert orders(client, f"{prefix}mail") == ["elsewhere"]
+    assert [f"{each.id}, after" in caplog.text for each in results] == [False, True, is_outage]
+
+
+def test_a_schedules_unknown_option_is_refused_with_the_valid_ones(configured):
+    with configured(schedules={"sync": {"task": held.module_path, "lock": "k"}}):
+        (error,) = ship.get_backend().check()
+    assert "schedules['sync']: there is no option 'lock'; choose from task, " in error.msg
+
+
 def test_a_bad_call_is_refused_before_the_commit(configured):
     options = {"tasks": {ship.module_path: {"key": "{region}"}}, "enqueue_on_commit": True}
     with configured(queue_options={"max_message_bytes": "4 KiB"}, **options), transaction.atomic():
@@ -163,6 +199,8 @@ def test_the_decorator_takes_options_and_the_settings_replace_them(configured, c
     ):
         with pytest.raises(InvalidTask, match=next(iter(bad))):
             base.task(**bad)(undeclared)
+    with pytest.raises(TypeError, match=r"'retries'.*delivery_limit"):
+        base.task(retries=3)(undeclared)
     task = base.task(key="own-{order}")(undeclared)
     with configured():
         task.using(priority=1).enqueue(1)

@@ -108,7 +108,7 @@ class RaftqBackend(BaseTaskBackend):
             transactions.warn_once(self.alias)
             return False
         outgoing.check()
-        transactions.after_commit(connections, partial(self._send, outgoing))
+        transactions.after_commit(connections, outgoing.result, partial(self._send, outgoing))
         return True
 
     def _send(self, outgoing: OutgoingTask) -> None:

@@ -5,7 +5,9 @@ from typing import Any
 
 from django.core import checks
 from django.core.cache import caches
+from django.core.cache.backends.db import DatabaseCache
 from django.core.cache.backends.dummy import DummyCache
+from django.core.cache.backends.filebased import FileBasedCache
 from django.core.cache.backends.locmem import LocMemCache
 
 from raftq.client.administration.existing import differences
@@ -46,6 +48,14 @@ def check_results(options: Options, where: str) -> Iterator[Any]:
             obj=where,
             id="raftq.W003",
         )
+
+
+def cache_problems(name: str | None) -> Iterator[str]:
+    """What only a busy site notices about its cache for results."""
+    if name in caches.settings and isinstance(caches[name], DatabaseCache | FileBasedCache):
+        given = caches.settings[name]
+        if "max_entries" not in given and "MAX_ENTRIES" not in given.get("OPTIONS", {}):
+            yield "evicts results after about 150 tasks; raise MAX_ENTRIES in its OPTIONS"
 
 
 def queue_problems(alias: str, options: Options, name: str, queue: QueueSummary) -> Iterator[str]:

@@ -8,7 +8,7 @@ import msgspec
 from django.conf import settings
 
 from raftq.client.api import ClientOptions
-from raftq.client.options import duration_us, read_queue_options
+from raftq.client.options import check_names, duration_us, read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.contrib.django.declared import imported_task
 from raftq.contrib.django.messages import Call
@@ -97,6 +97,7 @@ class Options:
         values["client"] = {name: given[name] for name in _CLIENT_OPTIONS if name in given}
         for name in values.keys() & {"unknown_task_timeout", "results_ttl"}:
             values[name] = duration_us(values[name], name) / SECOND_US
+        _check_schedule_names(values.get("schedules"))
         try:
             options = msgspec.convert(values, cls)
         except msgspec.ValidationError as error:
@@ -146,6 +147,15 @@ class Options:
         given = self.given_for(queue_name)
         levels = 1 if _rules_out_priorities(given) else _PRIORITIES
         return {"priorities": levels, "dedup_window": window, **given}
+
+
+def _check_schedule_names(schedules: object) -> None:
+    """`msgspec` refuses the wrong types, but would not list the valid names."""
+    for name, entry in schedules.items() if isinstance(schedules, Mapping) else ():
+        try:
+            check_names(entry if isinstance(entry, Mapping) else {}, Recurring)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"schedules[{name!r}]: {error}") from None
 
 
 def _rules_out_priorities(options: Mapping[str, Any]) -> bool:

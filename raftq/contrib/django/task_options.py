@@ -56,6 +56,13 @@ class TaskOptions:
 class RaftqTask(TaskOptions, base.Task):
     """Django passes the arguments of `@task` that it does not know to this class."""
 
+    def __new__(cls, **given: Any) -> Self:
+        """Unlike that of `__init__`, its TypeError lists the valid names."""
+        if unknown := given.keys() - cls.__dataclass_fields__:
+            known = ", ".join(each.name for each in fields(TaskOptions))
+            raise TypeError(f"@task has no option {min(unknown)!r}; raftq adds {known}")
+        return object.__new__(cls)
+
 
 def declared_options(task: Any) -> dict[str, Any]:
     """A task that was declared for another backend has none."""

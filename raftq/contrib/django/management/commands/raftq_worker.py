@@ -19,7 +19,7 @@ from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 from raftq.backoff import Backoff
 from raftq.client.ports import SECOND_US
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
-from raftq.contrib.django.checks import queue_problems
+from raftq.contrib.django.checks import cache_problems, queue_problems
 from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.messages import level_of
 from raftq.contrib.django.queues import TaskQueues
@@ -161,6 +161,8 @@ def _prepare(flags: dict[str, Any], stack: ExitStack) -> Worker:
         handler.time_limits[queue.name] = time_limit or queues_limit
         for problem in queue_problems(backend.alias, options, name, queue):
             log.warning("the queue %r %s", queue.name, problem)
+    for problem in cache_problems(options.results):
+        log.warning("the cache %r %s", options.results, problem)
     for task, schedule in recurring:
         schedule.priority = level_of(int(task.priority), cluster.levels(task.queue_name))
         schedule.has_key_per_tick = cluster.needs_own_keys(task.queue_name)
