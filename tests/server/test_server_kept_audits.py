@@ -23,7 +23,6 @@ from raftq.past.lives import history
 from raftq.past.location import list_names
 from raftq.past.states import queue_at
 from raftq.past.verify import verify
-from raftq.queue.machine import QueueMachine
 from raftq.server.compat import old_audits
 from raftq.spark.run import audit_with
 from raftq.storage import small_file
@@ -227,8 +226,10 @@ def test_a_node_serves_kept_files_and_tells_released_audits_their_level(aged):
     async def listed(client):
         names = (await call(client, ops.LOG_FILES(group=2)))["names"]
         assert "kept" in names
+        identity = await call(client, ops.LOG_READ(file="node", position=0, length=10_000))
+        assert b"needs feature level 5" in identity["data"]
         assert any(map(formats.number_of, names))
 
     aged.world.carry_out(listed)
-    restarted = SimpleNamespace(machine=QueueMachine(), log=aged.world.group("n1", 2).log)
-    assert old_audits.log_level(restarted) == 5
+    assert old_audits.log_level(3, aged.world.group("n1", 2).log) == 5
+    assert old_audits.log_level(3, aged.world.group("n1", 0).log) == 3

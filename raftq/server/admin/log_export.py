@@ -21,6 +21,7 @@ from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
 from raftq.server.compat import old_audits
 from raftq.server.context import NodeContext
+from raftq.server.controller.feature_level import applied_level
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.read_budget import ReadBudget
 from raftq.server.routing.server_call import ServerCall
@@ -82,7 +83,10 @@ class LogExport:
             with closing(self._context.environment.disk.open(path)) as file:
                 if path == IDENTITY_PATH:
                     stored = bytes(file.read(0, file.size()))
-                    log_levels = map(old_audits.log_level, self._context.host.groups.values())
+                    log_levels = [
+                        old_audits.log_level(applied_level(each), each.log)
+                        for each in self._context.host.groups.values()
+                    ]
                     whole = old_audits.identity_file(stored, log_levels)
                     data, size = whole[fields["position"] :][: fields["length"]], len(whole)
                 else:

@@ -8,16 +8,15 @@ from collections.abc import Iterable
 
 from raftq import levels
 from raftq.errors import Corrupted
-from raftq.host import Group
 from raftq.host import identity as identities
 from raftq.limits import LOG_LEVEL
-from raftq.server.controller.feature_level import applied_level
 from raftq.storage import small_file
+from raftq.storage.group_log import GroupLog
 
 
-def log_level(group: Group) -> int:
+def log_level(applied: int, log: GroupLog) -> int:
     """The level that reading a replica needs. After a restart, its files are ahead of its state."""
-    return max(applied_level(group), levels.KEPT_FILES.level if group.log.kept.is_used else 0)
+    return max(applied, levels.KEPT_FILES.level if log.kept.is_used else 0)
 
 
 def identity_file(stored: bytes, log_levels: Iterable[int]) -> bytes:

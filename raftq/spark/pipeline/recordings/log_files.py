@@ -175,7 +175,7 @@ def _with_kept(shard: _GroupLog, kept: Sequence[KeptChunk]) -> _GroupLog:
     parts = [
         _Part(list(chunks), frozenset([series]))
         for series, chunks in groupby(
-            kept, lambda each: Series(each.group, *each.kept.piece.key, each.is_arriving)
+            kept, lambda each: Series._make((each.group, *each.kept.piece.key, each.is_arriving))
         )
         if (shard.names.get(series.queue), series.partition) in shard.offsets
     ]
