@@ -12,6 +12,8 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from server_moves import call, groups_of, move
 from server_offline import audited, exported, life, rows, save
 from server_world import CLIENT_PORT, SECOND, World
+from test_server_kept import age, find
+from test_server_kept_recovery import accept_loss
 
 from raftq.errors import Corrupted, OffsetOutOfRange
 from raftq.host.tuning import Tuning
@@ -24,6 +26,8 @@ from raftq.past.location import list_names
 from raftq.past.states import queue_at
 from raftq.past.verify import verify
 from raftq.server.compat import old_audits
+from raftq.spark.audits.history import read_history
+from raftq.spark.logs.plan import plan
 from raftq.spark.run import audit_with
 from raftq.storage import small_file
 from raftq.storage.kept import format as formats
@@ -161,6 +165,23 @@ def test_a_loss_never_reads_as_retention(root, loss, nodes):
         rows(root, "messages", ["offset"], queue="jobs")
     with pytest.raises(Corrupted, match=expected):
         exported(root, "jobs")
+
+
+def test_an_accepted_loss_is_not_taken_for_retention(tmp_path):
+    with World("n1", groups=1, tuning=TUNING) as world:
+        world.carry_out(age)
+        world.run(5)
+        world.kill("n1")
+        disk = world.machines["n1"].disk
+        for body in b"old", EVENTS[3]:
+            disk.flip_bit(*find(disk, body))
+        accept_loss(world, "n1")
+        world.machines["n1"].process.call(list, world.group("n1", 1).log.scrub())
+        world.run(10)
+        save(world, tmp_path)
+    assert verify([tmp_path]).verdict(allow_partial=False) == "passed"
+    [group] = read_history(plan([tmp_path])).groups
+    assert [each[2:] for each in group.unkept] == [(0, 1), (3, 4)]
 
 
 def test_verify_compares_replicas(root):

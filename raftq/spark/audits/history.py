@@ -22,12 +22,15 @@ from raftq.ids import METADATA_GROUP, Offset, Partition, QueueId
 from raftq.past.directory import Chains
 from raftq.past.kept_checks import needed_gaps
 from raftq.past.moves import EVERYTHING, state_of
+from raftq.queue.commands import layout
+from raftq.queue.commands.losses import read_discard_lost
 from raftq.queue.machine import QueueMachine
 from raftq.spark.logs.machine_replay import starts, states
-from raftq.spark.logs.plan import Planned, by_group
-from raftq.spark.logs.rows import batch_rows, entry_rows
+from raftq.spark.logs.plan import Planned, by_group, distinct_chunks
+from raftq.spark.logs.rows import KINDS, batch_rows, entry_rows
 from raftq.spark.report import Finding
 from raftq.spark.tasks import IN_PROCESS, Tasks
+from raftq.storage.reader import commands
 
 AUDIT: Final = "released"
 
@@ -91,7 +94,7 @@ class GroupHistory(NamedTuple):
     findings: tuple[Finding, ...]
     unkept: Sequence[tuple[int, int, int, int]] | None = None
     """(queue, partition, start, stop) of the passed messages that are needed, but in no replica's kept
-    files. None if the group has passed nothing."""
+    files, or that a recovery gave up. None if the group has passed nothing."""
 
 
 def _unkept(machine: QueueMachine, members: list[Planned]) -> Iterator[tuple[int, int, int, int]]:
@@ -100,6 +103,19 @@ def _unkept(machine: QueueMachine, members: list[Planned]) -> Iterator[tuple[int
         if state := state_of(machine, queue, number):
             for part in state.gone(start, stop).missing(start, stop):
                 yield queue, number, *part
+    yield from sorted(set(_given_up(machine, members)))
+
+
+def _given_up(machine: QueueMachine, members: list[Planned]) -> Iterator[tuple[int, int, int, int]]:
+    """The state records a loss until its offsets are released, and the log until its entry is."""
+    for kept in machine.kept():
+        if state := state_of(machine, kept.queue, kept.partition):
+            yield from ((kept.queue, kept.partition, *each) for each in state.lost)
+    for row in (row for chunk in distinct_chunks(members) for row in entry_rows(chunk)):
+        if row.found and row.chain_ok and KINDS[row.found.entry.kind] == "commands":
+            for header, _ in commands(row.found.entry):
+                if header and header[0] == layout.DISCARD_LOST:
+                    yield from read_discard_lost(header).ranges
 
 
 def _bounds(
