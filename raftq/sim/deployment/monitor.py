@@ -89,7 +89,6 @@ class Monitor:
         is_intact = group.log.condition is Condition.OK
         with self.recording():
             self.durability.restored(node, group.group, group.log.last_index, is_intact=is_intact)
-            self.kept.observe(group)
 
     def ready(self, group: Group, ready: Ready) -> None:
         with self.recording():

@@ -21,7 +21,7 @@ from raftq.sim.environment.loop import MICROS
 from raftq.sim.faults import clock_jumps
 from raftq.sim.operators.recovering import offline, recover_cluster, recover_groups, report
 from raftq.sim.operators.site import Files, Site
-from raftq.sim.operators.site_load import QUEUE, WAITING, SiteLoad
+from raftq.sim.operators.site_load import QUEUE, SiteLoad
 
 MISTAKES: Final = ("clone", "roll_back", "wipe", "recover", "jump_all")
 
@@ -270,12 +270,11 @@ class Mistakes:
         if len(survivors) > 1 and choose.randrange(2):
             await self._end(survivors[0])  # It falls behind.
             await asyncio.sleep(choose.random())
+        load.excuse_all_except_on(survivors)
         site.kill(*lost)
         load.stop()
         for host in lost:
             site.restore(host, {})
-        kept = b"".join(data for host in survivors for data in site.copy(host).values())
-        load.excused.update(body for body in (*load.acknowledged, WAITING) if body not in kept)
         if not lost:
             site.kill(*survivors)
             await offline(site.machine(survivors[0]), _recover_all)

@@ -2,12 +2,15 @@
 
 import asyncio
 import itertools
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
 from raftq.client.client import AsyncClient
 from raftq.env import Environment
 from raftq.errors import RaftqError
+from raftq.host.identity import group_directory
+from raftq.ids import METADATA_GROUP
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.users import create_users
 from raftq.sim.operators.site import Site
@@ -32,6 +35,7 @@ class SiteLoad:
         """Messages that a restore or a recovery was allowed to lose."""
         self.may_have_expired = False
         self._site = site
+        self._partitions: dict[bytes, int] = {}
         self._numbers = itertools.count()
 
     async def create(self, partitions: int) -> None:
@@ -41,7 +45,7 @@ class SiteLoad:
             await client.create_queue(QUEUE, partitions=partitions)
             await client.create_queue(TIMERS)
             await client.create_queue(EXPIRING, message_ttl=TTL_SECONDS)
-            await client.send(EXPIRING, WAITING)
+            self._partitions[WAITING] = (await client.send(EXPIRING, WAITING)).partition
 
         await self._site.call("the queues", create)
 
@@ -60,7 +64,8 @@ class SiteLoad:
                 async with AsyncClient(url, timeout=2, outside=environment) as client:
                     for number in itertools.islice(self._numbers, SENDS_PER_CLIENT):
                         body = b"order %06d" % number
-                        await client.send(QUEUE, body, key=body)
+                        receipt = await client.send(QUEUE, body, key=body)
+                        self._partitions[body] = receipt.partition
                         self.acknowledged.append(body)
                         await asyncio.sleep(PAUSE_SECONDS)
             await asyncio.sleep(PAUSE_SECONDS)
@@ -69,6 +74,19 @@ class SiteLoad:
         """Wait until `count` more messages are acknowledged."""
         wanted = len(self.acknowledged) + count
         await self._site.until("acknowledged sends", lambda: len(self.acknowledged) >= wanted)
+
+    def excuse_all_except_on(self, survivors: Sequence[str]) -> None:
+        """What a move has left behind in its source group does not count as a copy."""
+        servers = self._site.servers.values()
+        view = max(
+            servers, key=lambda each: each.host.groups[METADATA_GROUP].applied_index
+        ).metadata
+        files = [each for host in survivors for each in self._site.copy(host).items()]
+        for body, partition in self._partitions.items():
+            group = view.queue(EXPIRING if body == WAITING else QUEUE).groups[partition]
+            directory = f"{group_directory(group)}/"
+            if not any(path.startswith(directory) and body in data for path, data in files):
+                self.excused.add(body)
 
     async def check_timers(self) -> None:
         """Raises: ViolationError unless a short delay ends in time."""
