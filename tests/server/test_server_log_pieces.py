@@ -210,7 +210,7 @@ def led_by_a_replacement(world, group):
 def test_the_past_of_a_replaced_node_begins_where_its_log_is_whole(retention, tmp_path, caplog):
     with World(tuning=SMALL) as world:
         wire = world.connect()
-        wire.create("kept", partitions=3)  # For its sake no group lets go of its first entries.
+        wire.create("kept", partitions=3)
         queue = wire.create("jobs", audit_retention=retention)
         group = queue["partitions"][0]["group"]
         wire = world.connect(world.leader(group))
@@ -229,7 +229,7 @@ def test_the_past_of_a_replaced_node_begins_where_its_log_is_whole(retention, tm
 
         live = ask(world, starts)
         assert live == asyncio.run(starts(Files(written(world, tmp_path))))
-        assert log.compaction.base.index == 0
+        assert (log.compaction.base.index == 0) == bool(retention)
         assert log.first_index > COUNT, "it began with a snapshot"
         if retention:
             assert live[0].index == 0
@@ -239,6 +239,7 @@ def test_the_past_of_a_replaced_node_begins_where_its_log_is_whole(retention, tm
             assert then.next_offset == 6
         else:
             assert live[0].index > COUNT, "bodies before that are gone"
+            assert whats(ask(world, history, "jobs", 0))[0] == "published"
             with pytest.raises(MomentOutOfRange, match="is gone"):
                 ask(world, queue_at, "jobs", index=live[0].index - 1)
 
