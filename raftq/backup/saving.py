@@ -35,6 +35,7 @@ class PartitionSaver:
         self._pieces = earlier
         self._leader: tuple[GroupId, int] | None = None
         """The group and term whose log the pieces are known to agree with."""
+        self._audit_from = 0
 
     async def _read(self, group: GroupId, cut: int, start: int, stop: int) -> ops.BackedUpBatches:
         key = self._queue, self._number
@@ -49,7 +50,7 @@ class PartitionSaver:
         end = _END
         while True:
             reply = await self._read(group, cut, self._stop, end)
-            end = min(end, reply["end"])
+            end, self._audit_from = min(end, reply["end"]), reply.get("audit_from", 0)
             is_known = self._leader == (group, reply["term"])
             if not is_known and self._pieces:
                 await self._compare(group, cut, reply)
@@ -137,7 +138,7 @@ class PartitionSaver:
                 parts.append(part)
                 state.append(await self._uploads.put(part))
         needed = [each for each in self._pieces if each.stop > at.released]
-        if folded := await offload(backups.folded, list(parts)):
+        if folded := await offload(backups.folded, list(parts), self._audit_from):
             needed = await self._compact(needed, folded)
         saved = SavedPartition(at.log_time, needed, state, sum(map(len, parts)), at.arrived)
         try:

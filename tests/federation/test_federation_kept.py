@@ -8,7 +8,7 @@ import federation_world
 import pytest
 from federation_world import FORGETFUL, bodies, simulate, take_all
 
-from raftq.errors import UnsupportedVersion
+from raftq.errors import Busy, OffsetOutOfRange, UnsupportedVersion
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.queue.moving import source
 
@@ -78,5 +78,31 @@ def test_a_mirror_skips_folded_messages_and_holds_later_ones():
             await churn(a)
             await Mirror(a, b, "q").run(once=True)
             assert len(await take_all(b)) == 30
+
+    simulate(scenario, members="", tuning=TUNING)
+
+
+class Interrupted(Mirror):
+    async def _on_gap(self, *_):
+        raise Busy("interrupted")
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_mirror_resumes_its_first_pass_while_it_has_its_hold(is_removed):
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await age(world, a)
+            with pytest.raises(Busy):
+                await Interrupted(a, b, "q").run(once=True)
+            assert bodies(await take_all(b)) == [b"old"]
+            await a.send("q", b"new")
+            if is_removed:
+                await Mirror(a, b, "q").remove()
+                with pytest.raises(OffsetOutOfRange):
+                    await Mirror(a, b, "q").run(once=True)
+            await Mirror(a, b, "q", allow_gaps=is_removed).run(once=True)
+            assert bodies(await take_all(b))[-1] == b"new"
+            assert "raftq-first-pass" not in (cursors := await b.cursors("q"))
+            assert ("raftq-mirrored-from" in cursors) != is_removed
 
     simulate(scenario, members="", tuning=TUNING)

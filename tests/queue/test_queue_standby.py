@@ -148,3 +148,19 @@ def test_a_new_run_does_not_need_what_an_uncommitted_state_had_settled():
     for run in 1, 2:
         group.follow(run, 0)
         assert [group.machine.first_needed(STANDBY, 0, start, 9) for start in (0, 1)] == [0, 4]
+
+
+def test_what_was_imported_before_passing_is_needed_only_once_a_state_says_so():
+    group, primary = Group(STANDBY), Group(PRIMARY).machine
+    group.follow(1, 0)
+    transit = group.machine.transit(STANDBY, 0)
+    transit.offsets.add(0, 5)
+    transit.copied = 5
+    group.apply(group.machine.release_past_command(1, bytes(16), ()))
+    assert group.machine.first_needed(STANDBY, 0, 0, 9) is None
+    assert not group.machine.settled(STANDBY, 0, 0, 5)
+    (partition,) = primary.partitions_of(PRIMARY)
+    partition.publish([5], [50])
+    (captures := primary.captures()).add(partition, 1)
+    group.save(1, 1, 0, b"".join(captures.stream(partition)))
+    assert group.machine.first_needed(STANDBY, 0, 0, 9) == 0

@@ -138,3 +138,26 @@ def test_every_reader_gets_past_damage_on_the_leader():
             world.carry_out(read)
             assert log.damage != known
         assert not world.failures
+
+
+def test_a_continued_backup_keeps_settled_messages_within_their_audit_retention(sites):
+    async def scenario(east, west):
+        repository = new_repository()
+        await east.create_queue("audited")
+        await east.send("audited", b"bad")
+        await east.nack(await east.receive("audited", wait=5), reject=True)
+        for _ in range(2):
+            for _ in range(3):
+                await east.send("audited", b"done")
+                await east.ack(await east.receive("audited", wait=5))
+            await churn(east, 30)
+            await asyncio.sleep(5)
+            manifest = await create(east, repository)
+        [partition] = groups(sites.east)[0].machine.partitions_of(
+            (await east.get_queue("audited")).id
+        )
+        assert partition.folded
+        await restore(west, repository, manifest)
+        assert len([each async for each in west.reader("audited", follow=False)]) == 7
+
+    sites.run(scenario)

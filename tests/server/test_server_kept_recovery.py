@@ -1,5 +1,6 @@
 """A forced recovery keeps the kept files, prefers a replica that has them, and can give up lost ones."""
 
+import asyncio
 import json
 from contextlib import suppress
 
@@ -7,14 +8,16 @@ import pytest
 from backup_world import back_up, in_new_cluster, new_repository
 from server_world import World
 from standby_world import Sites, sync
-from test_server_kept import EVENTS, LOSSES, TUNING, age, check_all_is_there, find
+from test_server_kept import EVENTS, LOSSES, TUNING, age, check_all_is_there, find, kept_paths
 from test_server_kept_copies import check_unharmed, churn, groups
 from test_server_recover import Offline
 
 from raftq.cli.cluster.recover import recover as command
 from raftq.errors import InvalidArgument, OffsetOutOfRange
+from raftq.partition_copy import copy_partitions
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.server.admin.status import group_status
+from raftq.server.controller import partition_moves
 from raftq.server.replicas import manifest, recover
 
 
@@ -25,21 +28,21 @@ def aged(*names):
     return world
 
 
-def accept_loss(world, name):
+def accept_loss(world, name, group=1):
     """Returns the number of lost messages."""
 
     def work(environment):
         identity, reports = recover.examine(environment)
         with pytest.raises(InvalidArgument, match="--accept-loss"):
-            recover.check(identity, reports, [1])
-        recover.check(identity, reports, [1], accepts_loss=True)
-        recover.decide(environment, identity, reports, [1])
+            recover.check(identity, reports, [group])
+        recover.check(identity, reports, [group], accepts_loss=True)
+        recover.decide(environment, identity, reports, [group])
         recover.finish(environment)
-        return reports[1].losses.messages
+        return reports[group].losses.messages
 
     lost = Offline(world, name).run(work)
     world.start(name)
-    world.leader(1)
+    world.leader(group)
     return lost
 
 
@@ -169,3 +172,48 @@ def test_a_standby_is_promoted_without_what_it_lost():
         assert accept_loss(world, "w1") == 1
         sites.run(lambda west: west.cluster.promote("events"), world)
         assert sites.run(events_with_gaps, world) == [*EVENTS[:3], "gap", *EVENTS[4:]]
+
+
+@pytest.mark.parametrize("side", ["source", "target"])
+def test_a_loss_in_the_last_step_of_a_move_is_accepted(side, monkeypatch):
+    async def move(client):
+        await age(client)
+        await asyncio.sleep(5)
+        source = (await client.describe_queue("events")).partitions[0].group
+        await client.cluster.move_partition("events", 0, 3 - source, wait=False)
+        await asyncio.sleep(2)
+        if side == "source":
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(client.cluster.cancel_move("events", 0), 1)
+        for name in "abcd":
+            await client.create_queue(name, audit_retention=0)
+            for _ in range(30):
+                await client.send(name, bytes(8_000))
+                await client.ack(await client.receive(name, wait=5))
+        await asyncio.sleep(5)
+
+    async def check(client):
+        assert await events_with_gaps(client) == [*EVENTS[:3], "gap", *EVENTS[4:]]
+        [found] = (await client.describe_queue("events")).subscriptions.values()
+        assert found.discarded == 1
+
+    async def copy_without_deciding(copies):
+        await copy_partitions(copies)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(partition_moves.PartitionMover, "_follow", lambda *_: asyncio.sleep(0))
+    if side == "source":
+        monkeypatch.setattr(partition_moves, "copy_partitions", copy_without_deciding)
+    with World("n1", groups=2, tuning=TUNING) as world:
+        world.carry_out(move)
+        phases = {t.phase: g.group for g in groups(world) for t in g.machine.transits.values()}
+        group = phases["fenced" if side == "source" else "verified"]
+        disk = world.machines["n1"].disk
+        world.kill("n1")
+        monkeypatch.undo()
+        for path in kept_paths(disk):
+            if f"group-{group}" in path and EVENTS[3] in disk.contents(path):
+                disk.flip_bit(path, disk.contents(path).index(EVENTS[3]))
+        assert accept_loss(world, "n1", group) == 1
+        world.carry_out(check)
+        assert not world.failures

@@ -69,3 +69,9 @@ def test_copies_that_the_target_has_removed_are_not_missing():
 def test_a_copy_that_is_not_delivered_is_never_a_match():
     assert audit.MirrorReport(matched=1, undeliverable=9).verdict == "mismatch"
     assert audit.MirrorReport(expired=9).verdict == "inconclusive"
+
+
+def test_gaps_that_are_older_than_the_mirror_are_not_missing():
+    runs = [range(1), range(5, 7), range(8, 10)]
+    assert audit.check_coverage(range(10), runs, 0, complete_from=5) == {"missing": 1}
+    assert not audit.check_coverage(range(5), runs[:1], 0, complete_from=5)

@@ -6,7 +6,7 @@ earlier copier and says where to continue. Bodies are copied as stored, without 
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Final, Self
@@ -58,7 +58,7 @@ class RepublishingCopy:
         self.partition = partition
         self.position = 0
         self.history = OptionHistory(PublishOptions.of(self._from.config))
-        self.on_gap: Callable[[range], None] = self._refuse_gap
+        self.on_gap: Callable[[range], Awaitable[None]] = self._refuse_gap
         """Called with offsets that the source no longer stores. They are skipped unless it raises."""
         self.duplicates = DuplicateFinder(*source, partition)
         self._cancellations = Cancellations(self._source, self._from.name, partition)
@@ -108,7 +108,7 @@ class RepublishingCopy:
 
     async def _skip_to(self, offset: int) -> None:
         await self._writer.flush()
-        self.on_gap(range(self.position, offset))
+        await self.on_gap(range(self.position, offset))
         await self.open(offset)
 
     def _has_delays(self, stored: StoredBatch) -> bool:
@@ -163,7 +163,7 @@ class RepublishingCopy:
                     return copies
         return []
 
-    def _refuse_gap(self, gap: range) -> None:
+    async def _refuse_gap(self, gap: range) -> None:
         raise OffsetOutOfRange(
             f"offsets {gap.start} to {gap[-1]} of queue {self._from.name!r}, partition "
             f"{self.partition} were removed before they were copied"

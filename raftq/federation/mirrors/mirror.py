@@ -22,6 +22,7 @@ from raftq.federation.copying.origin import origin
 from raftq.federation.copying.partition import RepublishingCopy
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.member import ClusterClient, log
+from raftq.federation.mirrors.first_pass import FirstPass
 from raftq.federation.mirrors.following import follow, grow, target_options
 from raftq.federation.mirrors.holds import (
     HOLD_PREFIX,
@@ -66,6 +67,7 @@ class _Session:
     copies: list[RepublishingCopy]
     hold: Hold
     lineage: MirrorLineage
+    first_pass: FirstPass
 
     @property
     def positions(self) -> list[int]:
@@ -241,6 +243,7 @@ class Mirror:
             self._advance(copy, session.target_queue, page["end"]) for copy, page in work
         )
         self._starting.difference_update(copy.partition for copy in copies)
+        await session.first_pass.end()
         session.target_queue = await follow(target, session.target_queue, queue.config)
         return True
 
@@ -261,9 +264,10 @@ class Mirror:
         await copy.copy(copy.position, end)
         self._stored[copy.partition] = copy.position
 
-    def _on_gap(self, partition: int, gap: range) -> None:
+    async def _on_gap(self, first_pass: FirstPass, partition: int, gap: range) -> None:
         if partition in self._starting:
-            return  # They were gone before the mirror could hold them.
+            await first_pass.skip_to(partition, gap.stop)
+            return
         if not self._allow_gaps:
             raise OffsetOutOfRange(
                 f"retention removed {len(gap)} messages of queue {self._queue!r} before they "
@@ -286,13 +290,15 @@ class Mirror:
         await hold.check(queue.config)
         other = await self._prepare(queue)
         lineage = MirrorLineage((source, queue), (target, other))
+        first_pass = FirstPass((source, queue), (target, other))
         present = await target.bounds(other)
         producer = await producer_name(source, queue)
+        is_log = queue.config.get("retain") == "log"
 
         async def open_one(partition: int) -> RepublishingCopy:
-            counter = self._counter(partition, is_log=queue.config.get("retain") == "log")
+            counter = self._counter(partition, is_log=is_log)
             copy = RepublishingCopy((source, queue), (target, other), partition, producer, counter)
-            copy.on_gap = partial(self._on_gap, partition)
+            copy.on_gap = partial(self._on_gap, first_pass, partition)
             copy.duplicates.holds = hold.subscriptions.names
             if (await copy.open()).position:
                 return copy
@@ -307,12 +313,17 @@ class Mirror:
         copies = await together(map(open_one, range(len(queue.groups))))
         if await self._closes_loop(lineage):
             raise self._loop()
-        for copy, held in zip(copies, await source.bounds(queue), strict=True):
+        bounds = await source.bounds(queue)
+        if not is_log:
+            has_copies = any(each.stop for each in present)
+            self._starting |= await first_pass.resume(name, has_copies=has_copies)
+            await first_pass.begin(self._starting & {at for at, b in enumerate(bounds) if b.stop})
+        for copy, held in zip(copies, bounds, strict=True):
             if copy.partition in self._starting and copy.position < held.start:
                 await copy.open(held.start)
         self._stored = {copy.partition: copy.position for copy in copies}
         self._opened = queue, other
-        return _Session(queue, other, copies, hold, lineage)
+        return _Session(queue, other, copies, hold, lineage, first_pass)
 
     async def _closes_loop(self, lineage: MirrorLineage) -> bool:
         """A mirror of release 0.2.0 records no lineage, but its subscription names its target."""

@@ -121,7 +121,8 @@ class KeptFetcher:
             yield 1
         # After a forced recovery, `nodes` lists replicas that are no longer members, or not yet.
         voters = set(filter(group.raft.membership.is_voter, group.nodes))
-        if held and (silent := self._failed & voters):
+        replaced = {each for each in voters if group.nodes[each] == group.nodes.get(group.replica)}
+        if held and (silent := self._failed & (voters - replaced)):
             self.lacks = f"waiting for the other replicas, which may have {held}"
             if 2 * len(silent) >= len(voters) or self._now - began < _HELD_MICROS:
                 return

@@ -40,6 +40,7 @@ from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.standby import FAILOVER
 from raftq.queue.state.transit import FENCED, GONE, Transit
+from raftq.queue.structures.ranges import RangeSet
 
 CHAIN_BYTES: Final = 16
 MAX_HOLDS: Final = 256
@@ -117,20 +118,21 @@ def first_needed(state: State, key: tuple[int, int], start: int, stop: int) -> O
     transit = state.transits.get(key)
     export = transit.export if transit else None
     if partition := export.partition if export else state.partitions.get(key):
-        first = _first_stored(partition, start)
+        first = _first_stored(partition, start, transit.lost if transit else None)
         return Offset(first) if first < min(stop, partition.next_offset) else None
     saved = _oldest_saved(state, key)
     while transit and (part := next(transit.offsets.covered(start, stop), None)):
         start = max(saved.first_needed(part[0]) if saved else part[0], transit.released)
-        if start < part[1]:
+        needed, start = start, transit.lost.first_missing(max(start, transit.optional_below))
+        if needed == start < part[1]:
             return Offset(start)
     return None
 
 
-def _first_stored(partition: Partition, start: int) -> int:
+def _first_stored(partition: Partition, start: int, lost_in_transit: RangeSet | None) -> int:
     """Skips what is lost, and what a promotion discarded, because a log may never have had all of that."""
     promoted = [each.discarded_ranges.get(FAILOVER) for each in partition.subscriptions.values()]
-    absent = [each for each in (partition.lost, *promoted) if each]
+    absent = [each for each in (partition.lost, lost_in_transit, *promoted) if each]
     first = partition.first_needed(start)
     while (after := max([each.first_missing(first) for each in absent], default=first)) > first:
         first = partition.first_needed(after)
@@ -251,8 +253,9 @@ def release_history(state: State, meta: Meta, command: ReleaseHistory) -> Result
     shared = state.shared
     state.touch(shared)
     shared.released = (command.through, command.chain)
-    if command.passes:
-        shared.passing = shared.passing or Passing(command.after, meta.index)
+    if command.passes and not shared.passing:
+        shared.passing = Passing(command.after, meta.index)
+        _allow_gaps_in_standbys(state)
     messages = 0
     for found in ranges:
         if command.passes:
@@ -265,6 +268,14 @@ def release_history(state: State, meta: Meta, command: ReleaseHistory) -> Result
         if partition is not None:
             state.rest(partition)
     return Applied(HistoryReleased(command.through, messages))
+
+
+def _allow_gaps_in_standbys(state: State) -> None:
+    """Below the feature level, a new run may have dropped the only state, whose settled messages are gone."""
+    for transit in list(state.transits.values()):
+        if transit.standby and not transit.standby.saved:
+            state.touch(transit)
+            transit.optional_below = transit.copied
 
 
 def _out_of_order(state: State, meta: Meta, command: ReleaseHistory) -> InvalidArgument | None:

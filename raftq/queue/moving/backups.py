@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterator
 from itertools import chain
-from typing import Final
 from weakref import ref
 
 from raftq import levels
@@ -12,15 +11,11 @@ from raftq.ids import Partition as PartitionNumber
 from raftq.machine import Meta, finish
 from raftq.queue.administration.operations import forward
 from raftq.queue.commands.forward import Forward
-from raftq.queue.consuming.settle import RELEASED, Ending, Held, requeue, time_out
-from raftq.queue.moving import loading, source, state_stream
+from raftq.queue.moving import loading, losses, source, state_stream
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import VERIFIED, Export, Transit
-from raftq.queue.structures.ranges import RangeSet
-
-_ALL: Final = 1 << 62
+from raftq.queue.structures.ranges import RangeSet, union
 
 
 class Captures:
@@ -48,11 +43,11 @@ class Captures:
         yield from self._streams.pop(partition)
 
 
-def folded(parts: list[bytes]) -> RangeSet:
+def folded(parts: list[bytes], audit_from: int) -> RangeSet:
     """The settled messages of a captured state whose history has ended. Raises: RaftqError."""
     if not state_stream.is_folded(parts):
         return RangeSet()
-    return finish(state_stream.decode(parts)).partition.folded
+    return union(finish(state_stream.decode(parts)).partition.folded.covered(0, audit_from))
 
 
 def importable(
@@ -87,18 +82,5 @@ def importable(
         if shipment := subscription.dead.shipment:
             following = shipment._replace(sequence=shipment.sequence + (name in arrived))
             forward(state, meta, Forward(partition.queue, partition.number, name, following, ()))
-        requeue_all(state, meta, partition, subscription)
+        losses.requeue_all(state, meta, partition, subscription)
     return state_stream.encode(source.detach(state, partition, 0, now))
-
-
-def requeue_all(state: State, meta: Meta, partition: Partition, subscription: Subscription) -> None:
-    """As when their consumers close: no failure is counted, unless the delivery had timed out."""
-    in_flight, ending = subscription.in_flight, Ending(RELEASED, "", counts=False)
-    state.touch(partition)
-    for delivery in sorted([number for number, _ in in_flight.heads()]):
-        with in_flight.first_spans(delivery, _ALL) as flight:
-            if flight.deadline:
-                spans, flight.held = flight.held, []
-                requeue(state, meta, partition, subscription, flight, delivery, spans, ending)
-            else:
-                time_out(state, meta, Held(partition, subscription, flight), delivery)

@@ -1,7 +1,7 @@
 """Gives up messages whose bodies are lost. It runs before the recovered group serves, so it is not bounded.
 
 A partition in service discards them. An import or a standby forgets that it has them, so it fails its next
-verification, and a promotion discards them.
+verification, and a promotion discards them. Once a move has fixed the state, they are discarded when it is installed.
 """
 
 from itertools import groupby
@@ -10,20 +10,18 @@ from typing import Final
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.operations import discard_dead
 from raftq.queue.commands.losses import DiscardLost
-from raftq.queue.effects import Result
-from raftq.queue.moving.backups import requeue_all
+from raftq.queue.consuming.settle import RELEASED, Ending, Held, requeue, time_out
+from raftq.queue.effects import Effect, Result
+from raftq.queue.moving import loading
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import Transit
 from raftq.queue.structures.ranges import RangeSet, union
 
 LOST: Final = "lost"
 """The reason under which they count as discarded."""
-
-
-def is_switching(transit: Transit) -> bool:
-    """Whether a move has fixed the partition's state, so that it cannot give up messages."""
-    return transit.export is not None or bool(transit.loaded_at)
+_ALL: Final = 1 << 62
 
 
 def discard_lost(state: State, meta: Meta, command: DiscardLost) -> Result[None]:
@@ -31,11 +29,21 @@ def discard_lost(state: State, meta: Meta, command: DiscardLost) -> Result[None]
         lost = union(each[2:] for each in rows)
         if (partition := state.partitions.get(key)) is not None:
             discard(state, meta, partition, lost)
-        elif (transit := state.transits.get(key)) is not None and not is_switching(transit):
+        elif (transit := state.transits.get(key)) is not None:
             state.touch(transit)
-            for each in lost:
-                transit.offsets.take(*each)
+            if transit.export is not None or transit.loaded_at:
+                transit.lost = union((*transit.lost, *lost))
+            else:
+                for each in lost:
+                    transit.offsets.take(*each)
     return Applied(None)
+
+
+def install(state: State, meta: Meta, transit: Transit) -> tuple[Effect, ...]:
+    """Put a partition into service, without the messages that it lost in transit."""
+    effects = loading.install(state, transit, meta.log_time)
+    discard(state, meta, state.partitions[transit.queue, transit.number], transit.lost)
+    return effects
 
 
 def discard(state: State, meta: Meta, partition: Partition, lost: RangeSet) -> None:
@@ -63,3 +71,16 @@ def discard(state: State, meta: Meta, partition: Partition, lost: RangeSet) -> N
         if shipment:
             dead.start_forwarding(list(dead.chosen("", forwarding, 0)), shipment)
     partition.trim()
+
+
+def requeue_all(state: State, meta: Meta, partition: Partition, subscription: Subscription) -> None:
+    """As when their consumers close: no failure is counted, unless the delivery had timed out."""
+    in_flight, ending = subscription.in_flight, Ending(RELEASED, "", counts=False)
+    state.touch(partition)
+    for delivery in sorted([number for number, _ in in_flight.heads()]):
+        with in_flight.first_spans(delivery, _ALL) as flight:
+            if flight.deadline:
+                spans, flight.held = flight.held, []
+                requeue(state, meta, partition, subscription, flight, delivery, spans, ending)
+            else:
+                time_out(state, meta, Held(partition, subscription, flight), delivery)

@@ -5,7 +5,7 @@ from raftq.ids import SessionId
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.move import Move
 from raftq.queue.effects import Fenced, Result
-from raftq.queue.moving import loading
+from raftq.queue.moving import losses
 from raftq.queue.moving.guests import guest_id, new_guest
 from raftq.queue.replies import MoveStep, Received, no_partition
 from raftq.queue.state.group import State
@@ -84,7 +84,7 @@ def unfence(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
     key = (command.queue, command.partition)
     transit, partition = state.transits.get(key), state.partitions.get(key)
     if transit is not None and (transit.move, transit.phase) == (command.move, FENCED):
-        return Applied(MoveStep(OPEN), loading.install(state, transit, meta.log_time))
+        return Applied(MoveStep(OPEN), losses.install(state, meta, transit))
     if partition is not None and partition.last_move < command.move:
         state.touch(partition)
         partition.last_move = command.move

@@ -135,7 +135,7 @@ def save(state: State, meta: Meta, command: Move, arrived: Buffer) -> Result[Mov
     incoming.shift = command.shift
     incoming.arrived = bytes(arrived).decode(errors="replace").split()
     standby.saved = [*(e for e in standby.saved if e.number <= standby.committed), incoming]
-    standby.incoming, transit.since = None, meta.log_time
+    standby.incoming, transit.since, transit.optional_below = None, meta.log_time, 0
     return Applied(progress(transit))
 
 

@@ -6,14 +6,21 @@ from typing import Final
 
 from raftq import levels
 from raftq.batch import MAX_ARRIVAL, Buffer, read_stamp
-from raftq.errors import InvalidArgument, QueueFull, QueueNotEmpty, RaftqError, UnsupportedVersion
+from raftq.errors import (
+    Corrupted,
+    InvalidArgument,
+    QueueFull,
+    QueueNotEmpty,
+    RaftqError,
+    UnsupportedVersion,
+)
 from raftq.limits import MAX_PRODUCERS, MAX_SESSIONS
 from raftq.machine import Applied, Commands, Meta
 from raftq.queue.administration.operations import configure
 from raftq.queue.commands.core import Configure
 from raftq.queue.commands.move import Move
 from raftq.queue.effects import Fenced, Result
-from raftq.queue.moving import loading
+from raftq.queue.moving import loading, losses
 from raftq.queue.moving.source import has_ended
 from raftq.queue.replies import MoveStep, no_partition
 from raftq.queue.state.group import State
@@ -144,6 +151,8 @@ def verify(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
         export = loading.result(transit)
         if isinstance(export, RaftqError):
             return Applied(export)
+        if transit.lost:
+            return Applied(Corrupted("the copy has lost messages in a forced recovery"))
         if refusal := lacks_level(state, export.partition) or _no_room(state, export):
             return Applied(refusal)
         state.touch(transit)
@@ -170,7 +179,7 @@ def activate(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
     key = (command.queue, command.partition)
     transit, known = arriving(state, command), state.transits.get(key)
     if transit is not None and transit.phase == VERIFIED:
-        return Applied(MoveStep(OPEN), loading.install(state, transit, meta.log_time))
+        return Applied(MoveStep(OPEN), losses.install(state, meta, transit))
     if key in state.partitions:
         return Applied(MoveStep(OPEN))
     if state.was_dropped(*key) or (known is not None and known.move > command.move):

@@ -100,7 +100,12 @@ PARTITION: Final = EXPORTED_PARTITION | {
 }
 """The added fields refer to one group's log, so they stay there."""
 
-TRANSIT: Final = {"passed": attribute("passed"), "released": attribute("released")}
+TRANSIT: Final = {
+    "passed": attribute("passed"),
+    "released": attribute("released"),
+    "lost": _ranges("lost"),
+    "optional_below": attribute("optional_below"),
+}
 
 SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     "folded": _ranges("folded"),

@@ -60,9 +60,11 @@ class Transit:
         "loaded",
         "loaded_at",
         "loading",
+        "lost",
         "move",
         "number",
         "offsets",
+        "optional_below",
         "parts",
         "passed",
         "phase",
@@ -99,6 +101,10 @@ class Transit:
         self.released = 0
         self.passed = 0
         """As in a partition, but only RELEASE_PAST records them."""
+        self.lost = RangeSet()
+        """What a recovery gave up after the state was fixed. It is discarded if the partition opens here."""
+        self.optional_below = 0
+        """Until a standby saves its next state, replicas may lack imported messages below this."""
         self.stream = 0
         self.parts: list[bytes] = []
         """The encoded state, as far as it has arrived."""

@@ -227,8 +227,14 @@ class BackupCuts:
         )
         data = pieces.encode(found) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
-        term = group.raft.term
-        return {"data": data, "stop": stop, "released": released, "end": end, "term": term}
+        return {
+            "data": data,
+            "stop": stop,
+            "released": released,
+            "end": end,
+            "term": group.raft.term,
+            "audit_from": partition.audit_from,
+        }
 
     @serves(ops.BACKUP_STATE)
     async def _state(self, call: ServerCall, fields: ops.BackupState) -> ops.BackedUpState:

@@ -13,7 +13,6 @@ from raftq.ids import Micros, Offset
 from raftq.machine import Kept, Meta
 from raftq.queue.commands.losses import LostRange
 from raftq.queue.machine import QueueMachine
-from raftq.queue.moving.losses import is_switching
 from raftq.raft.entry import COMMANDS, NOOP, Entry, commands
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.kept.files import KeptFiles
@@ -29,7 +28,7 @@ class Losses(NamedTuple):
     ranges: tuple[LostRange, ...] = ()
     uses_kept_files: bool = False
     obstacle: str = ""
-    """Why a recovery cannot give them up."""
+    """Why they cannot be determined."""
 
     @property
     def messages(self) -> int:
@@ -62,9 +61,7 @@ def find_losses(
     lost = sorted(
         each for kept in machine.kept() for each in _lost(machine, kept, files, log_starts)
     )
-    is_fixed = any((found := machine.transit(*each[:2])) and is_switching(found) for each in lost)
-    obstacle = "it has lost kept messages of a partition that is switching groups"
-    return Losses(tuple(lost), uses_kept_files=True, obstacle=obstacle if is_fixed else "")
+    return Losses(tuple(lost), uses_kept_files=True)
 
 
 def _entries(stored: Replica, open_file: OpenFile) -> Iterator[Entry]:

@@ -9,6 +9,7 @@ from pyspark.sql import SparkSession
 
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.mirrors.comparison import Comparison, dropped_copies
+from raftq.federation.mirrors.first_pass import COMPLETE_FROM
 from raftq.federation.mirrors.mirror import producer_name
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.client import producer_id
@@ -93,26 +94,36 @@ def audit_mirror(
         found += counts
         holes[partition] += len(offsets) - counts.total()
         runs.setdefault(partition, []).extend(some)
+    starts = target.call(lambda client: client.cursors(copy.name)).get(COMPLETE_FROM, {})
     for partition, offsets in held.items():
         released = copied.get(partition, range(0)).start
-        found += check_coverage(offsets, runs.get(partition, []), released, holes[partition])
+        found += check_coverage(
+            offsets,
+            runs.get(partition, []),
+            released,
+            holes[partition],
+            complete_from=starts.get(partition, 0),
+        )
     dropped = target.call(lambda client: dropped_copies(client, copy))
     found["undeliverable"] = max(found["undeliverable"], dropped)
     return MirrorReport(**found)
 
 
-def check_coverage(held: range, runs: list[range], released: int, holes: int = 0) -> Counter[str]:
+def check_coverage(
+    held: range, runs: list[range], released: int, holes: int = 0, *, complete_from: int = 0
+) -> Counter[str]:
     """Whether `runs` of source offsets, after `released` removed copies, cover `held` once.
 
     `holes` counts the copies that were removed between or after the runs.
+    Gaps below `complete_from` are older than the mirror.
     """
     found = Counter(unverified=released + holes)
     position = min(held.start + released, runs[0].start if runs else held.stop)
     for run in runs:
-        found["missing"] += max(run.start - position, 0)
+        found["missing"] += max(run.start - max(position, complete_from), 0)
         found["duplicated"] += max(min(run.stop, position) - run.start, 0)
         position = max(position, run.stop)
-    found["behind"] = max(held.stop - position, 0)
+    found["behind"] = max(held.stop - max(position, complete_from), 0)
     for finding in ("missing", "behind"):
         explained = min(found[finding], holes)
         found[finding] -= explained

@@ -170,12 +170,14 @@ class BackedUpBatches(TypedDict):
     released: int
     end: int
     term: int
+    audit_from: NotRequired[int]
 
 
 BACKUP_BATCHES = Operation(
     "backup_batches", BackupBatches, BackedUpBatches, "admin", "group leader", audit="first read"
 )
-"""As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition."""
+"""As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition.
+Settled messages below `audit_from` are beyond their audit retention."""
 
 
 class BackupState(OfCutPartition):

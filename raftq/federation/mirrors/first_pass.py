@@ -1,0 +1,53 @@
+"""Lets a restarted mirror resume its first pass, which skips messages that were gone before its hold.
+
+Behind an old message, such gaps can lie anywhere. So the target has a cursor until the pass is over.
+"""
+
+from typing import Final
+
+from raftq.federation.copying.partition import Side
+from raftq.federation.mirrors.holds import list_holds
+from raftq.tasks import together
+from raftq.wire import operations as ops
+
+_CURSOR: Final = "raftq-first-pass"
+COMPLETE_FROM: Final = "raftq-mirrored-from"
+"""A cursor on the target that tells audits the source offset after the last such gap."""
+
+
+class FirstPass:
+    """The record of one mirror."""
+
+    def __init__(self, source: Side, target: Side) -> None:
+        self._source = source
+        self._target, self._queue = target[0], target[1].name
+        self._recorded: set[int] = set()
+
+    async def resume(self, hold: str, *, has_copies: bool) -> set[int]:
+        """The partitions that are still in it; none if the hold was removed meanwhile."""
+        self._recorded = set((await self._target.cursors(self._queue)).get(_CURSOR, ()))
+        if self._recorded and has_copies:
+            source, queue = self._source
+            if all(each.name != hold for each in await list_holds(source, queue.name)):
+                await self.end()
+        return self._recorded
+
+    async def begin(self, partitions: set[int]) -> None:
+        await together(
+            self._commit(_CURSOR, each, 0) for each in sorted(partitions - self._recorded)
+        )
+        self._recorded |= partitions
+
+    async def skip_to(self, partition: int, offset: int) -> None:
+        if partition in self._recorded:
+            await self._commit(COMPLETE_FROM, partition, offset)
+
+    async def _commit(self, cursor: str, partition: int, offset: int) -> None:
+        await self._target.call(
+            ops.COMMIT_CURSOR(name=self._queue, cursor=cursor, partition=partition, offset=offset)
+        )
+
+    async def end(self) -> None:
+        if self._recorded:
+            await self._target.call(ops.DROP_CURSOR(name=self._queue, cursor=_CURSOR))
+            self._recorded = set()
