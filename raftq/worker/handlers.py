@@ -280,9 +280,11 @@ def _span(message: BaseMessage) -> AbstractContextManager[object]:
     return tracing.process_span(message) if tracing.is_enabled else nullcontext()
 
 
-def run_loop(main: Coroutine[Any, Any, None]) -> None:
+def run_loop(
+    main: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop | None = None
+) -> None:
     """Like `asyncio.run`, but it waits for no task or thread. `main` calls `clean_up_loop`."""
-    loop = asyncio.new_event_loop()
+    loop = loop or asyncio.new_event_loop()
     try:
         asyncio.set_event_loop(loop)
         task = loop.create_task(main)

@@ -3,6 +3,7 @@
 The event loop, which async hooks and the shutdown need meanwhile, moves to another thread.
 """
 
+import asyncio
 import inspect
 import signal
 import threading
@@ -82,12 +83,12 @@ class MainThread:
 
     def __init__(self, after: Callable[[], None] = lambda: None) -> None:
         self._after = after
-        self._work: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._work: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._is_busy = False
         self._returned = Promise[None]()
         self._result = Promise[None]()
 
-    def submit(self, work: Callable[[], None]) -> None:
+    def submit(self, work: Callable[[], object]) -> None:
         self._work.put(work)
 
     def serve_during(self, main: Coroutine[Any, Any, None]) -> None:
@@ -105,8 +106,25 @@ class MainThread:
         thread.join()
         self._result.result()
 
+    def _new_loop(self) -> asyncio.AbstractEventLoop:
+        """A hook may add signal handlers to it, which asyncio refuses off the main thread."""
+        loop = asyncio.new_event_loop()
+
+        def install(number: int, handler: Any) -> bool:
+            if number not in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
+                raise ValueError(f"signal {number} cannot be handled")
+            self.submit(partial(signal.signal, number, handler))
+            return True
+
+        def add(number: int, callback: Callable[..., object], *arguments: object) -> None:
+            install(number, lambda *_: loop.call_soon_threadsafe(callback, *arguments))
+
+        remove = partial(install, handler=signal.SIG_DFL)
+        vars(loop).update(add_signal_handler=add, remove_signal_handler=remove)
+        return loop
+
     def _run_loop(self, main: Coroutine[Any, Any, None]) -> None:
-        self._result.resolve(partial(run_loop, main))
+        self._result.resolve(lambda: run_loop(main, self._new_loop()))
         self._work.put(None)
         if not self._returned.wait(_RETURN_SECONDS) and self._is_busy:
             try:
