@@ -11,8 +11,10 @@ import django_in_process as here
 import pytest
 from asgiref.sync import async_to_sync
 from contrib_processes import wait_for
+from django.core.cache.backends.db import DatabaseCache
 from django.core.cache.backends.locmem import LocMemCache
 from django.db import transaction
+from django.test import override_settings
 from django_in_process import called, calls, receiving, working
 
 import raftq
@@ -328,6 +330,22 @@ def test_a_broken_cache_neither_fails_nor_repeats_a_task(
         wait_for(lambda: client.describe_queue(queue).depth == 0)
     assert (worker.stats.succeeded, worker.stats.failed) == (3, 0)
     assert "the cache 'default'" in caplog.text
+
+
+def test_a_write_that_a_database_cache_drops_is_repeated(configured, monkeypatch, caplog):
+    rows, tried = {}, set()
+
+    def drop_first(_cache, key, value, _seconds):
+        if value in tried:
+            rows[key] = value
+        tried.add(value)
+
+    monkeypatch.setattr(DatabaseCache, "set", drop_first)
+    monkeypatch.setattr(DatabaseCache, "get", rows.get)
+    cache = {"BACKEND": "django.core.cache.backends.db.DatabaseCache"}
+    with override_settings(CACHES={"default": cache}), configured(results="default"), working():
+        assert finished(ship.enqueue(1)).return_value == [1, "eu"]
+    assert "raise MAX_ENTRIES" in caplog.text
 
 
 def test_an_unknown_task_waits_an_hour_without_spending_attempts(configured, client, queue):

@@ -16,7 +16,7 @@ from raftq.contrib.django.api import base, normalize_json, signals
 from raftq.contrib.django.backend import RaftqBackend
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.messages import Call, from_seconds
-from raftq.contrib.django.results import WAIT_SECONDS, record_of, task_error
+from raftq.contrib.django.results import record_of, task_error
 
 _UNKNOWN_DELAY_MAX: Final = 30.0
 
@@ -114,14 +114,14 @@ class Attempt:
     def _store(self) -> None:
         backend, message = self._backend, self._message
         options, record = backend.settings.of_call(self._call), record_of(self.result, self._call)
-        record.delivery_count, wait = message.delivery_count, WAIT_SECONDS
+        record.delivery_count, time_left = message.delivery_count, None
         if record.status == base.TaskResultStatus.FAILED:
             limits = options.delivery_limit, backend.cluster.delivery_limit(record.queue_name)
             if not any(is_last_attempt(message, limit) for limit in limits):
                 record.status, record.finished_at = str(base.TaskResultStatus.READY), None
         elif seconds := options.max_handling_time or self._time_limit:
-            wait = min(wait, (self._began + seconds - time.monotonic()) / 4)
-        backend.results.update(record, self._call.shared_id(message.offset), wait=wait)
+            time_left = self._began + seconds - time.monotonic()
+        backend.results.update(record, self._call.shared_id(message.offset), time_left=time_left)
 
 
 def is_last_attempt(message: BaseMessage, delivery_limit: int | None) -> bool:

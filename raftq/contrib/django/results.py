@@ -14,22 +14,27 @@ import time
 import traceback
 from dataclasses import replace
 from datetime import datetime
+from itertools import islice
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import msgspec
 from django.core.cache import caches
+from django.core.cache.backends.db import DatabaseCache
+from django.db import DatabaseError
 
+from raftq.backoff import Backoff
 from raftq.contrib.django.api import TaskResultDoesNotExist, base, normalize_json
 from raftq.contrib.django.cache_writer import writer_of
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.messages import Call, from_seconds, to_seconds
 from raftq.contrib.django.options import Options
 
-WAIT_SECONDS: Final = 1.0
+_WAIT_SECONDS: Final = 1.0
 """The longest wait for a write."""
 
 _ERRORS_MAX: Final = 20
+_WRITES_MAX: Final = 30
 _TIMES: Final = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
 
 
@@ -76,10 +81,10 @@ class ResultStore:
         """Store the record of a task that has been sent."""
         writer = writer_of(self._cache)
         done = writer.submit(lambda: self._write(f"{record.id}:enqueued", record))
-        writer.wait(done, WAIT_SECONDS)
+        writer.wait(done, _WAIT_SECONDS)
 
-    def update(self, record: Record, shared_id: str | None, *, wait: float) -> None:
-        """Store the start or the end of an attempt."""
+    def update(self, record: Record, shared_id: str | None, *, time_left: float | None) -> None:
+        """Store the start or the end of an attempt. The wait comes out of the task's `time_left`."""
 
         def write() -> None:
             merged = _merged(self._read(record.id), record)
@@ -88,10 +93,12 @@ class ResultStore:
 
         writer = writer_of(self._cache)
         done = writer.submit(write)
-        if record.status == base.TaskResultStatus.RUNNING:
-            done.wait(min(wait, WAIT_SECONDS / 50))  # It comes out of the task's time limit.
+        if time_left is None:
+            writer.wait(done, _WAIT_SECONDS)
+        elif record.status == base.TaskResultStatus.RUNNING:
+            done.wait(min(time_left / 4, _WAIT_SECONDS / 50))
         else:
-            writer.wait(done, wait)
+            writer.wait(done, min(time_left / 4, _WAIT_SECONDS))
 
     def get(self, result_id: object) -> Any:
         """Raises: TaskResultDoesNotExist, or the cache's error."""
@@ -119,8 +126,21 @@ class ResultStore:
         deferred = 0 if record.finished_at else max((record.run_after or 0) - time.time(), 0)
         text = json.dumps(msgspec.structs.asdict(record))
         seconds = math.ceil(self._options.results_ttl + deferred)
-        caches[self._cache].set(self._key(name), text, seconds)
+        _store(caches[self._cache], self._key(name), text, seconds)
         _unwritten.pop(self._key(record.id), None)
+
+
+def _store(cache: Any, key: str, text: str, seconds: int) -> None:
+    """A database cache silently drops a write that conflicts, which in SQLite any other does."""
+    hides_errors = isinstance(cache, DatabaseCache)
+    before = cache.get(key) if hides_errors else None
+    for pause in islice(Backoff(first=0.005, limit=0.2).pauses(), _WRITES_MAX):
+        cache.set(key, text, seconds)
+        # Any change ends it, so that it does not overwrite a later attempt's write.
+        if not hides_errors or text == before or cache.get(key) != before:
+            return
+        time.sleep(pause)
+    raise DatabaseError("the cache's table keeps refusing the write")
 
 
 def task_error(error: BaseException) -> Any:
