@@ -46,7 +46,8 @@ class Clients:
         self._keys = ScopedKeys(settings.encryption_keys, self._dead_letter_targets)
         self.own = self.create()
         self._by_user: dict[str | None, _Shared] = {}
-        self._sweeper = Sweeper(self._close_if_unused, self.own._router.in_background)  # noqa: SLF001
+        self._spawn = self.own._router.in_background  # noqa: SLF001
+        self._sweeper = Sweeper(self._close_if_unused, self._spawn)
         self._user_names = alru_cache(ttl=_CACHE_SECONDS)(self._list_user_names)
         self._has_users = False
         self._whoami = alru_cache(ttl=_CACHE_SECONDS)(self.own.whoami)
@@ -83,6 +84,9 @@ class Clients:
             client = self._acting_as(user, federated=self._settings.federation)
             self._by_user[user] = _Shared(client)
             self._sweeper.add(user)
+            # An idle client polls its routes, and each refused login adds an audit record.
+            home = client if isinstance(client, AsyncClient) else client.home_client
+            home._router.on_login_refused = lambda: self._spawn(self._refused(user))  # noqa: SLF001
         shared = self._by_user[user]
         shared.holders += 1
         try:
@@ -94,9 +98,13 @@ class Clients:
     async def _list_user_names(self) -> tuple[float, set[str | None]]:
         return time.monotonic(), {each.name for each in await self.own.list_users()}
 
+    async def _refused(self, user: str | None) -> None:
+        await self._close_if_unused(user)
+
     async def _close_if_unused(self, user: str | None) -> bool:
         listed_at, names = await self._user_names()
-        shared = self._by_user[user]
+        if (shared := self._by_user.get(user)) is None:
+            return True
         idle_seconds = max(IDLE_SECONDS, 2 * self.own.timeout) if user in names else 0
         if shared.holders or listed_at - shared.used_at < idle_seconds:
             return False
@@ -104,7 +112,9 @@ class Clients:
         await shared.client.close(flush=False)
         return user not in self._by_user
 
-    def _acting_as(self, user: str | None, *, federated: bool) -> GatewayClient:
+    def _acting_as(
+        self, user: str | None, *, federated: bool
+    ) -> AsyncClient | GatewayFederatedClient:
         login = _NO_LOGIN if user is None else {}
         if not federated:
             return self.create(act_as=user, **login)

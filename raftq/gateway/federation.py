@@ -29,6 +29,10 @@ class GatewayClient(QueueClient[Message], Protocol):
 class GatewayFederatedClient(AsyncFederatedClient):
     """Users come from the cluster in the URL. Each cluster enforces its own copy of their grants."""
 
+    @property
+    def home_client(self) -> AsyncClient:
+        return self._registry.home
+
     async def whoami(self) -> User:
         return await self._registry.home.whoami()
 

@@ -279,3 +279,28 @@ def test_a_gateway_closes_the_unused_clients_of_deleted_users(admin, account):
             await clients.close()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("federation", [False, True])
+def test_a_gateway_stops_logging_in_as_a_deleted_user(admin, account, monkeypatch, federation):
+    monkeypatch.setattr("raftq.client.transport.discovery.POLL_SECONDS", 0.1)
+    admin.create_user(name := next(_names), PASSWORD)
+
+    async def main():
+        options = {"token_file": account.path}
+        clients = Clients(Settings(url=admin.url, client_options=options, federation=federation))
+        try:
+            with clients.for_user(name) as client:
+                await client.whoami()
+            await clients.own.delete_user(name)
+            router = (client.home_client if federation else client)._router
+            async with asyncio.timeout(30):
+                while not router.is_closed:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+            await clients.own.create_user(name, PASSWORD)
+            with clients.for_user(name) as client:
+                assert (await client.whoami()).name == name
+        finally:
+            await clients.close()
+
+    asyncio.run(main())

@@ -28,6 +28,7 @@ from raftq.client.transport.tls import is_certificate_date_error, network_for
 from raftq.client.transport.url import Address, Servers
 from raftq.env import Network
 from raftq.errors import (
+    AuthenticationFailed,
     CertificateExpired,
     ClusterMismatch,
     ConnectionFailed,
@@ -79,6 +80,7 @@ class ConnectionPool(ABC):
         """Makes the error for a call after the router was closed."""
         self.on_first_use: Callable[[], None] = lambda: None
         self.on_connection_lost: Callable[[], None] = lambda: None
+        self.on_login_refused: Callable[[], object] = lambda: None
         self.on_slow_download: Callable[[Connection], None] = lambda _: None
         self.cluster = ClusterId(0)
         """The pinned cluster id; 0 until a node has named one."""
@@ -365,6 +367,8 @@ class ConnectionPool(ABC):
                 error
             ):
                 self._mismatches[address] = mismatches + 1
+            if isinstance(error, AuthenticationFailed):
+                self.on_login_refused()
             self._avoid(address, AVOID_US)
             raise
         self._avoid_until.pop(address, None)
