@@ -1,6 +1,6 @@
 """Under churn and behind old messages, a deployment's disk, memory, objects and descriptors level off.
 
-RAFTQ_SOAK_ROUNDS sets the length. With fewer than 160 rounds, the segments are still growing.
+RAFTQ_SOAK_ROUNDS sets the length, at least 60. A short run gets smaller segments and more frequent snapshots.
 """
 
 import asyncio
@@ -19,16 +19,17 @@ import raftq
 from raftq.bench.ageing import file_sizes
 from raftq.bench.brokers.processes import Children, costs_of, free_ports
 from raftq.launcher.processes import Processes
-from raftq.limits import KIB, MIB, SEGMENT_BYTES_MAX
+from raftq.limits import MIB, SEGMENT_BYTES_MAX
 from raftq.sim.ageing.sizes import Sizes, growing
 
 ROUNDS = int(os.environ.get("RAFTQ_SOAK_ROUNDS", "600"))
+SHRINK = 1 if ROUNDS >= 160 else 4
 JOBS = 250
 BODY = bytes(16_000)
 PASSWORD = "a password for the soak test"
 GROWTH_MAX = {
-    "segments": SEGMENT_BYTES_MAX,
-    "other files": MIB + 16 * KIB * ROUNDS,
+    "segments": SEGMENT_BYTES_MAX // SHRINK,
+    "other files": 128 * JOBS * ROUNDS // 2,  # Less for each job than its packed entries take.
     "memory": 16 * MIB,
     "descriptors": 4,
 }
@@ -39,6 +40,11 @@ WORDS_PER_JOB_MAX = 0.5
 STILL_FILLING = ("RaftLog._window", "KeptFiles._tables", "Producer.window")
 """Two bounded caches, and the producers of departed clients, which expire after a day."""
 
+LIMITS = f"""
+from raftq import limits
+limits.SEGMENT_BYTES_MAX //= {SHRINK}
+limits.SNAPSHOT_EVERY_ENTRIES //= {SHRINK}
+"""
 WALKER = """
 import asyncio, json, os, pathlib, signal
 
@@ -156,7 +162,7 @@ async def run(directory, children):
 @pytest.mark.timeout(120 + 10 * ROUNDS)
 def test_a_deployment_levels_off(tmp_path, monkeypatch):
     (tmp_path / "tasks.py").write_text(TASKS)
-    (tmp_path / "sitecustomize.py").write_text(WALKER)
+    (tmp_path / "sitecustomize.py").write_text(LIMITS + WALKER)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     children = Children(tmp_path)
     try:
