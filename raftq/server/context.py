@@ -14,6 +14,7 @@ from raftq.limits import FEATURE_LEVEL
 from raftq.queue.machine import QueueMachine
 from raftq.server.events import Events
 from raftq.server.metadata_view import MetadataView
+from raftq.server.skip_leases import SkipLeases
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +67,7 @@ class NodeContext:
     stopping: bool = False
     """A graceful shutdown has begun."""
     stopped: bool = False
+    skip_leases: SkipLeases = field(default_factory=SkipLeases)
 
     def peer_address(self) -> Address:
         """What the other nodes should dial."""

@@ -124,6 +124,7 @@ def test_a_search_keeps_the_buffer_within_its_limits(size, backlog):
     feed = worker.feed()
     worker.deliver(feed, Item(b"hot"), Item(b"hot"))
     worker.wait(5)
+    feed.other_key_waits()
     while feed.skipped.count < backlog:
         count = min(feed.wanted(), feed.wanted_bytes() // size)
         assert count

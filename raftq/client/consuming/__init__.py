@@ -4,6 +4,7 @@
   `group_turns` orders the groups of a fair queue.
 - `settle`: sends acks, nacks and extensions.
 - `consumer`: `Consumer`, built from `prefetch`, `pace`, `unacked`, `acks`, `thread_acks`, `keep_alive`,
-  `suspects` and `reconnect`. `scheduler`, `feed` and `skipped` decide what it fetches and requeues.
+  `suspects` and `reconnect`. `scheduler`, `feed`, `lookahead` and `skipped` decide what it fetches
+  and requeues.
 - `leases`: deliveries without a session. `reader`: reading without consuming.
 """

@@ -31,6 +31,7 @@ from raftq.client.consuming.auto_ack import acknowledge_ahead
 from raftq.client.consuming.feed import TICK_US, Feed, Role
 from raftq.client.consuming.flow import Demand, Flow
 from raftq.client.consuming.keep_alive import KeepAlive
+from raftq.client.consuming.lookahead import Lookahead
 from raftq.client.consuming.receive import Receiver
 from raftq.client.consuming.reconnect import Reconnect, log
 from raftq.client.consuming.scheduler import Scheduler
@@ -147,6 +148,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             on_lost=self._wake_fetcher,
             on_extended=self._wake,
         )
+        self._lookahead = Lookahead(self.feed, self._wake)
         self._asked = asyncio.Event()
         """With `auto_ack`: a reader waits."""
         self._gate = SuspectGate[AnyMessage](settling, self._acks, self._wake, self._refused)
@@ -201,6 +203,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self.is_open = True
         works = [self._fetch(receiver), self._keep_alive.run(), self._reconnect.watch_loop()]
         works.append(receiver.renew_while(self._is_busy_elsewhere))
+        if self.feed.is_worker:
+            works.append(self._lookahead.run(receiver.reads, receiver.subscription))
         if self._handling_us:
             works.append(self._nack_overdue())
         if self._auto_ack:
@@ -463,6 +467,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self._receiver.check_options()
         for messages, delay_us in self._scheduler.tick(self.feed):
             self._requeue(messages, delay_us)
+        self._lookahead.tick()
         self._wake()
         self._tick_later()
 

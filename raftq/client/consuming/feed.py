@@ -8,9 +8,10 @@ The scheduler (`scheduler.py`) says for how many slots a feed fetches. It fetche
 
 A worker that wants nothing fetched ahead treats each queue as a limited one, and so reserves slots.
 
-Once a worker's messages have all waited for their keys for half a second, it *searches*: it fetches
-on, and skips what it has no room for (`skipped.py`). At the end of the queue it offers some of those
-to other workers, and leaves them there for another half second.
+Once a worker's messages have all waited for their keys for half a second, and another key waits in the
+queue (`lookahead.py`), it *searches*: it fetches on, and skips what it has no room for (`skipped.py`).
+At the end of the queue it offers some of those to other workers, and leaves them there for another half
+second. When other keys stop coming, it requeues them all.
 
 Like the scheduler, it does no I/O and sets no timer.
 """
@@ -33,6 +34,11 @@ TICK_US: Final = 100_000
 _PATIENCE_HORIZONS: Final = 2
 _SURPLUS_TICKS: Final = 2
 """The patience for a message that was sent to an idle worker just as its last slot was taken."""
+
+_LOOKAHEAD_TICKS: Final = 2
+_LINGER_TICKS: Final = 10
+_LINGER_TICKS_MAX: Final = 600
+"""A search outlasts the last other key. That time doubles, since each search delivers the backlog again."""
 
 _SEARCH_GROWTH: Final = 4
 _OFFER_FACTOR: Final = 32
@@ -113,6 +119,9 @@ class Feed(Generic[AnyMessage]):
         self._blocked_ticks = 0
         """Since its last offer, or since its buffer was empty."""
         self._search_size = 0
+        self._search_ticks = 0
+        """Until its search ends; 0 if there is none."""
+        self._linger_ticks = 0
 
     @property
     def is_worker(self) -> bool:
@@ -191,9 +200,10 @@ class Feed(Generic[AnyMessage]):
         self.rate.taken += 1
         self.served_at = self._now()
         if self.skipped.count:
-            self.skipped.started(message)
+            if not self.skipped.started(message) and self._search_ticks:
+                self._search_ticks = self._linger_ticks
         elif not self.buffer.pending:
-            self._blocked_ticks = 0
+            self._blocked_ticks = self._search_ticks = self._linger_ticks = 0
 
     def block(self, blocker: Blocker) -> None:
         """A slot is free, but no buffered message can start."""
@@ -236,6 +246,8 @@ class Feed(Generic[AnyMessage]):
         """
         patience = self._patience()
         self.ticks += 1
+        if self._search_ticks and not self._is_under_way():
+            self._search_ticks -= 1
         if self.skipped.count:
             self._review_skipped()
         if self.blocker or self.skipped.count:
@@ -270,8 +282,30 @@ class Feed(Generic[AnyMessage]):
 
     # --- Searching behind busy keys ----------------------------------------------------------
 
+    def needs_lookahead(self) -> bool:
+        """Whether it would start a search if another key were waiting."""
+        if self._search_ticks or self.is_stalled or not (self.is_automatic and self._skip_limit):
+            return False
+        is_blocked = self.blocker is not None and self._blocked_ticks >= _LOOKAHEAD_TICKS
+        return is_blocked and (self.has_supply or not self.can_look_past())
+
+    def busy_keys(self) -> set[bytes]:
+        return {message.key for message in self.buffer.pending if message.key}
+
+    def other_key_waits(self) -> None:
+        if not self._search_ticks:
+            self._linger_ticks = min(2 * self._linger_ticks, _LINGER_TICKS_MAX) or _LINGER_TICKS
+            self._search_ticks = self._linger_ticks
+
+    def stop_searching(self) -> None:
+        """The next tick requeues what it has skipped."""
+        self._search_ticks = 0
+
+    def _is_under_way(self) -> bool:
+        return self.has_supply and self.slots > 0 and self._is_searching()
+
     def _is_searching(self) -> bool:
-        if self._blocked_ticks < self._patience() or not self.is_automatic:
+        if self._blocked_ticks < self._patience() or not (self.is_automatic and self._search_ticks):
             return False
         return self.skipped.count < self._skip_limit and not self.skipped.is_full()
 
@@ -297,10 +331,10 @@ class Feed(Generic[AnyMessage]):
         skipped = self.skipped
         skipped.recount(self.buffer.pending, is_drained=not self.has_supply)
         pause = min(2 * max(skipped.deliveries() - _PROMPT_OFFERS, 0), _OFFER_TICKS_MAX)
-        is_under_way = self.has_supply and self.slots > 0 and self._is_searching()
-        if skipped.count > 2 * self._skip_limit or not (self.is_automatic and self.is_available):
+        may_skip = self._search_ticks and self.is_automatic and self.is_available
+        if skipped.count > 2 * self._skip_limit or not may_skip:
             skipped.release()
-        elif self._blocked_ticks >= self._patience() + pause and not is_under_way:
+        elif self._blocked_ticks >= self._patience() + pause and not self._is_under_way():
             skipped.offer(min(_OFFER_FACTOR * (self.rate.recent() + 1), self.prefetch))
             self._blocked_ticks = 0
 

@@ -82,6 +82,8 @@ def skip_limit(info: QueueInfo) -> int:
     config, pace = info.config, pace_of(info)
     if config.get("ordering", "arrival") != "arrival" or config.get("priorities", 1) > 1:
         return 0  # Skipped messages come back in the order of their offsets.
+    if config.get("semantics") == "sqs":
+        return 0  # Every delivery counts as a receive.
     if pace is None:
         return MAX_IN_FLIGHT_MESSAGES
     has_tenants = pace.limits_keys or pace.key_slots > 1

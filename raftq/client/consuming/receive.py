@@ -34,6 +34,7 @@ from raftq.client.encryption import MARK, Open
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, Settler, Target, messages_of, sources_of
 from raftq.client.ports import SECOND_US
+from raftq.client.reading.requests import QueueReads
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.credit import Credit
 from raftq.client.transport.queue_info import QueueInfo
@@ -243,6 +244,15 @@ class Receiver(Generic[AnyMessage]):
     @property
     def info(self) -> QueueInfo:
         return self._info
+
+    @property
+    def subscription(self) -> str:
+        return self._subscription
+
+    def reads(self) -> QueueReads:
+        """For reading the queue without receiving."""
+        router = self._router
+        return QueueReads(router, router.latest(self._info), router.allow(GROUP_RETRY_SECONDS))
 
     def _fair_turns(self) -> GroupTurns | None:
         return self.turns if self._is_fair and len(self._groups) > 1 else None

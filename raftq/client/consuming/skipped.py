@@ -106,6 +106,9 @@ class SkippedMessages:
     def is_full(self) -> bool:
         return sum([len(each.chunks) for each in self._backlogs.values()]) >= CHUNKS_MAX
 
+    def partitions(self) -> list[Partition]:
+        return sorted({partition for partition, _ in self._backlogs})
+
     def _chunks(self) -> Iterator[_Chunk]:
         return (chunk for backlog in self._backlogs.values() for chunk in backlog.chunks)
 
@@ -120,10 +123,12 @@ class SkippedMessages:
                 backlog.expected = 0
             self._refill(key, backlog)
 
-    def started(self, message: BaseMessage) -> None:
+    def started(self, message: BaseMessage) -> bool:
+        """Returns whether its key has skipped messages."""
         if backlog := self._backlogs.get(key := _key(message)):
             backlog.buffered -= 1
             self._refill(key, backlog)
+        return backlog is not None
 
     def _refill(self, key: _Key, backlog: _Backlog) -> None:
         if not backlog.expected and (missing := self._missing(backlog)):

@@ -6,6 +6,7 @@ from typing import Final, TypeVar
 
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
+from raftq.client.options import OFFSET_MAX
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
@@ -80,6 +81,34 @@ class QueueReads:
         return await self._once_open(
             partial(self._router.call, request, self._seconds, group=group)
         )
+
+    async def ready(self, subscription: str, partition: Partition) -> list[range]:
+        """The offsets of the ready messages. This goes by name."""
+        found: list[range] = []
+        page: ops.MessageStates = {"ranges": [], "stop": 0, "more": True}
+        while page["more"]:
+            page = await self._states(subscription, partition, page["stop"], skipping=False)
+            found += [range(row[0], row[1]) for row in page["ranges"] if row[2] == "ready"]
+        return found
+
+    async def may_skip(self, subscription: str, partition: Partition) -> bool:
+        """Take or renew the lease for skipping a backlog. This goes by name."""
+        reply = await self._states(subscription, partition, OFFSET_MAX, skipping=True)
+        return reply.get("may_skip", False)
+
+    async def _states(
+        self, subscription: str, partition: Partition, start: int, *, skipping: bool
+    ) -> ops.MessageStates:
+        """Raises: InvalidArgument or ProtocolError if the node is too old for `skipping`."""
+        request = ops.MESSAGE_STATES(
+            name=self.info.name,
+            subscription=subscription,
+            partition=partition,
+            start=start,
+            skipping=skipping,
+        )
+        group = self._router.latest(self.info).groups[partition]
+        return await self._router.call(request, self._seconds, group=group)
 
     async def offsets_at(self, time_us: int) -> list[ops.FoundOffset]:
         return (await self._pinned(ops.OFFSETS_AT(name=self.info.name, time=time_us)))["offsets"]

@@ -11,6 +11,8 @@ from raftq.errors import Busy, InvalidArgument, ProtocolError
 from raftq.ids import Micros, Partition, QueueId
 from raftq.limits import MAX_RECONFIGURED_MESSAGES
 from raftq.metadata.replies import Unfinished
+from raftq.queue.commands.reader import decode
+from raftq.queue.commands.sweep import PURGE, STARTS, Sweep
 from raftq.queue.machine import QueueMachine
 from raftq.queue.repeats import is_repeat
 from raftq.queue.replies import Purged, Redriven, Swept
@@ -47,6 +49,10 @@ async def _group_propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
 @serves(ops.GROUP_SWEEP)
 async def _group_sweep(call: ServerCall, fields: ops.Propose) -> ops.Swept:
     _check_partition_count(call.machine, fields)
+    if isinstance(sweep := decode(fields["header"]), Sweep) and sweep.action == PURGE:
+        is_requeued = call.context.skip_leases.revoke(sweep[:3], call.context.now())
+        if sweep.phase in STARTS and not is_requeued:
+            return {"done": False, "counts": None}  # The caller repeats the start.
     if not isinstance(reply := await _apply(call, fields), Swept):
         raise ProtocolError("group_sweep needs a SWEEP command")
     return {"done": reply.is_done, "counts": reply.counts}

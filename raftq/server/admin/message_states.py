@@ -28,7 +28,7 @@ async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops
     if len(held) > PAGE_RANGES:
         stop = held[PAGE_RANGES].start
     lead = call.group.raft.lead_micros()
-    return {
+    reply: ops.MessageStates = {
         "ranges": [
             (each.start, each.stop, each.state, each.delivery_count, max(each.until - lead, 0))
             for each in held[:PAGE_RANGES]
@@ -36,3 +36,7 @@ async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops
         "stop": stop,
         "more": stop < end,
     }
+    if fields.get("skipping"):
+        context = call.context
+        reply["may_skip"] = context.skip_leases.renew((queue, number, name), context.now())
+    return reply

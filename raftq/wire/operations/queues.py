@@ -368,10 +368,14 @@ for the messages without a key. `key` is null for those, and if the leader canno
 class GetMessageStates(OfSubscription):
     partition: PartitionNumber
     start: int
+    skipping: NotRequired[bool]
 
 
 StateRange = Annotated[tuple[int, int, str, int, int], "start, stop, state, delivery_count, until"]
-MessageStates = TypedDict("MessageStates", {"ranges": list[StateRange], "stop": int, "more": bool})
+MessageStates = TypedDict(
+    "MessageStates",
+    {"ranges": list[StateRange], "stop": int, "more": bool, "may_skip": NotRequired[bool]},
+)
 MESSAGE_STATES = Operation(
     "message_states",
     GetMessageStates,
@@ -381,7 +385,9 @@ MESSAGE_STATES = Operation(
     linearizable=True,
 )
 """The messages in [`start`, `stop`) that are "ready", "delayed", "in_flight" or "dead". `until` is
-when a delay or a delivery ends, or 0. With `more`, pass `stop` as `start` for the next page."""
+when a delay or a delivery ends, or 0. With `more`, pass `stop` as `start` for the next page.
+A worker keeps sending `skipping` while it [skips a backlog](reference/workers.md#hot-keys). After a true
+`may_skip`, no purge starts for 2 s. After a false one, the worker requeues the backlog."""
 
 
 class FindOriginal(QueueRequest):
