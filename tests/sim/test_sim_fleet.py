@@ -80,13 +80,17 @@ def test_skipped_keys_stay_in_order(queues, prefetch, options, monkeypatch):
 
 def test_a_backlog_that_trickles_in_is_skipped_too(monkeypatch):
     monkeypatch.setattr(skipped, "CHUNKS_MAX", 12)
+    monkeypatch.setattr(feed, "_LINGER_TICKS", 100)
     trickle = [Work(5 + number / 20, "q", 0.01, b"hot") for number in range(60)]
-    jobs = [Work(1, "q", 11, b"hot"), *HOT_KEY.jobs[:10], *trickle, Work(9, "q", 0.1, b"cold")]
+    jobs = [Work(1, "q", 11, b"hot"), *HOT_KEY.jobs[:10], *trickle]
+    jobs += [Work(at, "q", 0.1, b"cold") for at in (2, 9)]
+    jobs.sort(key=lambda job: job.at)
     assert_keys_in_order(HOT_KEY._replace(jobs=jobs))
 
 
 @pytest.mark.parametrize("slots", [1, 4])
-def test_a_worker_that_skips_a_backlog_shares_it(slots):
+def test_a_worker_that_skips_a_backlog_shares_it(slots, monkeypatch):
+    monkeypatch.setattr(feed, "_LINGER_TICKS", 100)
     workers = [*HOT_KEY.workers, WorkerPlan(("q",), concurrency=slots, prefetch=0)]
     plan = HOT_KEY._replace(workers=workers, events=[Restart(2, 1, is_kill=False)])
     shares = Counter(worker for worker, _ in starts_of(plan))
@@ -101,8 +105,10 @@ def test_a_worker_that_skips_a_backlog_shares_it(slots):
         [Change(2, "q", {"paused": True}), Change(8, "q", {"paused": False})],
     ],
 )
-def test_a_stop_or_a_pause_requeues_what_was_skipped(events):
-    plan = HOT_KEY._replace(jobs=[Work(1, "q", 6, b"hot"), *HOT_KEY.jobs[:30]], events=events)
+def test_a_stop_or_a_pause_requeues_what_was_skipped(events, monkeypatch):
+    monkeypatch.setattr(feed, "_LINGER_TICKS", 100)
+    jobs = [Work(1, "q", 6, b"hot"), *HOT_KEY.jobs[:30], Work(1, "q", 0.1, b"cold")]
+    plan = HOT_KEY._replace(jobs=jobs, events=events)
     result = run_fleet(1, plan, table=True)
     assert result.violations == ()
     assert next(it.now for it in result.events if "w1 no longer holds q/0/30" in it.text) < 6e6
