@@ -12,9 +12,11 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from server_moves import call, groups_of, move
 from server_offline import audited, exported, life, rows, save
 from server_world import CLIENT_PORT, SECOND, World
-from test_server_kept import age, find
 from test_server_kept_recovery import accept_loss
 
+from raftq.backup.create import create
+from raftq.backup.repository import Repository
+from raftq.env.stores import open_store
 from raftq.errors import Corrupted, OffsetOutOfRange
 from raftq.host.tuning import Tuning
 from raftq.past import inventory
@@ -28,7 +30,7 @@ from raftq.past.verify import verify
 from raftq.server.compat import old_audits
 from raftq.spark.audits.history import read_history
 from raftq.spark.logs.plan import plan
-from raftq.spark.run import audit_with
+from raftq.spark.run import audit, audit_with
 from raftq.storage import small_file
 from raftq.storage.kept import format as formats
 from raftq.storage.sizes import Sizes
@@ -128,7 +130,7 @@ LOSSES = {
 
 
 def violations(report):
-    return [each for audit in report.audits for each in audit.findings if not each.is_note]
+    return [each for one in report.audits for each in one.findings if not each.is_note]
 
 
 def test_an_audit_reports_only_the_lost_and_altered_messages(root, spark):
@@ -167,21 +169,47 @@ def test_a_loss_never_reads_as_retention(root, loss, nodes):
         exported(root, "jobs")
 
 
-def test_an_accepted_loss_is_not_taken_for_retention(tmp_path):
-    with World("n1", groups=1, tuning=TUNING) as world:
-        world.carry_out(age)
-        world.run(5)
+@pytest.fixture(scope="module")
+def recovered(tmp_path_factory):
+    """A reminder and an event were given up. Then came a backup, and a move of the events."""
+    root = tmp_path_factory.mktemp("recovered")
+
+    async def back_up_and_move(client):
+        await create(client, Repository(open_store(root / "backup")))
+        await move(client, "events", group=1)
+
+    with World("n1", groups=2, tuning=TUNING) as world:
+        world.carry_out(begin, ledger=root / "ledger")
         world.kill("n1")
         disk = world.machines["n1"].disk
-        for body in b"old", EVENTS[3]:
-            disk.flip_bit(*find(disk, body))
-        accept_loss(world, "n1")
-        world.machines["n1"].process.call(list, world.group("n1", 1).log.scrub())
+        for body in b"reminder", EVENTS[3]:
+            [path] = [p for p in disk.paths() if p.endswith(".kept") and body in disk.contents(p)]
+            disk.flip_bit(path, disk.contents(path).index(body))
+        accept_loss(world, "n1", 2)
+        world.machines["n1"].process.call(list, world.group("n1", 2).log.scrub())
         world.run(10)
-        save(world, tmp_path)
-    assert verify([tmp_path]).verdict(allow_partial=False) == "passed"
-    [group] = read_history(plan([tmp_path])).groups
-    assert [each[2:] for each in group.unkept] == [(0, 1), (3, 4)]
+        save(world, root / "data")
+        world.carry_out(back_up_and_move)
+        save(world, root / "moved")
+    return root
+
+
+def test_an_accepted_loss_is_not_taken_for_retention(recovered):
+    assert verify([recovered / "data"]).verdict(allow_partial=False) == "passed"
+    group = read_history(plan([recovered / "data"])).groups[-1]
+    assert [each[2:] for each in group.unkept] == [(1, 2), (3, 4)]
+
+
+def test_a_backup_is_intact_without_an_accepted_loss_but_a_ledger_shows_it(recovered):
+    found = violations(audit(recovered / "backup", ledger=recovered / "ledger"))
+    assert sorted((each.audit, each.offset) for each in found) == [
+        ("acknowledged", 1),
+        ("acknowledged", 3),
+    ]
+
+
+def test_a_move_is_not_blamed_for_an_accepted_loss(recovered):
+    assert audited(recovered / "moved")[0] == []
 
 
 def test_verify_compares_replicas(root):

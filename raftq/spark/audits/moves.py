@@ -192,7 +192,7 @@ def _check_stored(log: GroupCopies, partition: Partition) -> Iterator[Finding]:
     where = log.group, partition.queue, partition.number, partition.arrival
     if not log.covers(partition.queue, partition.number):
         return
-    gaps = [(partition.needed_from, partition.next_offset)]
+    gaps = list(partition.lost.missing(partition.needed_from, partition.next_offset))
     for is_imported in (True, False):
         if stored := log.series.get(Series(*where, is_imported)):
             for ranges in (stored.whole, stored.compacted):

@@ -64,6 +64,8 @@ class Needs(NamedTuple):
 
     end: int
     offsets: Ranges
+    lost: Sequence[tuple[int, int]] = ()
+    """The offsets that a recovery gave up."""
 
 
 class ScanPieces(NamedTuple):
@@ -112,7 +114,8 @@ class ScanState(NamedTuple):
         except Corrupted as error:
             return str(error)
         retained = (state.needed_from, state.next_offset)
-        return Needs(state.next_offset, list(state.gone(*retained).missing(*retained)))
+        optional = union((*state.gone(*retained), *state.lost))
+        return Needs(state.next_offset, list(optional.missing(*retained)), list(state.lost))
 
 
 def run_scans(

@@ -76,7 +76,7 @@ class PartitionAudit:
         if isinstance(state, str):
             self._violation("integrity", None, f"the saved state cannot be read: {state}")
             state = Needs(max((stop for _, stop in self._listed), default=0), list(self._listed))
-        self._end, self._needed = state.end, union(state.offsets)
+        self._end, self._needed, self._lost = state.end, union(state.offsets), union(state.lost)
         self.messages = self._intact.count()
 
     def _violation(self, audit: str, offset: int | None, detail: str) -> None:
@@ -156,6 +156,8 @@ class PartitionAudit:
                 problem = "the bodies are not those that were sent"
             elif any(self._needed.overlaps(*each) for each in absent):
                 problem = "they are neither saved nor settled"
+            elif any(self._lost.overlaps(*each) for each in absent):
+                problem = "a recovery gave them up"
             else:
                 released = sum(high - low for low, high in absent)
                 figures.update(present=stop - start - released, released=released)
