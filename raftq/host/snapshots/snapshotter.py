@@ -66,7 +66,7 @@ class Snapshotter:
         if entry.index % checkpoints == 0 and self._counts(entry.index // checkpoints):
             self._checkpoint(entry.index)
         is_due = (
-            self._is_worth_its_cost()
+            self._is_worth_its_cost(commands)
             or (entry.index % snapshots == 0 and self._counts(entry.index // snapshots))
             or self._bytes_since >= self._tuning.snapshot_bytes
             or self._has_many_commands()
@@ -119,10 +119,11 @@ class Snapshotter:
             self._is_digesting = True
             self.digest(done, failed)
 
-    def _is_worth_its_cost(self) -> bool:
+    def _is_worth_its_cost(self, commands: int) -> bool:
+        """Each command counts too: an entry may hold hundreds of single sends."""
         if self._costed is None:
             return False
-        cost, limit = self._costed.take_apply_cost(), self._tuning.snapshot_apply_cost
+        cost, limit = commands + self._costed.take_apply_cost(), self._tuning.snapshot_apply_cost
         self._cost_since += cost
         # `snapshot_cost` visits every partition in use, so call it only once per hundredth of the limit.
         if self._cost_since < limit or self._cost_since % (limit // 100 + 1) >= cost:
