@@ -187,6 +187,17 @@ def test_different_damage_on_every_replica_is_healed_wherever_one_good_copy_exis
     assert len(world.leaders()) == 1
 
 
+def test_a_replica_sleeps_while_a_patch_waits_for_the_disk(world):
+    stop(world, "n1")
+    drop_indexes(world, "n1")
+    zero(world, "n1", 0, 400_000, 450_000)
+    world.machines["n1"].disk.stall(5_000_000, path_contains="patch-")
+    world.start("n1")
+    world.run(4)
+    assert world.group("n1").log.holes
+    check(world, COMMANDS)
+
+
 def test_what_no_replica_has_any_more_is_never_made_up(world):
     names = list(world.names)
     stop(world, *names)

@@ -108,11 +108,12 @@ def test_an_exception_of_a_task_that_nobody_awaits_fails_the_run(loop):
     assert isinstance(caught.value.__cause__, LookupError)
 
 
-def test_code_that_lets_no_time_pass_is_found(loop, monkeypatch):
+@pytest.mark.parametrize("by_timer", [False, True])
+def test_code_that_lets_no_time_pass_is_found(loop, monkeypatch, by_timer):
     monkeypatch.setattr("raftq.sim.environment.loop.CALLBACKS_PER_INSTANT_MAX", 1_000)
 
     def again():
-        loop.call_soon(again)
+        return loop.call_later(0, again) if by_timer else loop.call_soon(again)
 
     again()
     with pytest.raises(SimulationError, match="livelock"):

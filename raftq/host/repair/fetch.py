@@ -141,7 +141,9 @@ class RepairFetcher:
         elif self._group.log.damage and not self._is_damaged:
             self._is_damaged = True
             self._log_start()
-        if now < self.deadline or self._is_writing:
+        if self._is_writing:
+            self.deadline = NEVER  # The end of the write sets the next.
+        if now < self.deadline:
             return
         if self._awaited_peer is not None:
             if may_be_in_flight(self._group, self._awaited_peer, now - self._asked_at):

@@ -251,17 +251,20 @@ class SimLoop(asyncio.AbstractEventLoop):
         assert not self._closed, "the loop is closed"
         self._stopping = False
         with self._set_up():
+            instant, began = self.now, self.callbacks
             while True:
-                self._run_ready()
+                if self.now != instant:
+                    instant, began = self.now, self.callbacks
+                self._run_ready(CALLBACKS_PER_INSTANT_MAX - (self.callbacks - began))
                 if predicate():
                     return True
                 if self._stopping or not self._advance(deadline):
                     return False
 
-    def _run_ready(self) -> None:
+    def _run_ready(self, most: int) -> None:
         """Run callbacks until none is ready, without advancing time."""
         ready = self._ready
-        budget = CALLBACKS_PER_INSTANT_MAX
+        budget = most
         while ready:
             handle = ready.popleft()
             if handle._cancelled:
@@ -283,7 +286,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                 raise SimulationError(
                     f"at {self.time():.6f} s: livelock, virtual time does not advance"
                 )
-        self.callbacks += CALLBACKS_PER_INSTANT_MAX - budget
+        self.callbacks += most - budget
 
     def _advance(self, deadline: Micros | None) -> bool:
         """Jump to the next timer unless it is after `deadline`, and make that instant's timers ready."""
