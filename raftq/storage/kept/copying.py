@@ -85,9 +85,10 @@ class Copier:
             try:
                 for entries, has_all in self._read(after, is_wanted, live):
                     is_lossless &= has_all
-                    for key, found in live_batches(entries, live).items():
-                        yield from writer.add(key, found)
+                    batches = live_batches(entries, live)
                     yield 1 + sum([entry.size for entry in entries])
+                    for key, found in batches.items():
+                        yield from writer.add(key, found)
             except Corrupted:
                 return False
             if log != (contents.resets, contents.base.index):

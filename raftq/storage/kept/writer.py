@@ -19,7 +19,7 @@ STEP_BYTES: Final = 64 * KIB
 
 _BUFFER_BYTES: Final = 16 * MIB
 _BUFFERED_BATCH_BYTES: Final = 256
-_SYNC_BYTES: Final = 4 * MIB
+_SYNC_BYTES: Final = MIB
 """One long sync would delay those of the logs."""
 
 
