@@ -10,6 +10,7 @@
     logs/        reads Raft logs from data directories
     tasks.py     runs functions on executors
     session.py   starts and stops a Spark session in this process; java.py finds a Java for it
+    versions.py  what differs between versions of pyspark
 
 Rules:
 

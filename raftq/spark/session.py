@@ -9,14 +9,16 @@ Rules:
 
 1. A process has one session at a time, and none if other code has started Spark. Memory and Java
    options apply only when the JVM starts, so they would be ignored silently.
-2. With a local master, Spark's environment variables are ignored: another Spark version, a cluster's
-   configuration or another Python would cause obscure errors. With any other master they are the user's,
-   and only missing ones are set.
-3. Nothing is written outside the scratch directory and the cache of `java.py`. Only errors are printed,
-   on stderr.
+2. raftq's own local Spark is isolated: another Spark version, a cluster's configuration or another
+   Python would cause obscure errors. It writes nothing outside the scratch directory and the cache of
+   `java.py`, and prints only errors, on stderr.
+3. With any other master, or under spark-submit, the caller's arguments come first, then the site's
+   configuration and environment, and raftq's defaults last.
+4. The JVM of spark-submit is used as it is, and left running.
 """
 
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -25,11 +27,12 @@ import sysconfig
 import tempfile
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from raftq.errors import InvalidArgument
 from raftq.spark.java import SparkUnavailableError, find_java
 
 if TYPE_CHECKING:
@@ -41,6 +44,8 @@ class SparkQueryError(RuntimeError):
 
 
 _LOOPBACK: Final = "127.0.0.1"
+_MEMORY: Final = "2g"
+_JAVA_OPTIONS: Final = "spark.driver.extraJavaOptions"
 
 _EXIT_TIMEOUT_SECONDS: Final = 30.0
 """A JVM normally exits within two seconds. After this long it is killed."""
@@ -52,10 +57,18 @@ _SHORT_JOB_SETTINGS: Final = {
     "spark.sql.adaptive.enabled": "false",
 }
 
+_DEFAULTS: Final = {
+    "spark.sql.session.timeZone": "UTC",
+    "spark.sql.python.filterPushdown.enabled": "true",
+    "spark.ui.enabled": "false",
+    "spark.ui.showConsoleProgress": "false",
+}
+
+_GATEWAY_VARIABLES: Final = ("PYSPARK_GATEWAY_PORT", "PYSPARK_GATEWAY_SECRET")
+"""With these, spark-submit tells its Python how to reach the JVM."""
+
 _FOREIGN_VARIABLES: Final = (
     "MASTER",
-    "PYSPARK_GATEWAY_PORT",
-    "PYSPARK_GATEWAY_SECRET",
     "PYSPARK_SUBMIT_ARGS",
     "SPARK_API_MODE",
     "SPARK_CONNECT_MODE",
@@ -76,7 +89,7 @@ def session(
     *,
     app_name: str,
     master: str = "local[*]",
-    memory: str = "2g",
+    memory: str | None = None,
     shuffle_partitions: int | None = None,
     short_job: bool = False,
     quiet: bool = True,
@@ -84,38 +97,46 @@ def session(
 ) -> Iterator["SparkSession"]:
     """Start a Spark session, and stop it and its JVM when the block ends.
 
+    With a cluster's master or under spark-submit, the site's configuration applies.
+
     Args:
         app_name: The Spark application's name.
-        master: The Spark master.
-        memory: The driver's heap size, such as "2g". With a local master, tasks share it.
+        master: The Spark master. Under spark-submit, its master replaces a local one.
+        memory: The driver's heap size; by default the site's, or "2g". With a local master, tasks share it.
         shuffle_partitions: By default, the number of cores of a local master.
         short_job: Start faster and compute more slowly, for small data and tests.
-        quiet: Log only errors.
+        quiet: Log only errors, unless the site configures logging.
         settings: Spark settings, which override all others. Java options are appended.
 
     Raises:
-        SparkUnavailableError: pyspark or Java is missing.
+        SparkUnavailableError: pyspark or Java is missing, or of an unsuitable version.
+        InvalidArgument: The master is a Spark Connect server.
         SparkQueryError: A Spark exception left the block.
     """
-    pyspark_session_class = _pyspark_session_class()
-    java = find_java()
+    _check_pyspark()
+    if master.startswith("sc://"):
+        raise InvalidArgument(
+            "a Spark Connect server is not a master: give one like spark://HOST:7077, "
+            "or run under spark-submit"
+        )
     interrupt_handler = signal.getsignal(signal.SIGINT)
     with tempfile.TemporaryDirectory(prefix="raftq-spark-", ignore_cleanup_errors=True) as created:
         scratch = Path(created).resolve()
         _prepare(scratch)
-        configuration = _configuration(
-            master=master,
-            memory=memory,
-            scratch=scratch,
-            shuffle_partitions=shuffle_partitions,
-            short_job=short_job,
-        )
-        _merge(configuration, settings or {})
-        variables = _variables(java_home=java.path, master=master, quiet=quiet, scratch=scratch)
+        given = {"spark.app.name": app_name, "spark.master": master}
+        if shuffle_partitions:
+            given["spark.sql.shuffle.partitions"] = str(shuffle_partitions)
         try:
-            with _environment(variables):
-                builder = pyspark_session_class.builder.appName(app_name)
-                spark = builder.config(map=configuration).getOrCreate()
+            if _is_submitted():
+                if _names_local(master):
+                    del given["spark.master"]
+                spark = _join_site({**given, **(settings or {})}, short_job=short_job)
+            else:
+                if memory:
+                    given["spark.driver.memory"] = memory
+                given |= settings or {}
+                start = _start_local if _names_local(given["spark.master"]) else _start_at_site
+                spark = start(given, scratch, short_job=short_job, quiet=quiet)
             with _silence(quiet=quiet), _printable_errors():
                 yield spark
         finally:
@@ -123,19 +144,113 @@ def session(
             _undo_changes_of_pyspark(interrupt_handler, scratch)
 
 
-def _pyspark_session_class() -> Any:
-    """Import pyspark's SparkSession, and check that this process has no JVM yet."""
+def _is_submitted() -> bool:
+    """Whether the JVM of spark-submit waits for this process to start Spark in it.
+
+    A subprocess of a job or a notebook inherits the variables too, but finds that JVM in use or gone.
+    """
+    from py4j.protocol import Py4JError  # noqa: PLC0415
+    from pyspark.java_gateway import launch_gateway  # noqa: PLC0415
+
+    if not all(map(os.environ.get, _GATEWAY_VARIABLES)):
+        return False
+    try:
+        with closing(launch_gateway()) as gateway:  # type: ignore[no-untyped-call]
+            return gateway.jvm.org.apache.spark.SparkEnv.get() is None
+    except (OSError, Py4JError):
+        return False
+
+
+def _start_local(
+    given: dict[str, str], scratch: Path, *, short_job: bool, quiet: bool
+) -> "SparkSession":
+    master = given["spark.master"]
+    configuration = _configuration(
+        master=master, memory=_MEMORY, scratch=scratch, shuffle_partitions=None, short_job=short_job
+    )
+    _merge(configuration, given)
+    with _environment(_variables(java_home=_java(), master=master, quiet=quiet, scratch=scratch)):
+        return _create(configuration)
+
+
+def _start_at_site(
+    given: dict[str, str], scratch: Path, *, short_job: bool, quiet: bool
+) -> "SparkSession":
+    from pyspark import SparkConf, SparkContext  # noqa: PLC0415
+
+    master, home = given["spark.master"], _site_home()
+    options = _java_options(scratch, short_job=short_job)
+    directory = Path(os.environ.get("SPARK_CONF_DIR") or home / "conf")
+    if quiet and all(path.suffix == ".template" for path in directory.glob("log4j2.*")):
+        logging = scratch / "configuration" / "log4j2.properties"
+        options.append(f"-Dlog4j.configurationFile={logging.as_uri()}")
+    # As a setting, Java options would replace the site's.
+    given = {"spark.ui.showConsoleProgress": "false", **given}
+    options += [os.environ.get("SPARK_SUBMIT_OPTS", ""), given.pop(_JAVA_OPTIONS, "")]
+    variables = _variables(java_home=_java(), master=master, quiet=quiet, scratch=scratch)
+    with _environment(variables | {"SPARK_SUBMIT_OPTS": " ".join(options).strip()}):
+        SparkContext._ensure_initialized(conf=SparkConf().setAll(list(given.items())))  # noqa: SLF001
+        return _join_site(given, short_job=short_job)
+
+
+def _site_home() -> Path:
+    """The Spark installation that pyspark will start. Raises: SparkUnavailableError."""
+    import pyspark  # noqa: PLC0415
+
+    home = Path(os.environ.get("SPARK_HOME") or Path(pyspark.__file__).parent)
+    for jar in home.glob("jars/spark-core_*.jar"):
+        found = re.search(r"-(\d+\.\d+\.)\d+", jar.name)
+        if found and not pyspark.__version__.startswith(found[1]):
+            raise SparkUnavailableError(
+                f"SPARK_HOME has Spark {found[1]}x, but this Python has pyspark "
+                f"{pyspark.__version__}: `pip install 'pyspark=={found[1]}*'`, or use spark-submit"
+            )
+    return home
+
+
+def _join_site(given: dict[str, str], *, short_job: bool) -> "SparkSession":
+    """Start Spark in a running JVM, which has read the site's configuration."""
+    from pyspark import SparkConf, SparkContext  # noqa: PLC0415
+
+    SparkContext._ensure_initialized()  # noqa: SLF001 - nothing public only connects.
+    jvm: Any = SparkContext._jvm  # noqa: SLF001
+    site = SparkConf()
+    defaults = _DEFAULTS | (_SHORT_JOB_SETTINGS if short_job else {})
+    # On a cluster, only adaptive execution keeps a small job from running 200 tasks a shuffle.
+    defaults.pop("spark.sql.adaptive.enabled", None)
+    missing = {name: value for name, value in defaults.items() if not site.contains(name)}
+    # pyspark reads neither the setting nor spark-env.sh.
+    python = site.get("spark.pyspark.python", None) or jvm.System.getenv("PYSPARK_PYTHON")
+    with _environment({"PYSPARK_PYTHON": python} if python else {}):
+        return _create(missing | given)
+
+
+def _create(configuration: dict[str, Any]) -> "SparkSession":
+    from pyspark.sql import SparkSession  # noqa: PLC0415
+
+    with _printable_errors():
+        return SparkSession.builder.config(map=configuration).getOrCreate()
+
+
+def _java() -> Path:
+    from raftq.spark.versions import NEWEST_JAVA  # noqa: PLC0415 - needs pyspark.
+
+    return find_java(NEWEST_JAVA).path
+
+
+def _check_pyspark() -> None:
+    """Check that the extra is installed, and that this process has no JVM yet."""
     try:
         # Optional dependencies, and slow to import.
         import pandas  # noqa: F401, ICN001, PLC0415
         import pyarrow  # noqa: F401, ICN001, PLC0415
         from pyspark import SparkContext  # noqa: PLC0415
-        from pyspark.sql import SparkSession  # noqa: PLC0415
+
+        import raftq.spark.versions  # noqa: F401, PLC0415
     except ImportError as error:
         raise missing_package(error) from error
     if SparkContext._gateway is not None:  # noqa: SLF001 - there is no other way to know.
         raise RuntimeError("Spark already runs in this process; use that session, or stop it first")
-    return SparkSession
 
 
 def missing_package(error: ImportError) -> SparkUnavailableError:
@@ -154,6 +269,11 @@ def _prepare(scratch: Path) -> None:
 
 
 def is_local(master: str) -> bool:
+    """Whether a session on `master` is certain to be raftq's own local Spark."""
+    return _names_local(master) and not all(map(os.environ.get, _GATEWAY_VARIABLES))
+
+
+def _names_local(master: str) -> bool:
     return master == "local" or master.startswith("local[")
 
 
@@ -177,41 +297,36 @@ def _configuration(
     shuffle_partitions: int | None,
     short_job: bool,
 ) -> dict[str, str]:
-    # Without performance data, a crash leaves no hsperfdata file in /tmp.
-    java_options = [f"-Djava.io.tmpdir={shlex.quote(str(scratch / 'temporary'))}"]
-    java_options.append("-XX:-UsePerfData")
-    if short_job:
-        # The optimizing compiler and a parallel collector do not pay off in a job of seconds.
-        java_options += ["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
-    configuration = {
+    """The settings of raftq's own local Spark."""
+    # A parallel collector does not pay off in a job of seconds.
+    collector = ["-XX:+UseSerialGC"] if short_job else []
+    return {
+        **_DEFAULTS,
         **(_SHORT_JOB_SETTINGS if short_job else {}),
+        _JAVA_OPTIONS: " ".join(_java_options(scratch, *collector, short_job=short_job)),
         "spark.master": master,
         "spark.driver.memory": memory,
-        "spark.driver.extraJavaOptions": " ".join(java_options),
-        "spark.sql.session.timeZone": "UTC",
-        "spark.sql.python.filterPushdown.enabled": "true",
-        "spark.ui.enabled": "false",
-        "spark.ui.showConsoleProgress": "false",
+        "spark.driver.host": _LOOPBACK,
+        "spark.driver.bindAddress": _LOOPBACK,
+        "spark.local.dir": str(scratch / "local"),
+        "spark.sql.shuffle.partitions": str(shuffle_partitions or _cores(master)),
+        "spark.sql.warehouse.dir": (scratch / "warehouse").as_uri(),
     }
-    if is_local(master):
-        shuffle_partitions = shuffle_partitions or _cores(master)
-        configuration |= {
-            "spark.driver.host": _LOOPBACK,
-            "spark.driver.bindAddress": _LOOPBACK,
-            "spark.local.dir": str(scratch / "local"),
-            "spark.sql.warehouse.dir": (scratch / "warehouse").as_uri(),
-        }
-    else:
-        # On a cluster, only adaptive execution keeps a small job from running 200 tasks a shuffle.
-        configuration.pop("spark.sql.adaptive.enabled", None)
-    if shuffle_partitions is not None:
-        configuration["spark.sql.shuffle.partitions"] = str(shuffle_partitions)
-    return configuration
+
+
+def _java_options(scratch: Path, *others: str, short_job: bool) -> list[str]:
+    """They name no collector, because Java refuses to start if a site names another."""
+    return [
+        f"-Djava.io.tmpdir={shlex.quote(str(scratch / 'temporary'))}",
+        "-XX:-UsePerfData",  # A crash would leave an hsperfdata file in /tmp.
+        *others,
+        *(["-XX:TieredStopAtLevel=1"] if short_job else []),
+    ]
 
 
 def _merge(configuration: dict[str, str], settings: Mapping[str, str]) -> None:
     for name, value in settings.items():
-        if name == "spark.driver.extraJavaOptions":
+        if name == _JAVA_OPTIONS:
             configuration[name] += f" {value}"
         else:
             configuration[name] = value
@@ -221,19 +336,22 @@ def _variables(
     *, java_home: Path, master: str, quiet: bool, scratch: Path
 ) -> dict[str, str | None]:
     """How the JVM's environment differs from this process's. None removes a variable."""
+    pythons = dict.fromkeys(("PYSPARK_PYTHON", "PYSPARK_DRIVER_PYTHON"), sys.executable)
     variables: dict[str, str | None] = {
+        **dict.fromkeys(_GATEWAY_VARIABLES),
         "JAVA_HOME": str(java_home),
-        "PYSPARK_PYTHON": sys.executable,
-        "PYSPARK_DRIVER_PYTHON": sys.executable,
         "PYTHONPATH": python_path(),
     }
-    if quiet:
-        variables["SPARK_CONF_DIR"] = str(scratch / "configuration")
-    if is_local(master):
-        return variables | dict.fromkeys(_FOREIGN_VARIABLES) | {"SPARK_LOCAL_IP": _LOOPBACK}
-    given = {name: value for name in variables if (value := os.environ.get(name))}
-    # JAVA_HOME and PYTHONPATH configure the driver in this process, not the user's cluster.
-    return variables | given | {name: variables[name] for name in ("JAVA_HOME", "PYTHONPATH")}
+    if _names_local(master):
+        return variables | {
+            **dict.fromkeys(_FOREIGN_VARIABLES),
+            **pythons,
+            "SPARK_CONF_DIR": str(scratch / "configuration") if quiet else None,
+            "SPARK_LOCAL_IP": _LOOPBACK,
+        }
+    # The site's spark.driver.memory takes precedence over the variable.
+    defaults = {**pythons, "SPARK_DRIVER_MEMORY": _MEMORY, "SPARK_CONF_DIR": None}
+    return variables | {name: os.environ.get(name) or value for name, value in defaults.items()}
 
 
 def python_path() -> str | None:
@@ -311,11 +429,13 @@ def _stop() -> None:
     try:
         if context is not None:
             context.stop()
-        if gateway is not None:
+        if gateway is not None and gateway.proc is None:
+            gateway.close()  # The JVM is spark-submit's, and may serve another session.
+        elif gateway is not None:
             gateway.shutdown()
     except Exception:  # noqa: S110
         pass  # The JVM is gone or does not respond. Either way it is stopped below.
-    if gateway is not None:
+    if gateway is not None and gateway.proc is not None:
         _end(gateway.proc)
     SparkContext._active_spark_context = None  # noqa: SLF001
     SparkContext._gateway = None  # noqa: SLF001

@@ -23,6 +23,7 @@ from raftq.spark.options import is_live
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.writing import sink
 from raftq.spark.tables import arrow_schema, schema_of
+from raftq.spark.versions import check_streams
 
 __all__ = ["FORMAT", "RaftqDataSource", "RaftqReader", "arrow_schema", "read_table", "register"]
 
@@ -52,6 +53,7 @@ class RaftqDataSource(DataSource):
         return RaftqReader(self.options, schema)
 
     def streamReader(self, schema: StructType) -> live.LiveStreamReader:  # noqa: N802
+        check_streams()
         self._check_options_arrived()
         if not is_live(self.options):
             raise InvalidArgument("readStream reads a cluster: set the options servers and queue")
@@ -62,6 +64,7 @@ class RaftqDataSource(DataSource):
         return sink.QueueWriter(self.options, schema, overwrite)
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> sink.QueueStreamWriter:  # noqa: N802, ARG002
+        check_streams()
         self._check_options_arrived()
         # Output mode "complete" sets `overwrite`. As with Kafka, each result is appended.
         return sink.QueueStreamWriter(self.options, schema)

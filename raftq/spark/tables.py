@@ -46,6 +46,7 @@ from pyspark.sql.types import (
 )
 
 from raftq.errors import InvalidArgument
+from raftq.spark.versions import ARROW_IN_UTC
 
 REPLICAS: Final = "replicas"
 ENTRIES: Final = "entries"
@@ -213,7 +214,7 @@ def with_copies(schema: StructType) -> StructType:
 
 def arrow_schema(schema: StructType) -> pa.Schema:
     """The exact Arrow schema that Spark expects of record batches."""
-    return to_arrow_schema(schema, timezone="UTC")
+    return to_arrow_schema(schema, **ARROW_IN_UTC)
 
 
 def signed(value: int) -> int:

@@ -10,8 +10,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftq.env.loop import loop_factory
-from raftq.errors import Busy, RaftqError, from_code
-from raftq.spark.session import session
+from raftq.errors import Busy, InvalidArgument, RaftqError, from_code
+from raftq.spark.session import is_local, session
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch
@@ -130,6 +130,15 @@ def _run(task: Task[Item, Result], item: Item) -> Result:
         raise TaskFailed(f"{RaftqError.code} on an executor: {error}") from error
 
 
+def refuse_connect(spark: "SparkSession | None", master: str, job: str) -> None:
+    """For a job that uses RDDs, before it changes anything. Raises: InvalidArgument."""
+    if master.startswith("sc://") if spark is None else not hasattr(spark, "sparkContext"):
+        raise InvalidArgument(
+            f"{job} cannot run through Spark Connect, which has no RDD API: use a classic session, "
+            "a master like spark://HOST:7077, or spark-submit"
+        )
+
+
 @contextmanager
 def executors(spark: "SparkSession | None", master: str, name: str) -> Iterator[Tasks]:
     """The executors of the given session, or of a new one that ends with the block."""
@@ -142,10 +151,11 @@ def own_session(master: str, name: str) -> Iterator["SparkSession"]:
     """A session for export and replay."""
     # Messages never enter the JVM, so it can be small. A speculative copy would fence its original.
     settings = {"spark.speculation": "false"}
+    memory = "1g" if is_local(master) else None
     with session(
-        app_name=name, master=master, memory="1g", short_job=True, settings=settings
+        app_name=name, master=master, memory=memory, short_job=True, settings=settings
     ) as own:
-        if master.startswith("local"):
+        if is_local(master):
             # A failure is raised, so its logged stack traces add nothing.
             own.sparkContext.setLogLevel("OFF")
         yield own

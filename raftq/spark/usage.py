@@ -50,6 +50,7 @@ def usage(
         AccessDenied: The user lacks the audit permission.
         InvalidArgument: `by` is empty or has an unknown column.
     """
+    spark_tasks.refuse_connect(spark, master, "a usage report")
     keys = list(dict.fromkeys(parse_choice(each, ("user", "queue", *PERIODS), "by") for each in by))
     if not keys:
         raise InvalidArgument("name at least one column to group by")

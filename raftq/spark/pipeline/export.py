@@ -80,6 +80,7 @@ def export(
         RaftqError: The source cannot be read (QueueNotFound, ConnectionFailed, Corrupted).
 
     """
+    spark_tasks.refuse_connect(spark, master, "an export")
     begun = time.monotonic()
     destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else local_path(to)
     recording = open_recording(source, queues, allow_gaps=allow_gaps)

@@ -22,13 +22,6 @@ from typing import Any, Final, NamedTuple
 import pyarrow as pa
 from pyspark.sql import types
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
-from pyspark.sql.pandas.types import to_arrow_schema
-from pyspark.sql.streaming.datasource import (
-    ReadAllAvailable,
-    ReadLimit,
-    ReadMaxRows,
-    SupportsTriggerAvailableNow,
-)
 
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.transport.queue_info import QueueInfo
@@ -37,6 +30,13 @@ from raftq.spark.options import EARLIEST, LATEST, LIVE, Options
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient
 from raftq.spark.pipeline.connection import Connection, iterate
+from raftq.spark.tables import arrow_schema
+from raftq.spark.versions import (
+    ReadAllAvailable,
+    ReadLimit,
+    ReadMaxRows,
+    SupportsTriggerAvailableNow,
+)
 from raftq.tasks import together
 
 _COLUMNS: Final = {
@@ -108,7 +108,7 @@ class _Source:
 
     def __init__(self, options: Mapping[str, str], schema: types.StructType) -> None:
         _check_schema(schema)
-        self._schema = to_arrow_schema(schema, timezone="UTC")
+        self._schema = arrow_schema(schema)
         self._options = Options(options)
         self._options.warn_unknown((*LIVE, *_OPTIONS))
         self._connection = Connection.of(self._options)

@@ -75,6 +75,7 @@ def audit_mirror(
 
     It runs in the session `spark`, or in a new one on `master`. Raises: QueueNotFound.
     """
+    spark_tasks.refuse_connect(spark, master, "a mirror audit")
     original = source.call(lambda client: client.queue_info(queue))
     copy = target.call(lambda client: client.queue_info(target_queue or queue))
     name = source.call(lambda client: producer_name(client, original))

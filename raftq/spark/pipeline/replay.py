@@ -73,6 +73,7 @@ def replay(
         RaftqError: The source or the target failed. What was published stays.
 
     """
+    spark_tasks.refuse_connect(spark, master, "a replay")
     factor, column = parse_speed(speed), parse_choice(timing, ("log_time", "timestamp"), "timing")
     if tasks is not None and tasks < 1:
         raise InvalidArgument(f"tasks must be at least 1, not {tasks}")

@@ -21,11 +21,7 @@ import numpy as np
 import pyarrow as pa
 from pyspark import TaskContext
 from pyspark.sql import types
-from pyspark.sql.datasource import (
-    DataSourceArrowWriter,
-    DataSourceStreamArrowWriter,
-    WriterCommitMessage,
-)
+from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 
 from raftq.batch import decode_headers, encode_headers
 from raftq.client.partitions import PartitionWriter
@@ -43,6 +39,7 @@ from raftq.spark.pipeline.writing.write_history import (
     WriteHistory,
     WriteRun,
 )
+from raftq.spark.versions import DataSourceStreamArrowWriter
 from raftq.tasks import together
 
 _VERSIONS: Final = 1 << 30
