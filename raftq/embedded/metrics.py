@@ -104,6 +104,16 @@ class NodeCollector(Collector):
             "1 while the node refuses publishes for lack of space.",
             value=any(group.log.is_full for group in node.host.groups.values()),
         )
+        yield GaugeMetricFamily(
+            "raftq_log_leases",
+            "Leases by which audits and other readers keep parts of this node's logs.",
+            value=len(node.context.log_leases.describe()),
+        )
+        yield GaugeMetricFamily(
+            "raftq_log_leased_bytes",
+            "Size of the compacted files that stay on disk until a lease ends.",
+            value=sum(group.log.listings.deferred_bytes for group in node.host.groups.values()),
+        )
         yield CounterMetricFamily(
             "raftq_registry_lookups",
             "Lookups of a federated queue that this node served from its cluster's own records.",

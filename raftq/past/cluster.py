@@ -7,7 +7,7 @@ by the checksum of its body.
 
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.ports import Outside, real_outside
@@ -18,6 +18,7 @@ from raftq.client.transport.url import parse_url
 from raftq.errors import Corrupted, ProtocolError, UnsupportedVersion
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.metadata.records import PastMove
+from raftq.past.lease import LogLease
 from raftq.past.location import MemoryFile
 from raftq.past.record import RecordedLog, ReplayableRange, Start
 from raftq.raft.entry import Entry, parse, verify
@@ -74,6 +75,10 @@ class Cluster:
         except UnsupportedVersion:  # A release that does not move partitions.
             return ()
         return [PastMove(*row[:5], note=row[5]) for row in reply["moves"]]
+
+    def lease(self, holder: str, **options: Any) -> LogLease:
+        """Internal: a lease on the logs, with the options of `LogLease`."""
+        return LogLease(self._router, holder, **options)
 
     def record(self, group: GroupId) -> RecordedLog:
         """Internal: the log of a group."""

@@ -19,6 +19,7 @@ from raftq.past.difference import (
     changes,
     remembered,
 )
+from raftq.past.lease import holding
 from raftq.past.moves import Guests, Stay, Transition, Transitions, state_of, stays
 from raftq.past.record import (
     ReplayableRange,
@@ -87,24 +88,25 @@ async def history(
     info = await source.queue(queue, None)
     number = partition_of(info, partition)
     route = stays(info.groups[number], await source.moves(info.id), number)
-    record = source.record(route[-1].group)
-    published = await record.find(info.id, number, Offset(offset))
-    tracker = _Tracker(info, number, Offset(offset), published)
-    if route[0].arrived or route[0].left:
-        return await _across_moves(source, route, tracker, told)
-    if published is None:
-        machine = (await replay_to(record, QueueMachine())).machine
-        found = state_of(machine, info.id, number)
-        tracker.check_exists(found.next_offset if found else 0)
-    extent = await record.extent()
-    starts = [
-        each for each in extent.starts if published is not None and each.index < published.index
-    ]
-    start = starts[-1] if starts else extent.starts[0]
-    replay = await begin(record, QueueMachine(), start)
-    tracker.enter(route[0], replay.machine, start)
-    await _follow(tracker, replay, read_entries(record, start, extent.last, told))
-    return tracker.events(extent)
+    async with holding(source, "queue history", [stay.group for stay in route]):
+        record = source.record(route[-1].group)
+        published = await record.find(info.id, number, Offset(offset))
+        tracker = _Tracker(info, number, Offset(offset), published)
+        if route[0].arrived or route[0].left:
+            return await _across_moves(source, route, tracker, told)
+        if published is None:
+            machine = (await replay_to(record, QueueMachine())).machine
+            found = state_of(machine, info.id, number)
+            tracker.check_exists(found.next_offset if found else 0)
+        extent = await record.extent()
+        starts = [
+            each for each in extent.starts if published is not None and each.index < published.index
+        ]
+        start = starts[-1] if starts else extent.starts[0]
+        replay = await begin(record, QueueMachine(), start)
+        tracker.enter(route[0], replay.machine, start)
+        await _follow(tracker, replay, read_entries(record, start, extent.last, told))
+        return tracker.events(extent)
 
 
 async def _across_moves(

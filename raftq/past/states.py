@@ -8,6 +8,7 @@ from raftq.errors import InvalidArgument, MomentOutOfRange
 from raftq.ids import GroupId, Index, Micros, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.metadata.history import MOVES_KEPT
+from raftq.past.lease import holding
 from raftq.past.lives import partition_of
 from raftq.past.moves import Guests, Stay, begun_by, state_of, stays
 from raftq.past.record import Source, Told, replay_to, utc
@@ -139,10 +140,12 @@ async def queue_at(
                 "a time selects the group by itself; give a group only with an index"
             )
         replays = _Replays(source, told)
-        found = [
-            await _at_time(replays, info.id, number, begun_by(route, moment), moment)
-            for number, route in routes.items()
-        ]
+        visited = [stay.group for route in routes.values() for stay in route]
+        async with holding(source, "queue at", visited):
+            found = [
+                await _at_time(replays, info.id, number, begun_by(route, moment), moment)
+                for number, route in routes.items()
+            ]
         for each in found:
             _check_known(each, routes[each.partition], moment)
         return found
@@ -159,7 +162,8 @@ async def queue_at(
         which = "no partition" if partition is None else f"no partition {partition}"
         raise InvalidArgument(f"group {group} has had {which} of {queue!r}")
     record = source.record(GroupId(group))
-    replay = await replay_to(record, QueueMachine(), index=Index(index or 0), told=told)
+    async with holding(source, "queue at", [GroupId(group)]):
+        replay = await replay_to(record, QueueMachine(), index=Index(index or 0), told=told)
     found = [_then(replay, info.id, GroupId(group), number) for number in here]
     return [
         each._replace(transit=AWAY)

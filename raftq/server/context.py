@@ -13,6 +13,7 @@ from raftq.ids import Micros
 from raftq.limits import FEATURE_LEVEL
 from raftq.queue.machine import QueueMachine
 from raftq.server.events import Events
+from raftq.server.log_leases import LogLeases
 from raftq.server.metadata_view import MetadataView
 from raftq.server.skip_leases import SkipLeases
 
@@ -68,6 +69,12 @@ class NodeContext:
     """A graceful shutdown has begun."""
     stopped: bool = False
     skip_leases: SkipLeases = field(default_factory=SkipLeases)
+    log_leases: LogLeases = field(init=False)
+
+    def __post_init__(self) -> None:
+        sizes = self.config.tuning.sizes
+        self.log_leases = LogLeases(self.host, self.environment, self.loop, sizes)
+        self.events.closing.listen(self.log_leases.close)
 
     def peer_address(self) -> Address:
         """What the other nodes should dial."""

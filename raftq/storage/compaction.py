@@ -9,7 +9,7 @@ preceded by a copy of them (`kept/`).
 Rules
 
 1. Nothing above `bound` is compacted. Those entries may be applied again from the older snapshot if
-   the newer one is corrupted, or sent to a peer after a snapshot that is in flight.
+   the newer one is corrupted, or sent to a peer after a snapshot that is in flight, or leased.
 2. The patches are made durable first, then the horizon that lists the segment, and then the segment
    is deleted. A crash in between leaves an extra file, which `sweep` deletes.
 3. The active segment and the one before it are kept, so that term and vote come from units known to
@@ -37,7 +37,7 @@ from raftq.storage.batch_index import BatchIndex, BatchRun, arrival_of, stamped
 from raftq.storage.damage import Damage
 from raftq.storage.horizon import Horizon, Packed
 from raftq.storage.index import PATCH, Hole
-from raftq.storage.patch import Patch, range_of
+from raftq.storage.patch import Patch, patch_name, range_of
 from raftq.storage.patches import Patches
 from raftq.storage.reading import LogFiles
 from raftq.storage.replay import LogContents
@@ -364,6 +364,8 @@ class Compaction:
 
     def _rewrite(self, file: _File, find_dead: DeadRangeFinder) -> Iterator[int]:
         """Rewrite a file's entries as patches. If it is a segment, delete it afterwards."""
+        if self._snapshots.listings.having(patch_name(file.first, file.last)):
+            return  # The new patch would overwrite one that is being read.
         index = file.first
         previous = self._patches.chain_before(index)
         buffered: list[Entry] = []
@@ -384,6 +386,8 @@ class Compaction:
             if index > file.last or sum(entry.size for entry in buffered) >= REWRITE_BYTES:
                 if index <= self._contents.base.index + 1:
                     return  # It was released meanwhile.
+                if buffered[0].index == file.first and file.last > self.bound:
+                    return  # It was leased meanwhile.
                 yield from self._write(Patch(previous, tuple(buffered)))
                 if not self._is_read_from_patch(buffered[0].index):
                     return
@@ -495,7 +499,7 @@ class Compaction:
 
     def _remove(self, name: str) -> None:
         try:
-            self._disk.discard(f"{self._directory}/{name}")
+            self._snapshots.listings.discard(name)
         except FileNotFoundError:
             pass  # A segment need not have an index.
         except OSError as error:

@@ -73,6 +73,7 @@ class GroupLog(LogWriter):
         """Inconsistencies that no peer can repair."""
         self.tail_cut: bool = recovered.tail_cut
         self._snapshots = recovered.snapshots
+        self.listings = recovered.snapshots.listings
         self._damage = Damage(disk, directory, recovered, self._files)
         self._patches = Patches(
             disk,
@@ -80,6 +81,7 @@ class GroupLog(LogWriter):
             incarnation=recovered.appender.incarnation,
             contents=recovered.contents,
             files=self._files,
+            listings=self.listings,
             end=self,
             lost=lambda name: self._damage.note(f"{name} does not verify"),
         )
@@ -88,7 +90,13 @@ class GroupLog(LogWriter):
         self._times = PublishTimes(recovered.contents, self._files)
         contents, damage = recovered.contents, self._damage
         self.kept = KeptStore(
-            disk, directory, contents=contents, damage=damage, marks=self, sizes=sizes
+            disk,
+            directory,
+            contents=contents,
+            damage=damage,
+            marks=self,
+            listings=self.listings,
+            sizes=sizes,
         )
         self.below = KeptLookup(self.kept, contents)
         self.copier = Copier(

@@ -13,6 +13,7 @@ from raftq.ids import Index
 from raftq.raft.entry import Entry, verify
 from raftq.storage.append import AppendedState
 from raftq.storage.index import PATCH, Hole
+from raftq.storage.listings import Listings
 from raftq.storage.patch import Patch, encode, patch_name, range_of, read
 from raftq.storage.reading import LogFiles
 from raftq.storage.replay import LogContents
@@ -37,6 +38,7 @@ class Patches:
         incarnation: int,
         contents: LogContents,
         files: LogFiles,
+        listings: Listings,
         end: LogEnd,
         lost: Callable[[str], None],
     ) -> None:
@@ -45,6 +47,7 @@ class Patches:
         self._incarnation = incarnation
         self._contents = contents
         self._files = files
+        self._listings = listings
         self._end = end
         self._lost = lost
         self._numbers = PATCH
@@ -145,7 +148,8 @@ class Patches:
         def synced(error: OSError | None) -> None:
             if self.closed:
                 return
-            if error is not None or not self.joins(patch):
+            is_read = self._listings.having(name) and not self._contents.entries.holes
+            if error is not None or is_read or not self.joins(patch):
                 self._give_up(file, temporary)
                 done(False)
                 return

@@ -20,7 +20,7 @@ it are used instead. The store keeps the newest two, any that is being sent to a
 few older ones for replaying history (`old_snapshots.py`).
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from struct import Struct
 from typing import Final
@@ -34,6 +34,7 @@ from raftq.limits import FORMAT_VERSION, KIB, MIB
 from raftq.raft.entry import Buffer
 from raftq.raft.membership import decode, encode
 from raftq.raft.ready import SnapshotMeta
+from raftq.storage.listings import Listings
 from raftq.storage.old_snapshots import OldSnapshots
 from raftq.storage.segment import ReadableFile
 from raftq.storage.small_file import TEMPORARY
@@ -292,6 +293,9 @@ class SnapshotStore:
         self.problems: list[str] = []
         self.closed = False
         self._pinned: set[Index] = set()
+        self._held: set[Index] = set()
+        self.held_after: Index | None = None
+        self.listings = Listings(disk, directory)
         self._old = OldSnapshots()
         self._open: tuple[Index, File, int] | None = None
         self._serial = 0
@@ -326,9 +330,12 @@ class SnapshotStore:
     def bound(self) -> Index:
         """The highest index that may be compacted.
 
-        It is the older of the newest two snapshots, or an older one that is being sent to a peer.
+        It is the older of the newest two snapshots, or an older one that is being sent to a peer,
+        or the position of a lease.
         """
         kept = [meta.index for meta in self.good if meta.index in self._pinned]
+        if self.held_after is not None:
+            kept.append(self.held_after)
         return min([*kept, self.good[-KEPT].index]) if len(self.good) >= KEPT else Index(0)
 
     @property
@@ -358,7 +365,7 @@ class SnapshotStore:
     def _remove(self, name: str) -> None:
         """Delete a file. A failure is only recorded, and retried after the next start."""
         try:
-            self._disk.discard(self._path(name))
+            self.listings.discard(name)
         except OSError as error:
             self.problems.append(f"{name} cannot be removed: {error}")
 
@@ -387,7 +394,8 @@ class SnapshotStore:
                 self._remove(snapshot_name(index))
 
     def _remove_old(self) -> None:
-        older = [meta for meta in self.good[:-KEPT] if meta.index not in self._pinned]
+        needed = self._pinned | self._held
+        older = [meta for meta in self.good[:-KEPT] if meta.index not in needed]
         for meta in self._old.superfluous(older, self.good[-KEPT:]):
             self.good.remove(meta)
             self._remove(snapshot_name(meta.index))
@@ -397,6 +405,12 @@ class SnapshotStore:
         """Delete old snapshots before `index`, from which the log can no longer be replayed."""
         self._old.useful_from = index
         self._remove_old()
+
+    def hold(self, after: Index | None, snapshots: Iterable[Index]) -> None:
+        """Keep the entries after an index, and these snapshots, for leases. Replaces the last call."""
+        before, self._held, self.held_after = self._held, set(snapshots), after
+        if before - self._held:
+            self._remove_old()
 
     def pin(self, index: Index) -> None:
         """Keep the snapshot at `index`, however old it gets, until `unpin`."""

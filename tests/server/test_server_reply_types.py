@@ -195,6 +195,8 @@ def use_groups(world, wire, queue):
     control(do="log_snapshot", group=group, index=index, position=0)
     control(do="log_entries", group=group, first=1)
     control(do="log_find", group=group, **of, offset=0)
+    control(do="log_lease", lease=1, holder="test", ttl_us=60_000_000, after=[[group, 0]])
+    control(do="status")
     control(do="log_moves", queue=of["queue"])
     [name, *_] = control(do="log_files", group=group)["names"]
     control(do="log_read", group=group, file=name, position=0, length=10)

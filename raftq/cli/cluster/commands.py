@@ -125,6 +125,11 @@ def _show_status(found: ops.Status) -> None:
         print_text(f"problem: {found['problem']}")
     for warning in found.get("warnings", ()):
         print_text(f"warning: {warning}")
+    for lease in found.get("log_leases", ()):
+        print_text(
+            f"log lease: {lease['holder']}, held for {lease['age_us'] / 1e6:.0f} s, "
+            f"expires in {lease['left_us'] / 1e6:.0f} s unless it is renewed"
+        )
     for slow in found.get("slow", ()):
         print_text(f"slow: {slow['text']}")
     print_table(

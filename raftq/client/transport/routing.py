@@ -158,9 +158,13 @@ class Router(ConnectionPool):
 
         self.in_background(lookup())
 
-    async def learn_nodes(self, seconds: float) -> None:
+    async def learn_nodes(self, seconds: float, *, fresh: bool = True) -> None:
         """Learn every member's address now. Raises: RaftqError."""
-        self._learn(await self.call(ops.METADATA(fresh=True), seconds))
+        self._learn(await self.call(ops.METADATA(fresh=fresh), seconds))
+
+    def node_addresses(self) -> list[Address]:
+        """An address of each known node."""
+        return list(dict.fromkeys(self._addresses.values()))
 
     def _discover(self) -> None:
         if not self.is_closed:

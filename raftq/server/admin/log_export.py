@@ -22,6 +22,7 @@ from raftq.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
 from raftq.server.compat import old_audits
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import applied_level
+from raftq.server.log_leases import LeaseKey
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.read_budget import ReadBudget
 from raftq.server.routing.server_call import ServerCall
@@ -46,22 +47,45 @@ class LogExport:
         self._context = context
         self._budget = ReadBudget(context)
 
+    @serves(ops.LOG_LEASE)
+    async def _set_lease(self, call: ServerCall, fields: ops.SetLease) -> ops.LeaseReply:
+        if not fields["holder"].isprintable():
+            raise InvalidArgument("holder of log_lease must be printable")
+        key = call.request.user_id, fields["lease"]
+        return {"refused": self._context.log_leases.set(key, fields)}
+
+    def _lease(self, call: ServerCall, fields: ops.ListFiles | ops.ReadFile) -> LeaseKey | None:
+        """Renew the lease that a request names. None if there is no such lease."""
+        if (number := fields.get("lease")) is None:
+            return None
+        key = call.request.user_id, number
+        return key if self._context.log_leases.use(key) else None
+
+    def _replica(self, fields: ops.ListFiles | ops.ReadFile) -> Group | None:
+        number = fields.get("group")
+        return None if number is None else self._context.host.groups.get(number)
+
     @serves(ops.LOG_FILES)
     async def _list_files(self, call: ServerCall, fields: ops.ListFiles) -> ops.FileNames:
         await self._budget.admit(call)
         directory, allowed = _exported(fields.get("group"))
         host, after = self._context.host, fields.get("after") or ""
-        try:
-            names = self._context.environment.disk.names(directory)
-        except OSError as error:
-            raise ReplicaDamaged(f"cannot list {directory!r}: {error.strerror}") from error
-        names = [name for name in names if name > after and allowed.fullmatch(name)]
+        group, lease = self._replica(fields), self._lease(call, fields)
         tail = None
-        if (number := fields.get("group")) is not None and (
-            group := host.groups.get(number)
-        ) is not None:
-            sequence, written = group.log.tail
-            tail = (segment_name(sequence), written)
+        if group and (listing := group.log.listings.get(lease)):
+            names, tail = list(listing.names), listing.tail
+        else:
+            try:
+                stored = self._context.environment.disk.names(directory)
+                names = list(filter(allowed.fullmatch, stored))
+                if group:
+                    sequence, written = group.log.tail
+                    tail = (segment_name(sequence), written)
+                    if lease:
+                        group.log.listings.add(lease, names, tail)
+            except OSError as error:
+                raise ReplicaDamaged(f"cannot list {directory!r}: {error.strerror}") from error
+        names = [name for name in names if name > after]
         return {
             "node": host.identity.name,
             "incarnation": host.identity.incarnation,
@@ -77,6 +101,14 @@ class LogExport:
         name = fields["file"]
         if not allowed.fullmatch(name) or name.startswith("group-"):
             raise InvalidArgument(f"{name!r} is not a log file")
+        group, lease = self._replica(fields), self._lease(call, fields)
+        incarnation = self._context.host.identity.incarnation
+        if group and (listing := group.log.listings.get(lease)):
+            if (copy := listing.copies.get(name)) is not None:
+                part = copy[fields["position"] :][: fields["length"]]
+                self._budget.spent(len(part))
+                return {"incarnation": incarnation, "data": part, "size": len(copy)}
+            name = listing.names.get(name, name)
         path = f"{directory}/{name}" if directory else name
         data, size = b"", None
         try:
@@ -96,7 +128,7 @@ class LogExport:
         except OSError as error:
             raise ReplicaDamaged(f"cannot read {path}: {error.strerror}") from error
         self._budget.spent(len(data))
-        return {"incarnation": self._context.host.identity.incarnation, "data": data, "size": size}
+        return {"incarnation": incarnation, "data": data, "size": size}
 
     @serves(ops.LOG_EXTENT)
     async def _extent(self, call: ServerCall, _: ops.GroupRequest) -> ops.LogExtent:

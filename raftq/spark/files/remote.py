@@ -1,11 +1,13 @@
 """The data directories of a running cluster, read through each node's client port.
 
 A failed transfer raises Busy and never an OSError, which a segment scan would take for damage.
+Under a lease, a node keeps each replica's files as they were first listed.
 """
 
+import secrets
 import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -20,7 +22,7 @@ from raftq.errors import (
     ConnectionFailed,
     RaftqError,
 )
-from raftq.limits import SNAPSHOT_CHUNK_BYTES
+from raftq.limits import SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.past.inventory import NodeFiles, group_of, read_node
 from raftq.spark.pipeline.connection import Connection
 from raftq.tasks import together
@@ -31,6 +33,11 @@ _PROBE_SECONDS: Final = 5.0
 
 _READ_BYTES: Final = 8 * SNAPSHOT_CHUNK_BYTES
 """In flight at once."""
+
+_IDLE_LEASE_SECONDS: Final = 900
+"""A table's reader never learns that its query has ended, so its lease lasts this long after a read."""
+_RENEWED_LEASE_SECONDS: Final = 60
+_RENEW_SECONDS: Final = 10
 
 
 class _SharedClient:
@@ -71,6 +78,8 @@ class NodeDirectory:
     group: int | None = None
     tail: tuple[str, int] | None = None
     """The segment being written and its length at the last listing. Later bytes are not read."""
+    lease: int | None = None
+    """None if the node did not grant one."""
 
     def __repr__(self) -> str:
         return f"{self.address}" if self.group is None else f"{self.address}/group-{self.group}"
@@ -99,8 +108,11 @@ class NodeDirectory:
             raise Busy(f"node {self.node} ({self.address}) stopped responding: {error}") from error
 
     def call(self, requests: list[ops.Call[ops.Reply]]) -> list[ops.Reply]:
-        for request in requests if self.group is not None else ():
-            request["group"] = self.group
+        for request in requests:
+            if self.group is not None:
+                request["group"] = self.group
+            if self.lease is not None:
+                request["lease"] = self.lease
         with self.connected() as (thread, client):
             replies = thread.run(
                 together(client.call_node(self.address, each, client.timeout) for each in requests)
@@ -139,7 +151,10 @@ class _RemoteFile:
             [ops.LOG_READ(file=self._name, position=at, length=length) for at, length in ranges]
         )
         if any(reply["size"] is None for reply in replies):
-            raise Busy(f"{self.path} was compacted while it was being read; try again")
+            raise Busy(
+                f"{self.path} was compacted while it was being read, because the node holds no "
+                "lease: it may have restarted, be short of disk space, or need an upgrade; try again"
+            )
         return replies
 
     def close(self) -> None:
@@ -167,6 +182,9 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
         for address, reply in replies.items():
             if isinstance(reply, dict) and (name := reply["node"]) not in nodes:
                 directory = NodeDirectory(shared, name, reply["incarnation"], address)
+                lease = secrets.randbits(63)
+                if thread.run(_set_lease(client, address, lease, "spark", _IDLE_LEASE_SECONDS)):
+                    directory.lease = lease
                 nodes[name] = read_node(name, directory, running=True)
     if not nodes:
         raise ConnectionFailed(f"no node serves its log files (release 0.1.0 cannot): {probes[0]}")
@@ -187,6 +205,49 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
                 problem=f"(node {name}) did not serve its log files: {reason}",
             )
     return [nodes[name] for name in sorted(nodes)]
+
+
+@contextmanager
+def leased(nodes: Iterable[NodeFiles]) -> Iterator[None]:
+    """Renew the leases of remote nodes until the block ends, and then end them."""
+    remote = [node.directory for node in nodes if isinstance(node.directory, NodeDirectory)]
+    leases = {each.address: each.lease for each in remote if each.lease is not None}
+    if not leases:
+        yield
+        return
+    ended = threading.Event()
+
+    def send(seconds: int) -> None:
+        with suppress(RaftqError):
+            thread.run(
+                together(_set_lease(client, *each, "audit", seconds) for each in leases.items())
+            )
+
+    def renew() -> None:
+        send(_RENEWED_LEASE_SECONDS)
+        while not ended.wait(_RENEW_SECONDS):
+            send(_RENEWED_LEASE_SECONDS)
+        send(0)
+
+    with remote[0].connected() as (thread, client):
+        renewer = threading.Thread(target=renew, name="raftq-lease", daemon=True)
+        renewer.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            renewer.join()
+
+
+async def _set_lease(
+    client: PartitionClient, address: Address, lease: int, holder: str, seconds: int
+) -> bool:
+    request = ops.LOG_LEASE(lease=lease, holder=holder, ttl_us=seconds * SECOND)
+    try:
+        reply = await client.call_node(address, request, min(client.timeout, _PROBE_SECONDS))
+    except RaftqError:
+        return False
+    return reply["refused"] is None
 
 
 def _address(text: str) -> Address:

@@ -24,6 +24,7 @@ from raftq.storage.kept.files import DamagedBatches, KeptFiles
 from raftq.storage.kept.format import MANIFEST, Key, Manifest, encode_manifest, file_name, number_of
 from raftq.storage.kept.needs import Needs
 from raftq.storage.kept.writer import KeptWriter, wait_for
+from raftq.storage.listings import Listings
 from raftq.storage.replay import LogContents
 from raftq.storage.sizes import Sizes
 
@@ -52,6 +53,7 @@ class KeptStore:
         contents: LogContents,
         damage: Damage,
         marks: CommitMarks,
+        listings: Listings,
         sizes: Sizes,
     ) -> None:
         self._disk = disk
@@ -59,6 +61,7 @@ class KeptStore:
         self._contents = contents
         self._damage = damage
         self._marks = marks
+        self._listings = listings
         self.sizes = sizes
         self.machine: Needs | None = None
         """Set by the host. It defines which messages must be here."""
@@ -241,7 +244,7 @@ class KeptStore:
         self._unlisted = [number for number in self._unlisted if number not in unlisted]
         for number in unlisted:
             with suppress(OSError):  # The next start finds it again.
-                self._disk.discard(f"{self._directory}/{file_name(number)}")
+                self._listings.discard(file_name(number))
 
     def _write_manifest(self, payload: bytes, done: Callable[[OSError | None], None]) -> None:
         def saved(error: OSError | None) -> None:

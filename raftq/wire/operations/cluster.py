@@ -67,6 +67,14 @@ class NodeLoad(Rates):
     late_us: int
 
 
+class LeaseStatus(TypedDict):
+    """A lease on the responding node's logs. It expires in `left_us` unless it is renewed."""
+
+    holder: str
+    age_us: int
+    left_us: int
+
+
 class NodeStatus(TypedDict):
     """A member. `replacement` says whether an empty node waits to replace it.
 
@@ -189,6 +197,7 @@ class Status(TypedDict):
     feature_level: NotRequired[int | None]
     state: str
     warnings: NotRequired[list[str]]
+    log_leases: NotRequired[list[LeaseStatus]]
     slow: NotRequired[list[Slow]]
     cut_links: NotRequired[list[CutLink]]
     problem: str | None

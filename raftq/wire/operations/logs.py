@@ -3,7 +3,7 @@
 from typing import Annotated, NotRequired, TypedDict
 
 from raftq.ids import GroupId, Index, Micros, Partition
-from raftq.limits import SNAPSHOT_CHUNK_BYTES
+from raftq.limits import SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.wire.operations.declaration import (
     Field,
     GroupNumber,
@@ -68,7 +68,23 @@ LOG_MOVES = Operation(
 its history. Group 0 is another cluster, which `note` names."""
 
 
+class SetLease(TypedDict):
+    lease: int
+    holder: Annotated[str, Field(low=1, high=64)]
+    ttl_us: Annotated[int, Field(high=3_600 * SECOND)]
+    after: NotRequired[Annotated[list[tuple[GroupId, Index]], Field(high=10_000)] | None]
+    hold_others: NotRequired[bool | None]
+
+
+LeaseReply = TypedDict("LeaseReply", {"refused": str | None})
+LOG_LEASE = Operation("log_lease", SetLease, LeaseReply, "audit")
+"""Takes or replaces the caller's lease with the number `lease` on the responding node; a `ttl_us` of 0 ends
+it. `after` pairs groups with the index after which their entries stay whole, and `hold_others` keeps all
+entries of other groups. `refused` is the reason if the node does not grant it."""
+
+
 class ListFiles(TypedDict, total=False):
+    lease: int | None
     group: GroupNumber | None
     after: Annotated[str, Field(high=255)] | None
 
@@ -83,10 +99,12 @@ class FileNames(TypedDict):
 
 LOG_FILES = Operation("log_files", ListFiles, FileNames, "audit")
 """The responding node's own log files, sorted, after the name `after`: those of `group`, or without it
-those of the data directory. `tail` is the segment being written and its length so far."""
+those of the data directory. `tail` is the segment being written and its length so far. Under a
+`lease`, a group's first listing is repeated, and its files stay readable as they were."""
 
 
 class ReadFile(TypedDict):
+    lease: NotRequired[int | None]
     group: NotRequired[GroupNumber | None]
     file: Annotated[str, Field(low=1, high=255)]
     position: Annotated[int, Field(high=1 << 48)]
@@ -95,4 +113,5 @@ class ReadFile(TypedDict):
 
 FileChunk = TypedDict("FileChunk", {"incarnation": int, "data": bytes, "size": int | None})
 LOG_READ = Operation("log_read", ReadFile, FileChunk, "audit")
-"""A part of a file that `log_files` lists. `size` is that of the whole file, or null if it is gone."""
+"""A part of a file that `log_files` lists. `size` is that of the whole file, or null if it is gone.
+Both operations renew the `lease` that they name."""

@@ -1,0 +1,86 @@
+"""Keeps the files that a reader has listed readable while compaction goes on.
+
+A listed file that the log deletes gets a temporary name until its last listing ends, so a restart
+removes it. The horizon and the manifest are replaced in place, so a listing has copies of them.
+"""
+
+from collections.abc import Hashable, Iterable
+from contextlib import closing, suppress
+from typing import Final, NamedTuple
+
+from raftq.env import Disk
+from raftq.storage.small_file import TEMPORARY
+
+_COPIED: Final = ("horizon", "kept")
+
+
+class Listing(NamedTuple):
+    """A replica's files at one moment."""
+
+    names: dict[str, str]
+    """The name that each has now."""
+    copies: dict[str, bytes]
+    tail: tuple[str, int]
+    """The segment that was being written, and its length."""
+
+
+class Listings:
+    """The listings of one replica's directory, by reader."""
+
+    def __init__(self, disk: Disk, directory: str) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._listings: dict[Hashable, Listing] = {}
+        self._deferred: dict[str, int] = {}
+        self._serial = 0
+
+    @property
+    def deferred_bytes(self) -> int:
+        """The size of the files that only listings need."""
+        return sum(self._deferred.values())
+
+    def get(self, reader: Hashable) -> Listing | None:
+        return self._listings.get(reader)
+
+    def add(self, reader: Hashable, names: Iterable[str], tail: tuple[str, int]) -> None:
+        """Raises: OSError."""
+        listing = Listing({name: name for name in names}, {}, tail)
+        for name in _COPIED:
+            if name in listing.names:
+                with closing(self._disk.open(self._path(name))) as file:
+                    listing.copies[name] = bytes(file.read(0, file.size()))
+        self._listings[reader] = listing
+
+    def retain(self, readers: Iterable[Hashable]) -> None:
+        """End the listings of all other readers."""
+        left = {each: self._listings[each] for each in readers if each in self._listings}
+        if len(left) == len(self._listings):
+            return
+        self._listings = left
+        needed = {name for listing in left.values() for name in listing.names.values()}
+        for name in [name for name in self._deferred if name not in needed]:
+            del self._deferred[name]
+            with suppress(OSError):  # The next start removes it.
+                self._disk.discard(self._path(name))
+
+    def having(self, name: str) -> list[Listing]:
+        """The listings with the file that has this name now."""
+        return [each for each in self._listings.values() if each.names.get(name) == name]
+
+    def discard(self, name: str) -> None:
+        """Remove a file from the log. Raises: OSError."""
+        if listings := self.having(name):
+            self._serial += 1
+            deferred = f"leased-{self._serial}{TEMPORARY}"
+            with suppress(OSError):
+                with closing(self._disk.open(self._path(name))) as file:
+                    size = file.size()
+                self._disk.rename(self._path(name), self._path(deferred))
+                self._deferred[deferred] = size
+                for listing in listings:
+                    listing.names[name] = deferred
+                return
+        self._disk.discard(self._path(name))
+
+    def _path(self, name: str) -> str:
+        return f"{self._directory}/{name}"
