@@ -42,6 +42,8 @@ FORMAT_TESTS = (
 )
 """The tests that depend most on what msgspec, cbor2, obstore and Django return and raise."""
 
+SPARK_TEST = "tests/spark/test_spark_pipeline.py::test_a_submitted_job_at_a_site"
+
 RENDER_ALL_HELP = """
 import typer.main, typer.testing
 from raftq.cli.main import app
@@ -87,7 +89,7 @@ def lowest(declared: str) -> str:
 
 def run(*command: str | Path, status: int = 0) -> str:
     """Return a command's output; exit if it crashes or ends with another status."""
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=660, check=False)
     if done.returncode != status or "Traceback" in done.stderr:
         words = " ".join(map(str, command))
         sys.exit(f"{words}: exit status {done.returncode}\n{done.stdout}{done.stderr}")
@@ -146,6 +148,15 @@ def run_format_tests(programs: Path) -> None:
     run(programs / "python", "-m", "pytest", *options, *paths)
 
 
+def run_spark_test(directory: Path, extra: list[str]) -> None:
+    """The oldest pyspark shadows this environment's, which supplies the other packages."""
+    (pin,) = (lowest(each) for each in extra if Requirement(each).name == "pyspark")
+    print("lower bounds:", pin, flush=True)
+    run(*PIP, "install", "--no-deps", "--no-compile", "--target", directory, pin)
+    pytest = (sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "soak")
+    run("env", f"PYTHONPATH={directory}", *pytest, ROOT / SPARK_TEST)
+
+
 def main() -> None:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
@@ -163,6 +174,7 @@ def main() -> None:
         run(*PIP, "--python", programs / "python", "install", *later)
         run(*PIP, "--python", programs / "python", "check")
         run_format_tests(programs)
+        run_spark_test(Path(name) / "spark", project["optional-dependencies"]["spark"])
     print("lower bounds: ok")
 
 

@@ -64,6 +64,7 @@ def batch(spark):
     exported = export(url, history, spark=spark)
     replayed = replay(history, url, speed=1000, prefix="copy-", spark=spark)
     result = {
+        "settings": dict(spark.sparkContext.getConf().getAll()),
         "audit": audit_with(spark, url=url).verdict,
         "exported": exported.messages,
         "verified": replayed.verified,
@@ -74,14 +75,7 @@ def batch(spark):
 
 
 if __name__ == "__main__":
-    settings = {
-        "spark.driver.host": "127.0.0.1",
-        "spark.executor.extraJavaOptions": "-XX:+UseSerialGC -XX:TieredStopAtLevel=1",
-        "spark.sql.warehouse.dir": str(DIRECTORY / "warehouse"),
-    }
-    with session(
-        app_name="driver", master=MASTER, memory="1g", short_job=True, settings=settings
-    ) as running:
+    with session(app_name="driver", master=MASTER, short_job=True) as running:
         register(running)
         running.dataSource.register(Stalling)
         {"stream": stream, "batch": batch}[MODE](running)

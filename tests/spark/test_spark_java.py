@@ -91,6 +91,14 @@ def test_incomplete_settings_are_no_answer(text):
     assert java.parse_settings(text) is None
 
 
+def test_an_older_spark_gets_an_older_java(monkeypatch, tmp_path):
+    monkeypatch.setenv("JAVA_HOME", str(fake_java(tmp_path / "new", "25.0.1")))
+    with pytest.raises(SparkUnavailableError, match=r"Java 17 to 21.*25\.0\.1 is newer than 21"):
+        find_java(21)
+    monkeypatch.setenv("PATH", str(fake_java(tmp_path / "old", "21.0.2") / "bin"))
+    assert find_java(21).runtime.major == 21
+
+
 def test_java_home_comes_before_path(monkeypatch, tmp_path):
     first = fake_java(tmp_path / "first", "17.0.1")
     second = fake_java(tmp_path / "second", "21.0.2")

@@ -21,9 +21,22 @@ from raftq.spark.java import find_java
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.session import python_path
 from raftq.spark.source import register
+from raftq.spark.versions import NEWEST_JAVA, VERSION
 
 TUTORIAL = Path(__file__).parents[2] / "docs" / "guide" / "spark.md"
 DRIVER = Path(__file__).with_name("spark_driver.py")
+SITE_SETTINGS = {
+    "spark.authenticate": "true",
+    "spark.authenticate.secret": "of-this-test",
+    "spark.network.crypto.enabled": "true",
+    "spark.io.encryption.enabled": "true",
+    "spark.driver.host": "127.0.0.1",
+    "spark.driver.memory": "900m",
+    "spark.driver.extraJavaOptions": "-XX:+UseParallelGC -XX:TieredStopAtLevel=1",
+    "spark.executor.extraJavaOptions": "-XX:+UseSerialGC -XX:TieredStopAtLevel=1",
+    "spark.pyspark.python": sys.executable,
+    "spark.sql.session.timeZone": "Asia/Kolkata",
+}
 
 
 def test_the_tutorial_with_a_repeated_micro_batch(spark, tmp_path, monkeypatch):
@@ -68,8 +81,8 @@ def test_an_executors_error_keeps_its_class(spark, tmp_path):
 def process(log, *command, **variables):
     """A process group that ends with the block."""
     environment = os.environ | {
-        "JAVA_HOME": str(find_java().path),
-        "SPARK_HOME": str(Path(pyspark.__file__).parent),
+        "JAVA_HOME": str(find_java(NEWEST_JAVA).path),
+        "SPARK_HOME": str(log.parent / "site"),
         "SPARK_LOCAL_IP": "127.0.0.1",
         "SPARK_DAEMON_JAVA_OPTS": "-XX:+UseSerialGC -XX:TieredStopAtLevel=1 -XX:-UsePerfData "
         "-Dspark.master.rest.enabled=false",
@@ -94,12 +107,16 @@ def process(log, *command, **variables):
 
 
 @contextmanager
-def standalone(directory):
-    """pyspark's own master and two workers of one core; yields the master's URL."""
-    launcher, log = (
-        Path(pyspark.__file__).with_name("bin") / "spark-class",
-        directory / "master.log",
-    )
+def standalone(directory, workers=("worker1", "worker2")):
+    """A site's installation, with a master and workers of one core; yields the master's URL."""
+    home = directory / "site"
+    (home / "conf").mkdir(parents=True)
+    for name in ("bin", "jars", "python"):
+        (home / name).symlink_to(Path(pyspark.__file__).with_name(name))
+    settings = SITE_SETTINGS | {"spark.mine": "site", "spark.sql.warehouse.dir": home / "warehouse"}
+    lines = [f"{name} {value}\n" for name, value in settings.items()]
+    (home / "conf" / "spark-defaults.conf").write_text("".join(lines))
+    launcher, log = home / "bin" / "spark-class", directory / "master.log"
     common = ("--host", "127.0.0.1", "--port", "0", "--webui-port", "0")
     with ExitStack() as stack:
         stack.enter_context(
@@ -107,7 +124,7 @@ def standalone(directory):
         )
         wait_until(lambda: "ALIVE" in log.read_text(), 120)
         url = re.search(r"spark://127\.0\.0\.1:\d+", log.read_text())[0]
-        for name in ("worker1", "worker2"):
+        for name in workers:
             own = ("--cores", "1", "--memory", "1g", "--work-dir", directory / name, url)
             command = (launcher, "org.apache.spark.deploy.worker.Worker", *common, *own)
             stack.enter_context(process(directory / f"{name}.log", *command))
@@ -136,6 +153,7 @@ def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
             stored = cluster.messages(name, {name: KEY})
             assert sorted(int(each.body) for each in stored) == list(range(2000))
     result = json.loads((tmp_path / "result.json").read_text())
+    check_settings(result.pop("settings"), SITE_SETTINGS)
     assert result == {
         "audit": "passed",
         "exported": 4000,
@@ -148,6 +166,46 @@ def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
         assert any(
             "Finished task" in path.read_text() for path in (tmp_path / name).rglob("stderr")
         )
+
+
+@pytest.mark.soak
+@pytest.mark.spark
+@pytest.mark.timeout(600)
+def test_a_submitted_job_at_a_site(tmp_path):
+    """In CI, tools/lower-bounds runs this with the oldest Spark."""
+    log = tmp_path / "driver.log"
+    with standalone(tmp_path, ["worker"]) as master, live_cluster(tmp_path / "data") as cluster:
+        with raftq.Client(cluster.url, ledger=tmp_path / "ledger.jsonl") as client:
+            client.create_queue("in")
+            client.create_queue("out")
+            for number in range(20):
+                client.send("in", b"%d" % number, key=b"k", headers={"n": str(number)})
+            client.ack(client.receive("in", max_messages=5, wait=20))
+        submit = (tmp_path / "site" / "bin" / "spark-submit", "--master", master)
+        job = DRIVER.with_name("spark_site_job.py")
+        with process(log, *submit, job, tmp_path, RAFTQ_URL=cluster.url) as driver:
+            assert driver.wait() == 0, log.read_text()[-9000:]
+        copied = [(each.key, each.body, each.headers) for each in cluster.messages("copy-out")]
+    assert copied == [(b"k", b"%d" % number, {"n": str(number)}) for number in range(20)]
+    result = json.loads((tmp_path / "result.json").read_text())
+    expected = SITE_SETTINGS | {"spark.master": master, "spark.mine": "job"}
+    check_settings(result.pop("settings"), expected)
+    error = result.pop("stream_error")
+    assert "streams need Spark 4.2" in error if VERSION < (4, 2) else not error
+    assert result == {
+        "version": pyspark.__version__,
+        "in_files": 20,
+        "audit": "passed",
+        "exported": 40,
+        "verified": True,
+        "child_joins": "False\n",
+        "second_master": master,
+    }
+
+
+def check_settings(found, expected):
+    for name, value in expected.items():
+        assert found[name].endswith(value), name  # Spark puts its own Java options first.
 
 
 def stalled_task(directory, driver):
