@@ -348,3 +348,40 @@ def test_a_stream_that_began_on_an_empty_queue_misses_nothing(cluster, stream):
     cluster.expire(name)
     with pytest.raises(raftq.OffsetOutOfRange, match="offsets 0 to 0"):
         micro_batch(reader, start)
+
+
+def test_a_stream_returns_nothing_before_a_future_start(cluster, stream):
+    name = cluster.queue(1)
+    reader = stream(name, startingTimestamp="2999-01-01")
+    offset = reader.initialOffset()
+    cluster.client.update_queue(name, partitions=2)
+    for running_or_restarted in reader, stream(name):
+        cluster.fill(name, range(5))
+        offset, found = micro_batch(running_or_restarted, offset)
+        assert found == []
+    assert sum(offset[name]["next"]) == 11
+
+
+def test_messages_removed_before_the_starting_time_are_no_loss(cluster):
+    name = cluster.queue(3, retain="log")
+    cluster.expire(name)
+    cluster.fill(name, [3])
+    [row] = read(cluster.options(name), types.StructType().add("log_time", "timestamp"))
+    query = planned(cluster.options(name, startingTimestamp=row["log_time"].isoformat()))
+    assert query() == [3]
+    cluster.client.delete_queue(name, force=True)
+    cluster.client.create_queue(name)
+    with pytest.raises(raftq.OffsetOutOfRange, match="recreated"):
+        query()
+
+
+def test_a_deleted_queue_is_data_loss(cluster, stream):
+    gone = cluster.queue(1)
+    names = f"{gone},{cluster.queue(2)}"
+    query = planned(cluster.options(names, failOnDataLoss="false"))
+    start = stream(names).initialOffset()
+    cluster.client.delete_queue(gone, force=True)
+    with pytest.raises(raftq.QueueNotFound):
+        micro_batch(stream(names), start)
+    with pytest.warns(UserWarning, match=gone):
+        assert query() == micro_batch(stream(names, failOnDataLoss="false"), start)[1] == [0, 1]

@@ -316,3 +316,53 @@ def test_percentiles_are_within_one_percent():
     histogram.record(np.arange(1, 1001) / 1000)
     expected = {"p50": 500, "p90": 900, "p99": 990, "p999": 999, "max": 1000}
     assert histogram.percentiles_ms() == pytest.approx(expected, rel=0.01)
+
+
+def recreate(cluster, name):
+    cluster.client.delete_queue(name, force=True)
+    cluster.client.create_queue(name)
+    cluster.client.send(name, b"9")
+
+
+def test_queues_that_disappear_during_an_export_are_warnings(tmp_path):
+    def progress(step, *_):
+        deleted, recreated = names[:2] if step == "exporting" else names[2:]
+        cluster.client.delete_queue(deleted, force=True)
+        recreate(cluster, recreated)
+
+    with live_cluster(tmp_path / "data") as cluster:
+        names, _ = [cluster.queue(1) for _ in range(4)], cluster.queue(3)
+        report = export(cluster.url, tmp_path / "out", progress=progress)
+        assert sorted(each.split("'")[1] for each in report.warnings) == sorted(names[:3])
+        assert exported(tmp_path / "out") == [0, 1, 2, 9]
+        assert export(cluster.url, tmp_path / "out").messages == 1
+        recreate(cluster, names[1])
+        with pytest.raises(ClusterMismatch, match="moved elsewhere"):
+            export(cluster.url, tmp_path / "out")
+        (tmp_path / "out" / f"queue_name={names[1]}").rename(tmp_path / "old")
+        assert export(cluster.url, tmp_path / "out").messages == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "error", "origin"),
+    [
+        (recreate, ClusterMismatch, "url"),
+        (recreate, ClusterMismatch, "data"),
+        (lambda cluster, name: cluster.expire(name), raftq.OffsetOutOfRange, "url"),
+        (
+            lambda cluster, name: cluster.client.delete_queue(name, force=True),
+            raftq.QueueNotFound,
+            "url",
+        ),
+    ],
+)
+def test_one_queue_fails_after_the_others_are_exported(source, tmp_path, change, error, origin):
+    names = bad, good = source.queue(1, retain="log"), source.queue(1)
+    out, origin = tmp_path / "out", getattr(source, origin)
+    export(origin, out, queues=names)
+    source.fill(bad, [5])
+    source.fill(good, [1])
+    change(source, bad)
+    with pytest.raises(error, match=f"{bad}.*other queues were exported"):
+        export(origin, out, queues=names)
+    assert exported(out) == [0, 0, 1]

@@ -11,7 +11,7 @@ from asyncio import TimerHandle
 
 from raftq.errors import QueueNotFound, RaftqError, ReplicaDamaged
 from raftq.host import Group
-from raftq.ids import GroupId, Micros, Offset, Partition, QueueId
+from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_WAIT_MICROS
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.request import Request
@@ -173,4 +173,23 @@ def offset_at(
         raise ReplicaDamaged("the leader is repairing lost entries; retry shortly")
     first = first_readable(group, queue, partition, Offset(end))
     offset = Offset(min(max(first, end if since.offset is None else since.offset), end))
-    return offset, not offset or offset > first or since.entry > group.log.last_index
+    if not offset or since.entry > group.log.last_index:
+        return offset, True
+    if since.offset is not None and since.offset < first:
+        return offset, False
+    return offset, _follows_older(group, queue, partition, offset, since.entry)
+
+
+def _follows_older(
+    group: Group, queue: QueueId, partition: Partition, offset: Offset, entry: Index
+) -> bool:
+    """Whether no message was removed between a time, which begins at `entry`, and the next stored `offset`."""
+    log, kept = group.log, machine_of(group).kept_of(queue, partition)
+    is_whole = entry > max(log.extent.gone_through, log.compaction.base.index + 1)
+    if is_whole and kept is not None and not kept.arrival:
+        return True
+    try:
+        found = log.batches(queue, partition, Offset(offset - 1), offset, 1)
+    except (RaftqError, OSError) as error:
+        raise ReplicaDamaged(f"offset {offset - 1} cannot be read here: {error}") from error
+    return any(each.base_offset < offset for each in found)

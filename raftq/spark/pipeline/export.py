@@ -4,7 +4,7 @@ import fcntl
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -13,12 +13,12 @@ from pyspark.sql import SparkSession
 
 from raftq.env.offload import offload
 from raftq.env.stores import is_s3, open_s3
-from raftq.errors import Busy, ClusterMismatch, InvalidArgument
+from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
 from raftq.parsing import is_empty
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.recordings import archive, s3_files
 from raftq.spark.pipeline.recordings.archive import Location
-from raftq.spark.pipeline.recordings.recording import Cursor, QueuePartition, Recording
+from raftq.spark.pipeline.recordings.recording import Cursor, Failures, QueuePartition, Recording
 from raftq.spark.pipeline.recordings.sources import Source, local_path, open_recording
 
 _LOCK: Final = ".raftq-lock"
@@ -63,6 +63,9 @@ def export(
 ) -> ExportReport:
     """Add the messages of `source` that the export in `to` does not hold yet.
 
+    An error of one queue is raised after the others have been exported. A queue that is deleted
+    meanwhile is only a warning, unless `queues` names it.
+
     Args:
         source: A cluster's URL or `Connection`, data directories, or another export.
         to: A new or empty directory, or an earlier export. Executors must see it at the same path.
@@ -83,36 +86,71 @@ def export(
     spark_tasks.refuse_connect(spark, master, "an export")
     begun = time.monotonic()
     destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else local_path(to)
-    recording = open_recording(source, queues, allow_gaps=allow_gaps)
+    failures: Failures = {}
+    reopen = partial(open_recording, allow_gaps=allow_gaps, failures=failures)
+    recording = reopen(source, queues)
+    if queues and not recording.queues:
+        _raise_first(failures, 0)
     warnings: list[str] = []
     with _locked(destination, warnings.append) as root:
-        manifest = _prepare(root, recording)
+        manifest = _prepare(root, recording, queues, failures)
         progress("starting Spark", 0, None)
         with spark_tasks.executors(spark, master, "raftq export") as executors:
             if recording.connection is not None and recording.queues:
                 # Starting Spark can take longer than a short retention keeps messages.
-                names = list(recording.queues)
-                recording = open_recording(recording.connection, names, allow_gaps=allow_gaps)
-                manifest = _prepare(root, recording)
+                recording = reopen(recording.connection, list(recording.queues))
+                manifest = _prepare(root, recording, queues, failures)
+            readable = {k: v for k, v in recording.queues.items() if k not in failures}
+            recording = replace(recording, queues=readable)
             before = {part for each in _partitions(root, recording) for part in each.parts}
             progress("exporting", 0, None)
-            results = executors.map(partial(_export, root), recording.split(2 * executors.slots))
+            results = executors.map(
+                partial(_export, root, failures), recording.split(2 * executors.slots)
+            )
         after = _partitions(root, recording)
         first = {each.key: each.held.start for each in after}
-        for positions, _ in results:
+        for positions, _, failed in results:
+            failures |= failed
             for (name, partition), end in positions.items():
                 manifest.queues[name].offsets[partition] = (first.get((name, partition), end), end)
+        deleted = [name for name, error in failures.items() if isinstance(error, QueueNotFound)]
+        for name in deleted:
+            if (
+                name in manifest.queues
+                and not manifest.queues[name].offsets
+                and not _has_files(root, name)
+            ):
+                del manifest.queues[name]
+            if not queues:
+                warnings.append(
+                    f"queue {name!r} disappeared during the export: {failures.pop(name)}"
+                )
         archive.write_manifest(root, manifest)
+    _raise_first(failures, len(recording.queues.keys() - failures.keys() - set(deleted)))
     rows = [_summary(name, after, before) for name in recording.queues]
     return ExportReport(
         source=recording.name,
         directory=str(root),
         messages=sum(row.messages for row in rows),
-        skipped=sum(skipped for _, skipped in results),
+        skipped=sum(skipped for _, skipped, _ in results),
         seconds=round(time.monotonic() - begun, 3),
         queues=rows,
         warnings=warnings,
     )
+
+
+def _raise_first(failures: Failures, exported: int) -> None:
+    if failures:
+        (name, error), *others = sorted(failures.items())
+        text = str(error) if repr(name) in str(error) else f"queue {name!r}: {error}"
+        if others:
+            text += f". These queues failed too: {', '.join(name for name, _ in others)}"
+        error.args = (f"{text}. The other queues were exported" if exported else text,)
+        raise error
+
+
+def _has_files(root: Location, name: str) -> bool:
+    return any(True for _ in (root / f"queue_name={name}").glob("date=*/*.parquet"))
 
 
 @contextmanager
@@ -141,28 +179,44 @@ def _is_empty(root: Location) -> bool:
     return all(name.startswith((".", s3_files.LOCKS)) for name, _ in root.store.walk())
 
 
-def _prepare(root: Location, recording: Recording) -> archive.ExportManifest:
-    """Enter the recording's queues in the manifest."""
+def _prepare(
+    root: Location, recording: Recording, named: Sequence[str], failures: Failures
+) -> archive.ExportManifest:
+    """Enter the recording's queues in the manifest. Unless `named`, one replaces a predecessor without files."""
     exists = (root / archive.MANIFEST).exists()
     manifest = archive.read_manifest(root) if exists else archive.ExportManifest({})
+    clusters = {_cluster_of(each.id) for each in manifest.queues.values()}
     for name, queue in recording.queues.items():
-        known = manifest.queues.setdefault(
-            name, archive.ExportedQueue(queue.id, queue.partitions, queue.config)
-        )
-        known.partitions = max(known.partitions, queue.partitions)
+        new = archive.ExportedQueue(queue.id, queue.partitions, queue.config)
+        known = manifest.queues.setdefault(name, new)
         if known.id != queue.id:
-            raise ClusterMismatch(
-                f"{root} holds another queue named {name!r}: it was recreated, or this is another "
-                "cluster; export it to a new directory. Only if `raftq federation move` has kept its "
-                f"offsets, continue here: in {archive.MANIFEST}, change the queue's id from "
-                f"{known.id} to {queue.id}"
-            )
+            if named or _cluster_of(known.id) != _cluster_of(queue.id) or _has_files(root, name):
+                failures[name] = _mismatch(root, name, known.id, queue.id)
+                if _cluster_of(queue.id) not in clusters:
+                    raise failures[name]
+                continue
+            known = manifest.queues[name] = new
+        known.partitions = max(known.partitions, queue.partitions)
         known.config, known.discarded = queue.config, dict(queue.discarded)
         known.has_one_window = queue.has_one_window
         for partition, record in queue.repeats.items():
             known.repeats[partition] = record.merged(known.repeats.get(partition, record))
     archive.write_manifest(root, manifest)
     return manifest
+
+
+def _cluster_of(queue_id: str) -> str:
+    return queue_id.partition("/")[0]
+
+
+def _mismatch(root: Location, name: str, known: str, found: str) -> ClusterMismatch:
+    return ClusterMismatch(
+        f"{root} holds another queue named {name!r}: it was recreated, or this is another cluster. "
+        f"Export it to a new directory. An export of all queues takes a recreated one once queue_name={name} "
+        "is moved elsewhere. "
+        "Only if `raftq federation move` has kept its offsets, continue here: in "
+        f"{archive.MANIFEST}, change the queue's id from {known} to {found}"
+    )
 
 
 def _partitions(root: Location, recording: Recording) -> list[archive.ExportedPartition]:
@@ -173,17 +227,19 @@ def _partitions(root: Location, recording: Recording) -> list[archive.ExportedPa
     keys = {key for shard in recording.shards for key in shard.offsets}
     return [
         each
-        for name in {name for name, _ in keys}
+        for name in {name for name, _ in keys} & recording.queues.keys()
         for each in archive.exported_partitions(root, name, queues[name])
         if each.key in keys
     ]
 
 
-async def _export(root: Location, recording: Recording) -> tuple[dict[QueuePartition, int], int]:
-    """One task. Returns where each partition ends, and how many offsets were skipped."""
+async def _export(
+    root: Location, failures: Failures, recording: Recording
+) -> tuple[dict[QueuePartition, int], int, Failures]:
+    """One task. Returns where each partition ends, how many offsets were skipped, and what failed."""
     resume = {each.key: each.held.stop for each in _partitions(root, recording)}
     async with recording.client() as client:
-        cursor = Cursor(recording, client, resume)
+        cursor = Cursor(recording, client, resume, failures)
         for shard in recording.shards:
             writers = {key: archive.PartWriter(root, key) for key in shard.offsets}
             try:
@@ -197,7 +253,7 @@ async def _export(root: Location, recording: Recording) -> tuple[dict[QueueParti
             finally:
                 for writer in writers.values():
                     writer.discard()
-    return cursor.positions, cursor.skipped
+    return cursor.positions, cursor.skipped, failures
 
 
 async def _call(root: Location, work: Callable[..., None], *arguments: Any) -> None:

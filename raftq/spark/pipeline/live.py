@@ -7,14 +7,14 @@ options themselves, and the plan only divides each partition's offsets among the
 A stream's offset is `{queue: {"id": ..., "origin": [...], "next": [...]}}`, one number per partition.
 `id` tells a queue from a later one of the same name. `origin` is where the stream began: Spark does
 not store the initial offset of a Python source, so a repeated first micro-batch takes it from here
-instead of resolving "latest" again.
+instead of resolving "latest" again. `since` is the starting timestamp, if any, which may lie in the future.
 """
 
 import json
 import time
 import warnings
-from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import ExitStack, aclosing
+from collections.abc import AsyncGenerator, Container, Iterator, Mapping
+from contextlib import ExitStack, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
@@ -25,7 +25,7 @@ from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, Inp
 
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import InvalidArgument, OffsetOutOfRange
+from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotFound
 from raftq.spark.options import EARLIEST, LATEST, LIVE, Options
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient
@@ -83,6 +83,8 @@ class OffsetRange(InputPartition):
     partition: int
     offsets: range
     from_earliest: bool = False
+    since_us: int | None = None
+    """Messages with an earlier log time are left out."""
 
 
 class _Queue(NamedTuple):
@@ -114,6 +116,7 @@ class _Source:
         self._connection = Connection.of(self._options)
         self._names = self._options.queues()
         self._fails = self._options.flag("failOnDataLoss")
+        self._since_us = self._options.timestamp("startingTimestamp")
         self._min_tasks = self._options.number("minPartitions") or 1
         for path in ("path", "paths"):
             if self._options.text(path):
@@ -124,11 +127,24 @@ class _Source:
             raise error
         warnings.warn(str(error).removesuffix(f"; {_ADVICE}"), stacklevel=1)
 
-    async def _look_up(self, client: PipelineClient) -> dict[str, _Queue]:
+    @contextmanager
+    def _deletion_is_loss(self) -> Iterator[None]:
+        try:
+            yield
+        except QueueNotFound as error:
+            if self._fails or " has moved to " in str(error):
+                raise
+            warnings.warn(f"{error}; its unread messages are left out", stacklevel=1)
+
+    async def _look_up(
+        self, client: PipelineClient, known: Container[str] = ()
+    ) -> dict[str, _Queue]:
+        """Only a queue that is `known` to have existed can be missing: others may be misspelled."""
         cluster, found = await client.cluster_id(), {}
         for name in self._names:
-            info = await client.queue_info(name)
-            found[name] = _Queue(info, f"{cluster}/{info.id}", await client.bounds(info))
+            with self._deletion_is_loss() if name in known else nullcontext():
+                info = await client.queue_info(name)
+                found[name] = _Queue(info, f"{cluster}/{info.id}", await client.bounds(info))
         return found
 
     def _wanted(self, name: str, partitions: int, side: str) -> list[int]:
@@ -145,7 +161,7 @@ class _Source:
 
     def _from_earliest(self, queue: QueueInfo) -> list[bool]:
         """By partition, whether the options ask for no particular first offset."""
-        if self._options.timestamp("startingTimestamp") is not None:
+        if self._since_us is not None:
             return [False] * len(queue.groups)
         return [at == EARLIEST for at in self._wanted(queue.name, len(queue.groups), "starting")]
 
@@ -203,10 +219,11 @@ class _Source:
 
     async def _read(self, task: OffsetRange) -> AsyncGenerator[pa.RecordBatch, None]:
         async with self._connection.client() as client:
-            for each in await self._ranges(client, task):
-                async with aclosing(self._read_range(client, each)) as batches:
-                    async for rows in batches:
-                        yield rows
+            with self._deletion_is_loss():
+                for each in await self._ranges(client, task):
+                    async with aclosing(self._read_range(client, each)) as batches:
+                        async for rows in batches:
+                            yield rows
 
     async def _read_range(
         self, client: PipelineClient, task: OffsetRange
@@ -223,6 +240,10 @@ class _Source:
                 offsets = blocks.offsets_of(block)
                 check(offsets.start)
                 position = offsets.stop
+                if task.since_us is not None:
+                    block = block[int((blocks.micros(block["log_time"]) < task.since_us).sum()) :]
+                    if not len(block):
+                        continue
                 if "body" in self._schema.names:
                     block = blocks.decrypt(block, client.keyring, task.queue)
                 arrays = [_column(field, block, task) for field in self._schema]
@@ -263,11 +284,11 @@ class LiveReader(_Source, DataSourceReader):
 
     async def _ranges(self, client: PipelineClient, task: OffsetRange) -> list[OffsetRange]:
         queue = await client.queue_info(task.queue.name)
-        if queue.id != task.queue.id and self._names_offsets(task.queue):
+        if queue.id != task.queue.id and self._names_positions(task.queue):
             self._data_loss(
                 OffsetOutOfRange(
-                    f"queue {queue.name!r} was recreated, so the offsets in the options are not "
-                    f"those of its messages; {_ADVICE}"
+                    f"queue {queue.name!r} was recreated, so messages that the options ask for "
+                    f"are gone; {_ADVICE}"
                 )
             )
         # Partitions that were added since the plan are shared among the planned ones.
@@ -278,8 +299,8 @@ class LiveReader(_Source, DataSourceReader):
             for each in await self._requested(client, queue, partitions)
         ]
 
-    def _names_offsets(self, queue: QueueInfo) -> bool:
-        return any(
+    def _names_positions(self, queue: QueueInfo) -> bool:
+        return self._since_us is not None or any(
             max(self._wanted(queue.name, len(queue.groups), side)) >= 0
             for side in ("starting", "ending")
             if self._options.timestamp(f"{side}Timestamp") is None
@@ -309,7 +330,9 @@ class LiveReader(_Source, DataSourceReader):
                     f"after the ending offset {stop}"
                 )
             ranges.append(
-                OffsetRange(queue, partition, range(start, stop), from_earliest[partition])
+                OffsetRange(
+                    queue, partition, range(start, stop), from_earliest[partition], self._since_us
+                )
             )
         return ranges
 
@@ -329,6 +352,7 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
         self._from_backlog: set[tuple[str, int]] = set()
         """Partitions that start at "earliest" and held messages when the stream began."""
         self._queues: dict[str, _Queue] = {}
+        self._known: set[str] = set()
         self._is_bounded = False
         self._is_idle = False
         self._poller: tuple[Bridge, PipelineClient] | None = None
@@ -348,6 +372,8 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
                 held, from_earliest = dict(enumerate(queue.held)), self._from_earliest(queue.info)
                 starts = await self._resolve(client, queue.info, held, "starting")
                 found[name] = _beginning(queue, starts)
+                if self._since_us is not None:
+                    found[name]["since"] = self._since_us
                 self._from_backlog |= {(name, at) for at in held if held[at] and from_earliest[at]}
             if self._is_bounded:  # The end must not be older than the start.
                 self._queues = await self._look_up(client)
@@ -360,6 +386,8 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
         return ReadAllAvailable() if self._limit is None else ReadMaxRows(self._limit)
 
     def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802
+        # The checkpoint is not known yet. A new stream finds a misspelled name in `initialOffset`.
+        self._known.update(self._names)
         self._refresh()
         self._is_bounded = True
 
@@ -368,9 +396,10 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
         if self._poller is None:
             self._poller = self._resources.enter_context(self._connection.on_thread())
         thread, client = self._poller
-        self._queues = thread.run(self._look_up(client))
+        self._queues = thread.run(self._look_up(client, self._known))
 
     def latestOffset(self, start: StreamOffset, limit: ReadLimit) -> StreamOffset:  # noqa: N802
+        self._known.update(start)
         if not self._is_bounded:
             self._refresh(_IDLE_SECONDS if self._is_idle else 0.0)
         if any(_is_behind(queue, start.get(name)) for name, queue in self._queues.items()):
@@ -380,7 +409,7 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
             known = start.get(name)
             if known is None or not self._is_same(queue, known, start):
                 known = _beginning(queue, [held.start for held in queue.held])
-            end[name] = {"id": queue.id, "origin": known["origin"], "next": []}
+            end[name] = start.get(name, {}) | known | {"next": []}
             positions = _padded(known["next"], len(queue.held))
             for partition, (offset, held) in enumerate(zip(positions, queue.held, strict=False)):
                 first = max(self._within(name, partition, offset, held.stop), held.start)
@@ -394,6 +423,7 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
             # A lagging node may not know the newest partitions yet; they keep their positions.
             if name in start and start[name]["id"] == last["id"]:
                 last["next"] += start[name]["next"][len(last["next"]) :]
+        end = {name: start[name] for name in self._names if name in start} | end  # Deleted ones.
         self._is_idle = end == start
         return end
 
@@ -422,6 +452,7 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
         return False
 
     def partitions(self, start: StreamOffset, end: StreamOffset) -> list[InputPartition]:
+        self._known.update(end)
         if not self._queues:
             self._refresh()
         ranges, unread = [], _first_offsets(start, end)
@@ -435,7 +466,11 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
                 from_earliest = first is None or (
                     start == self._initial and (name, partition) in self._from_backlog
                 )
-                ranges.append(OffsetRange(queue.info, partition, range(*bounds), from_earliest))
+                ranges.append(
+                    OffsetRange(
+                        queue.info, partition, range(*bounds), from_earliest, last.get("since")
+                    )
+                )
         return [piece for pieces in self._split(ranges) for piece in pieces]
 
 

@@ -1,14 +1,14 @@
 """A recorded log: queues, and shards that executors read in order, each message once."""
 
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
 from raftq.client.partitions import PartitionClient
-from raftq.errors import QueueNotFound
+from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.connection import Connection
@@ -19,6 +19,21 @@ Window = dict[QueuePartition, list[pa.RecordBatch]]
 """What the partitions of a shard received during one stretch of time."""
 
 GAP_ADVICE: Final = "use --allow-gaps to continue without them"
+
+
+Failures = dict[str, RaftqError]
+"""The first error of each queue."""
+
+
+@contextmanager
+def isolated(name: str, failures: Failures | None) -> Iterator[None]:
+    """Record a queue's error in `failures`, if given. A lost connection concerns all queues."""
+    try:
+        yield
+    except RaftqError as error:
+        if failures is None or isinstance(error, ConnectionFailed):
+            raise
+        failures.setdefault(name, error)
 
 
 class RecordedQueue(NamedTuple):
@@ -90,6 +105,7 @@ class Cursor:
     A partition starts at its first retained message, or at its offset in `resume`. Offsets that are
     missing after that raise OffsetOutOfRange, unless the recording allows gaps. In a live cluster
     the first retained message is the first one that a read returns, since retention goes on.
+    With `failures`, an error ends only its own queue.
     """
 
     def __init__(
@@ -97,7 +113,9 @@ class Cursor:
         recording: Recording,
         client: PartitionClient | None,
         resume: Mapping[QueuePartition, int] | None = None,
+        failures: Failures | None = None,
     ) -> None:
+        self._failures = failures
         self.positions = dict(resume or {})
         self.skipped = 0
         """Offsets that the recording no longer has, before its start or in gaps."""
@@ -114,24 +132,34 @@ class Cursor:
         for key, offsets in known.items():
             if key in self.positions or not self._is_live:
                 self._advance(key, offsets.start)
-        async with aclosing(shard.read(self._client, dict(self.positions))) as windows:
-            async for window in windows:
-                yield {key: list(self._unread(key, found)) for key, found in window.items()}
+        names = {name for name, _ in shard.offsets}
+        if all(map(self._has_failed, names)):
+            return
+        with isolated(min(names), self._failures if len(names) == 1 else None):
+            async with aclosing(shard.read(self._client, dict(self.positions))) as windows:
+                async for window in windows:
+                    yield {key: list(self._unread(key, found)) for key, found in window.items()}
         for key, offsets in known.items():
             self._advance(key, offsets.stop)
+
+    def _has_failed(self, name: str) -> bool:
+        return name in (self._failures or ())
 
     def _unread(self, key: QueuePartition, found: list[pa.RecordBatch]) -> Iterable[pa.RecordBatch]:
         for block in found:
             offsets = blocks.offsets_of(block)
             self._advance(key, offsets.start)
-            if offsets.stop > self.positions[key]:
+            if not self._has_failed(key[0]) and offsets.stop > self.positions[key]:
                 yield block[self.positions[key] - offsets.start :]
                 self.positions[key] = offsets.stop
 
     def _advance(self, key: QueuePartition, offset: int) -> None:
         gap = range(self.positions.get(key, 0), offset)
         if gap and key in self.positions and not self._allow_gaps:
-            raise blocks.missing(*key, gap, GAP_ADVICE)
+            with isolated(key[0], self._failures):
+                raise blocks.missing(*key, gap, GAP_ADVICE)
+        if self._has_failed(key[0]):
+            return
         if gap and self._is_live and offset > self._opened[key].start:
             self.overtaken.add(key)
         self.skipped += len(gap)

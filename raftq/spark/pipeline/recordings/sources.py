@@ -19,10 +19,12 @@ from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.recordings import archive, duplicate_records, log_files
 from raftq.spark.pipeline.recordings.backup_files import open_backup
 from raftq.spark.pipeline.recordings.recording import (
+    Failures,
     QueuePartition,
     RecordedQueue,
     Recording,
     Window,
+    isolated,
 )
 from raftq.spark.pipeline.recordings.s3_files import S3Path
 
@@ -54,9 +56,15 @@ def backup_at(paths: Sequence[str | Path], name: str | None = None) -> BackupLoc
 
 
 def open_recording(
-    source: Source, queues: Sequence[str] = (), *, allow_gaps: bool = False
+    source: Source,
+    queues: Sequence[str] = (),
+    *,
+    allow_gaps: bool = False,
+    failures: Failures | None = None,
 ) -> Recording:
     """What `source` holds now, of the named queues or of all.
+
+    With `failures`, a cluster's queues that cannot be opened are recorded there and left out.
 
     Raises: InvalidArgument, QueueNotFound, ConnectionFailed, Corrupted.
     """
@@ -65,7 +73,7 @@ def open_recording(
         source = Connection.resolve(str(source))
     if isinstance(source, Connection):
         connection = source
-        found = connection.call(lambda client: _open_cluster(client, connection, queues))
+        found = connection.call(lambda client: _open_cluster(client, connection, queues, failures))
     elif isinstance(source, BackupLocation):
         found = open_backup(source, queues)
     elif root := _export_in_s3(given := [source] if isinstance(source, str | Path) else source):
@@ -113,18 +121,19 @@ class _LivePartition(NamedTuple):
 
 
 async def _open_cluster(
-    client: PartitionClient, connection: Connection, names: Sequence[str]
+    client: PartitionClient, connection: Connection, names: Sequence[str], failures: Failures | None
 ) -> Recording:
     cluster, queues, shards = await client.cluster_id(), {}, []
     for name in sorted(set(names) or {each.name for each in await client.list_queues()}):
-        info = await client.queue_info(name)
-        for partition, held in enumerate(await client.bounds(info)):
-            shards.append(_LivePartition(info, partition, held))
-        discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
-        repeats = await duplicate_records.read_cluster(client, name, len(info.groups))
-        queues[name] = RecordedQueue(
-            f"{cluster}/{info.id}", len(info.groups), dict(info.config), discarded, repeats
-        )
+        with isolated(name, failures):
+            info = await client.queue_info(name)
+            bounds = await client.bounds(info)
+            discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
+            repeats = await duplicate_records.read_cluster(client, name, len(info.groups))
+            queues[name] = RecordedQueue(
+                f"{cluster}/{info.id}", len(info.groups), dict(info.config), discarded, repeats
+            )
+            shards += [_LivePartition(info, *each) for each in enumerate(bounds)]
     return Recording(str(connection), queues, shards, connection)
 
 
