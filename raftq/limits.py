@@ -301,7 +301,7 @@ MAX_WAIT_MICROS = 3_600 * SECOND
 RETENTION_MICROS_MAX = 10 * 365 * 24 * 3_600 * SECOND
 """The longest retention of a queue's messages, settled or not, in microseconds."""
 AUDIT_BYTES_PER_PARTITION = 1024 * MIB
-"""Bytes of settled messages that a partition keeps for audits, however recent they are."""
+"""Bytes of settled messages that a partition keeps for audits, unless `--audit-retention-bytes` is set."""
 
 # --- Nodes and users ---------------------------------------------------------------------------
 

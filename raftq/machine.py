@@ -259,7 +259,7 @@ class Kept(NamedTuple):
     """The retention requirements of one partition.
 
     No body below offset `needed_from` will be read again; `Retaining.settled` finds more such ranges above
-    it. Those bodies are kept for audits until `audit_micros` after their publish, up to `audit_bytes`. A
+    it. Those bodies are kept for audits until `audit_micros` after their publish. A
     partition with retain="log" expires messages older than `expire_micros` or beyond the newest
     `expire_bytes`; None means no limit.
     """
@@ -268,7 +268,6 @@ class Kept(NamedTuple):
     partition: Partition
     needed_from: Offset
     audit_micros: Micros
-    audit_bytes: int
     expire_micros: Micros | None
     expire_bytes: int | None
     released: Offset = Offset(0)

@@ -158,7 +158,7 @@ _TABLE: Final = (
            needs=None, mirror="follows", replay=False, unset="Unlimited"),
     Option("audit_retention", "Audit retention", _STORAGE, _duration(limits.RETENTION_MICROS_MAX, 86_400 * SECOND),
            help="How long settled messages, or those past a log's retention, stay on disk for audits, "
-                "up to 1 GiB per partition. 0 disables it.",
+                "up to the nodes' audit_retention_bytes (1 GiB) per partition. 0 disables it.",
            needs=None, mirror="follows", replay=True),
     Option("visibility_timeout", "Visibility timeout", _DELIVERY,
            _duration(limits.VISIBILITY_MICROS_MAX, 30 * SECOND, low=SECOND // 1000),

@@ -79,6 +79,7 @@ class Reason:
     facts: Mapping[str, Any]
 
 
+@added_fields("history_since")
 @dataclass(frozen=True, slots=True)
 class PartitionDescription:
     """The location and offsets of one partition.
@@ -92,6 +93,7 @@ class PartitionDescription:
         subscriptions: Message counts by subscription.
         released: Bodies below this offset may have been removed from disk.
         not_forwarded: By subscription, why dead letters have not reached the `dead_letter_queue`.
+        history_since: From when its leader can replay the group's log, in seconds since 1970; None if unknown.
     """
 
     partition: int
@@ -102,6 +104,7 @@ class PartitionDescription:
     subscriptions: Mapping[str, SubscriptionCounts]
     released: int = 0
     not_forwarded: Mapping[str, str] = field(default_factory=dict)
+    history_since: float | None = field(default=None, kw_only=True, compare=False)
 
 
 @added_fields("restoring_from", "is_standby", "standby_lag")

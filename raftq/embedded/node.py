@@ -12,7 +12,7 @@ from raftq.embedded.thread import ThreadRuntime
 from raftq.env import Clock
 from raftq.env.reloading import wait_for_previous_worker
 from raftq.errors import InvalidArgument
-from raftq.parsing import Duration, parse_choice, parse_path
+from raftq.parsing import Duration, Size, parse_choice, parse_path
 from raftq.server import Node as ServerNode
 
 if TYPE_CHECKING:
@@ -76,6 +76,7 @@ class Node(Lifecycle[BlockingNode]):
         election_timeout: Seconds without a leader before an election, 0.1 to 30; by default 0.3.
         heartbeat_interval: Seconds between heartbeats; by default a sixth of `election_timeout`.
         metrics_max_queues: How many queues get metrics of their own; by default 1,000.
+        audit_retention_bytes: The most that a partition keeps for audits; by default 1 GiB.
         tls_cert: A PEM certificate, which turns on TLS for all ports. It is reloaded on change.
         tls_key: Its private key.
         tls_ca: The certificate of the cluster's CA.
@@ -118,6 +119,7 @@ class Node(Lifecycle[BlockingNode]):
         election_timeout: Duration | None = None,
         heartbeat_interval: Duration | None = None,
         metrics_max_queues: int | None = None,
+        audit_retention_bytes: Size | None = None,
         tls_cert: str | Path | None = None,
         tls_key: str | Path | None = None,
         tls_ca: str | Path | None = None,
@@ -157,6 +159,7 @@ class Node(Lifecycle[BlockingNode]):
             election_timeout=election_timeout,
             heartbeat_interval=heartbeat_interval,
             metrics_max_queues=metrics_max_queues,
+            audit_retention_bytes=audit_retention_bytes,
             tls_cert=tls_cert,
             tls_key=tls_key,
             tls_ca=tls_ca,

@@ -33,7 +33,7 @@ from raftq.env.offload import offload
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME
 from raftq.observability.logs import logger
-from raftq.parsing import Duration
+from raftq.parsing import Duration, Size
 from raftq.pending import small_port_limit
 from raftq.security import scram
 from raftq.server import Address, Member, NodeConfig, read_tuning
@@ -74,6 +74,7 @@ class NodeOptions:
     election_timeout: Duration | None
     heartbeat_interval: Duration | None
     metrics_max_queues: int | None
+    audit_retention_bytes: Size | None
     tls_cert: str | Path | None
     tls_key: str | Path | None
     tls_ca: str | Path | None
@@ -164,7 +165,10 @@ class LoopRuntime:
             ballast_bytes=BALLAST_BYTES,
             max_feature_level=max_feature_level or FEATURE_LEVEL,
             tuning=read_tuning(
-                options.election_timeout, options.heartbeat_interval, options.metrics_max_queues
+                options.election_timeout,
+                options.heartbeat_interval,
+                options.metrics_max_queues,
+                options.audit_retention_bytes,
             ),
             labels=dict(options.labels),
         )

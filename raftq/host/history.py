@@ -2,15 +2,39 @@
 
 from collections.abc import Iterable
 
+from raftq.errors import Corrupted
 from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros, Offset
 from raftq.machine import Kept, Retaining
+from raftq.storage.group_log import GroupLog
 from raftq.storage.kept.format import Key
 from raftq.storage.kept.lookup import NO_END
 
 
 def log_time(group: ReplicaView) -> Micros:
     return group.raft.log_time() if group.leading else group.raft.log.last_log_time
+
+
+def replay_starts(log: GroupLog) -> list[tuple[Index, Micros, bytes]]:
+    """The index, log time and chain value of each state after which the log is whole."""
+    lowest = max([log.extent.gone_through, *(hole.last for hole in log.holes)])
+    starts = [] if lowest else [(Index(0), Micros(0), bytes(16))]
+    starts += [
+        (meta.index, meta.log_time, meta.chain)
+        for meta in log.snapshots.good
+        if meta.index >= lowest
+    ]
+    return starts
+
+
+def history_since(log: GroupLog) -> Micros | None:
+    """The earliest log time that can be replayed, if any."""
+    if not (starts := replay_starts(log)):
+        return None
+    try:
+        return starts[0][1] or log.log_time(Index(1))
+    except (Corrupted, OSError):
+        return None
 
 
 def complement(ranges: Iterable[tuple[int, int]], start: int, stop: int) -> list[tuple[int, int]]:
@@ -42,7 +66,7 @@ class History:
         if log.is_pressed or not kept.audit_micros:
             return NO_END
         if key not in self._starts:
-            by_size = log.extent.begin_of_newest(*key[:2], kept.audit_bytes)
+            by_size = log.extent.begin_of_newest(*key[:2], log.kept.sizes.audit_bytes)
             self._starts[key] = max(self._by_age(kept), by_size)
         return max(self._starts[key], kept.released)
 

@@ -22,7 +22,7 @@ from raftq.limits import (
     SNAPSHOT_EVERY_BYTES,
     SNAPSHOT_EVERY_ENTRIES,
 )
-from raftq.parsing import Duration, parse_duration
+from raftq.parsing import Duration, Size, parse_duration, parse_size
 from raftq.raft.timing import DEFAULT_TIMING, Timing
 from raftq.storage.sizes import DEFAULT_SIZES, Sizes
 
@@ -79,6 +79,7 @@ def read_tuning(
     election_timeout: Duration | None,
     heartbeat_interval: Duration | None,
     metrics_max_queues: int | None,
+    audit_retention_bytes: Size | None = None,
 ) -> Tuning:
     """The tuning for a node's settings; None is the default.
 
@@ -101,7 +102,14 @@ def read_tuning(
         raise InvalidArgument(
             f"metrics_max_queues must be 0 or more, not {metrics_max_queues!r:.100}"
         )
-    return Tuning(timing=Timing(heartbeat, election), metrics_max_queues=metrics_max_queues)
+    sizes = DEFAULT_SIZES
+    if audit_retention_bytes is not None:
+        sizes = Sizes(audit_bytes=parse_size(audit_retention_bytes, "audit_retention_bytes"))
+        if isinstance(audit_retention_bytes, bool) or not 0 < sizes.audit_bytes <= 1 << 50:
+            raise InvalidArgument("audit_retention_bytes must be 1 byte to 1 PiB")
+    return Tuning(
+        sizes=sizes, timing=Timing(heartbeat, election), metrics_max_queues=metrics_max_queues
+    )
 
 
 def _micros(value: Duration, name: str, low: float, high: float) -> int:

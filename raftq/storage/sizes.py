@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from raftq.limits import (
+    AUDIT_BYTES_PER_PARTITION,
     DISK_PRESSED_BYTES,
     DISK_RESERVE_BYTES,
     SEGMENT_BYTES_FIRST,
@@ -18,6 +19,7 @@ class Sizes:
     segment_bytes_max: int = SEGMENT_BYTES_MAX
     reserve_bytes: int = DISK_RESERVE_BYTES
     pressed_bytes: int = DISK_PRESSED_BYTES
+    audit_bytes: int = AUDIT_BYTES_PER_PARTITION
 
 
 DEFAULT_SIZES = Sizes()

@@ -7,7 +7,6 @@ from queue_world import NOON, QUEUE, SECOND, Client, World, check_retention, cop
 
 from raftq.batch import dedup_hash, encode
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueFull
-from raftq.limits import AUDIT_BYTES_PER_PARTITION
 from raftq.machine import Admitted, Bound, Kept, Meta, Retaining
 from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS
@@ -40,15 +39,13 @@ def test_a_queue_machine_says_what_it_keeps():
     client = Client(world)
     client.ack(client.take(3), (0, 1))
     assert sorted(world.machine.kept()) == [
-        Kept(QUEUE, 0, 0, 0, AUDIT_BYTES_PER_PARTITION, None, None),
-        Kept(QUEUE, 1, 1, 0, AUDIT_BYTES_PER_PARTITION, None, None, end=3),
+        Kept(QUEUE, 0, 0, 0, None, None),
+        Kept(QUEUE, 1, 1, 0, None, None, end=3),
     ]
     world.update(retain_seconds=1.5, retain_bytes=7, audit_retention=None)
-    assert tuple(world.machine.expiring()) == (
-        Kept(QUEUE, 1, 1, 0, AUDIT_BYTES_PER_PARTITION, 1_500_000, 3, end=3),
-    )
+    assert tuple(world.machine.expiring()) == (Kept(QUEUE, 1, 1, 0, 1_500_000, 3, end=3),)
     assert tuple(settled_world(retain="log").machine.kept()) == (
-        Kept(QUEUE, 0, 0, DAY, AUDIT_BYTES_PER_PARTITION, None, None, end=10),
+        Kept(QUEUE, 0, 0, DAY, None, None, end=10),
     )
 
 

@@ -171,6 +171,10 @@ def describe(
             print_text(f"  dead letters of {other}, partition {partition.partition}: {problem}")
     if found.open_partitions < len(found.partitions):
         print_text(f"  messages without a key go to {found.open_partitions} of its partitions now")
+    times = [each.history_since for each in found.partitions]
+    if times and all(times):
+        since = max(filter(None, times)) + 0.001  # Rounded up, so that `queue at` accepts it.
+        print_text(f"  history reaches back to {iso(since)}")
     for option, value in sorted(found.config.items()):
         print_text(f"  {_setting(option, value)}")
     print_table(
@@ -338,6 +342,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
                 "first_offset": partition.first_offset,
                 "next_offset": partition.next_offset,
                 "released": partition.released,
+                "history_since": partition.history_since,
                 "not_forwarded": dict(partition.not_forwarded),
                 "subscriptions": {
                     name: _counts_map(counts) for name, counts in partition.subscriptions.items()

@@ -81,6 +81,11 @@ _SETTINGS: Final = {
         float, "Time between heartbeats.  [default: a sixth of --election-timeout]", **DURATION
     ),
     "metrics_max_queues": _option(int, "Queues with metrics of their own.  [default: 1000]", min=0),
+    "audit_retention_bytes": _option(
+        str,
+        "The most that a partition keeps for audits; use one value on all nodes.  [default: 1GiB]",
+        metavar="SIZE",
+    ),
     "tls_cert": _option(str, "PEM certificate; turns on TLS for all ports.", metavar="FILE"),
     "tls_key": _option(str, "Its private key.", metavar="FILE"),
     "tls_ca": _option(str, "The CA that signed the nodes' certificates.", metavar="FILE"),
@@ -197,6 +202,7 @@ def make_node(settings: NodeSettings) -> Node:
         election_timeout=settings.election_timeout,
         heartbeat_interval=settings.heartbeat_interval,
         metrics_max_queues=settings.metrics_max_queues,
+        audit_retention_bytes=settings.audit_retention_bytes,
         join=settings.join,
         seeds=settings.seeds,
         replication_factor=settings.replication_factor,

@@ -39,6 +39,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
     election_timeout: float | str | None = None
     heartbeat_interval: float | str | None = None
     metrics_max_queues: int | None = None
+    audit_retention_bytes: int | str | None = None
     tls_cert: str | None = None
     tls_key: str | None = None
     tls_ca: str | None = None

@@ -178,7 +178,9 @@ class Retention:
         history, old = History(group, machine), set[Index]()
         releasable, listed_at = self._bound, group.applied_index
         for each in machine.kept():
-            newest = log.extent.begin_of_newest(each.queue, each.partition, each.audit_bytes)
+            newest = log.extent.begin_of_newest(
+                each.queue, each.partition, self._tuning.sizes.audit_bytes
+            )
             kept[each.queue, each.partition] = each, newest
             old.add(self._old_through(each, newest, history))
             first = max(each.needed_from, each.passed)

@@ -26,7 +26,6 @@ from raftq import levels
 from raftq.errors import InvalidArgument
 from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
-from raftq.limits import AUDIT_BYTES_PER_PARTITION
 from raftq.machine import Applied, Bound, Kept, Meta, Moved, Passing, PastBound
 from raftq.queue.administration import folding
 from raftq.queue.commands.holds import SetHold
@@ -104,7 +103,6 @@ def _kept_in_transit(state: State, transit: Transit) -> Kept:
         transit.number,
         Offset(needed_from),
         Micros(audit_us),
-        AUDIT_BYTES_PER_PARTITION,
         None,
         None,
         Offset(released),
@@ -163,7 +161,6 @@ def _kept(partition: Partition) -> Kept:
         partition.number,
         Offset(partition.held_from(partition.needed_from)),
         Micros(config.audit_retention_us),
-        AUDIT_BYTES_PER_PARTITION,
         Micros(config.retain_seconds_us) or None,
         config.retained_bytes_share(partition.number) or None,
         Offset(partition.released),

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from raftq.errors import Busy
 from raftq.host import Group
+from raftq.host.history import history_since
 from raftq.ids import Partition, QueueId
 from raftq.queue.administration.queries import PartitionStats, describe_partition
 from raftq.queue.machine import QueueMachine
@@ -68,6 +69,9 @@ class GroupDescription:
 
     def _rows(self, call: ServerCall, found: list[PartitionStats]) -> list[ops.PartitionStatus]:
         rows = {stats.partition: self._row(call, stats) for stats in found}
+        if since := history_since(call.group.log):
+            for row in rows.values():
+                row["history_since"] = since
         for partition in hosted(call.machine, found[0].queue, rows) if found else ():
             if partition.config.is_log:
                 name = call.context.metadata.name_of(partition.queue) or ""

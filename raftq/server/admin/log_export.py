@@ -15,6 +15,7 @@ from raftq.errors import (
     ReplicaDamaged,
 )
 from raftq.host import Group
+from raftq.host.history import history_since, replay_starts
 from raftq.host.identity import PATH as IDENTITY_PATH
 from raftq.host.identity import group_directory
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
@@ -136,19 +137,13 @@ class LogExport:
         await self._budget.admit(call)
         await call.read()
         group, log = call.group, call.group.log
-        lowest = max([log.extent.gone_through, *(hole.last for hole in log.holes)])
-        starts = [] if lowest else [(Index(0), Micros(0), bytes(16))]
-        starts += [
-            (meta.index, meta.log_time, meta.chain)
-            for meta in log.snapshots.good
-            if meta.index >= lowest
-        ]
+        starts = replay_starts(log)
         if not starts:
             raise ReplicaDamaged(f"no snapshot of group {group.group} can be read here")
         last = group.applied_index
         return {
             "starts": starts,
-            "since": starts[0][1] or log.log_time(Index(1)) or Micros(0),
+            "since": history_since(log) or Micros(0),
             "last": last,
             "until": max(group.raft.log_time(), log.log_time(last) or Micros(0)),
         }
