@@ -241,3 +241,22 @@ groups:
           severity: warning
         annotations:
           summary: "The standby of {{ $labels.queue }} is over a minute behind. Check raftq mirror --standby."
+
+      # From `raftq archive --metrics`. Nodes keep unarchived entries for 10 minutes after it stops.
+      - alert: RaftqArchiveBehind
+        expr: |
+          max by (job) (raftq_archive_lag_seconds) > 120
+          or
+          max by (job) (last_over_time(raftq_archive_lag_seconds[1d])) unless on (job) raftq_archive_lag_seconds
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The log archive is over two minutes behind. Check raftq archive --follow."
+
+      - alert: RaftqArchiveGap
+        expr: raftq_archive_gaps_total > 0 unless raftq_archive_gaps_total == raftq_archive_gaps_total offset 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The log archive has a new gap. Run raftq audit on it for the times."

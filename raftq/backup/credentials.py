@@ -22,7 +22,7 @@ from raftq.env.entropy import secure_bytes
 from raftq.errors import AuthenticationFailed, InvalidArgument, NotInstalled
 
 PASSPHRASE_VARIABLE: Final = "RAFTQ_BACKUP_PASSPHRASE"  # noqa: S105 - a name.
-_ADVICE: Final = f"give a passphrase in {PASSPHRASE_VARIABLE} or with --passphrase-file"
+ADVICE: Final = f"give a passphrase in {PASSPHRASE_VARIABLE} or with --passphrase-file"
 _SALT_BYTES: Final = 16
 _NONCE_BYTES: Final = 12
 _SCRYPT: Final = {"length": 32, "n": 1 << 15, "r": 8, "p": 3}
@@ -60,7 +60,7 @@ class Protector:
         if not self.store.is_private:
             raise InvalidArgument(
                 f"the cluster has users, and {self.store} cannot keep their credentials private; "
-                f"{_ADVICE} to encrypt them, or leave them out with --no-users"
+                f"{ADVICE} to encrypt them, or leave them out with --no-users"
             )
         return "plain"
 
@@ -70,9 +70,9 @@ class Protector:
         protection = self.choose(has_users=bool(saved.users))
         if protection == "encrypted":
             assert self.passphrase, "it was chosen"
-            salt, nonce = secure_bytes(_SALT_BYTES), secure_bytes(_NONCE_BYTES)
-            cipher, users = _cipher(self.passphrase, salt), msgspec.json.encode(saved.users)
-            saved.encrypted = salt + nonce + cipher.encrypt(nonce, users, cluster.encode())
+            salt, users = new_salt(), msgspec.json.encode(saved.users)
+            key = derive_key(self.passphrase, salt)
+            saved.encrypted = salt + encrypt(key, users, cluster.encode())
         if protection != "plain":
             saved.users = {}
         return msgspec.json.encode(saved), protection
@@ -91,7 +91,7 @@ def read_users(
         saved.users = msgspec.json.decode(users, type=dict[str, Raw])
     elif saved.encrypted and needs_users:
         raise AuthenticationFailed(
-            f"the users in backup {manifest.name} are encrypted; {_ADVICE}, or restore with --no-users"
+            f"the users in backup {manifest.name} are encrypted; {ADVICE}, or restore with --no-users"
         )
     return saved
 
@@ -99,16 +99,37 @@ def read_users(
 def _decrypt(encrypted: bytes, manifest: Manifest, passphrases: str | Sequence[str]) -> bytes:
     """Raises: AuthenticationFailed, NotInstalled."""
     salt, rest = encrypted[:_SALT_BYTES], encrypted[_SALT_BYTES:]
-    nonce, ciphertext = rest[:_NONCE_BYTES], rest[_NONCE_BYTES:]
     for each in [passphrases] if isinstance(passphrases, str) else passphrases:
-        with suppress(_library("exceptions").InvalidTag):
-            return bytes(_cipher(each, salt).decrypt(nonce, ciphertext, manifest.cluster.encode()))
+        if (users := decrypt(derive_key(each, salt), rest, manifest.cluster.encode())) is not None:
+            return users
     raise AuthenticationFailed(f"the passphrase of backup {manifest.name} is wrong")
 
 
-def _cipher(passphrase: str, salt: bytes) -> Any:
+def new_salt() -> bytes:
+    return secure_bytes(_SALT_BYTES)
+
+
+def derive_key(passphrase: str, salt: bytes) -> bytes:
     secret = unicodedata.normalize("NFC", passphrase).encode("utf-8", "surrogateescape")
-    key = _library("hazmat.primitives.kdf.scrypt").Scrypt(salt=salt, **_SCRYPT).derive(secret)
+    return bytes(
+        _library("hazmat.primitives.kdf.scrypt").Scrypt(salt=salt, **_SCRYPT).derive(secret)
+    )
+
+
+def encrypt(key: bytes, data: bytes, context: bytes) -> bytes:
+    """The nonce and the ciphertext."""
+    nonce = secure_bytes(_NONCE_BYTES)
+    return nonce + bytes(_cipher(key).encrypt(nonce, data, context))
+
+
+def decrypt(key: bytes, data: bytes, context: bytes) -> bytes | None:
+    """None if the key or the context is wrong."""
+    with suppress(_library("exceptions").InvalidTag):
+        return bytes(_cipher(key).decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], context))
+    return None
+
+
+def _cipher(key: bytes) -> Any:
     return _library("hazmat.primitives.ciphers.aead").AESGCM(key)
 
 

@@ -14,7 +14,6 @@ from raftq.limits import SECOND
 
 LOCK_MICROS: Final = 600 * SECOND
 """A lock that has not been renewed for this long is ignored."""
-_MINUTES: Final = LOCK_MICROS // SECOND // 60
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _PAUSE_FACTOR: Final = 4
 """A refusal can take many retries, so the next write waits this many times as long as it took."""
@@ -30,6 +29,7 @@ class Lock:
         command: What holds those, for the error.
         now: The wall clock.
         warn: Told if the lock's file stays behind.
+        micros: How long it and the locks that it excludes last without a renewal.
     """
 
     def __init__(
@@ -41,7 +41,10 @@ class Lock:
         command: str,
         now: Callable[[], int],
         warn: Callable[[str], None],
+        micros: int = LOCK_MICROS,
     ) -> None:
+        self._micros = micros
+        self._minutes = micros // SECOND // 60
         self.name = name
         self._store = store
         self._excludes = excludes
@@ -62,16 +65,16 @@ class Lock:
         if self._is_released:  # By another thread, during the write.
             self.release()
             return
-        if self._renewed_at is not None and self._now() - self._renewed_at >= LOCK_MICROS:
+        if self._renewed_at is not None and self._now() - self._renewed_at >= self._micros:
             self.has_lapsed = True
         self._renewed_at = now
-        if not self._check_others():
+        if not self.check_others():
             raise InvalidArgument(
                 f"{self._store} does not list {self.name}, which was just written; raftq needs a "
                 "store whose listings are consistent"
             )
 
-    def _check_others(self) -> bool:
+    def check_others(self) -> bool:
         """Returns whether its own file is listed. Raises: Busy."""
         folder, _, own = self.name.partition("/")
         locks = self._store.names(folder)
@@ -81,7 +84,7 @@ class Lock:
             if sizes.get(each) and self._is_live(name := f"{folder}/{each}"):
                 raise Busy(
                     f"`raftq {self._command}` is running on {self._store}. If it was killed, wait "
-                    f"{_MINUTES} minutes, or delete {name}"
+                    f"{self._minutes} minutes, or delete {name}"
                 )
         with suppress(RaftqError, OSError):  # They block nothing.
             for each in others:
@@ -98,7 +101,7 @@ class Lock:
         Raises: Busy, also if the lock has lapsed.
         """
         if (began := self._now()) < self._next_write_at:
-            self._check_others()
+            self.check_others()
             return False
         try:
             self.renew()
@@ -107,7 +110,7 @@ class Lock:
                 raise
             ended = self._now()
             self._next_write_at = ended + _PAUSE_FACTOR * (ended - began)
-            self._check_others()
+            self.check_others()
             return False
         if self.has_lapsed:
             raise Busy(f"the lock on {self._store} expired while the command ran; repeat it")
@@ -135,7 +138,7 @@ class Lock:
         if self._renewed_at is not None:
             self._warn(
                 f"the lock {self._store}/{self.name} stays behind, and blocks `raftq "
-                f"{self._command}` for up to {_MINUTES} minutes: {reason}"
+                f"{self._command}` for up to {self._minutes} minutes: {reason}"
             )
         return False
 
@@ -144,4 +147,4 @@ class Lock:
             text = self._store.read(name).strip()
         except FileNotFoundError:
             return False
-        return text.isdigit() and self._now() - int(text) < LOCK_MICROS
+        return text.isdigit() and self._now() - int(text) < self._micros

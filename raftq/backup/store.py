@@ -16,6 +16,10 @@ class Store(Protocol):
         """The bytes of each file in a folder, by its name there."""
         ...
 
+    def versions(self, folder: str) -> dict[str, str]:
+        """For each file in a folder, a text that changes whenever the file is written."""
+        ...
+
     def names(self, folder: str) -> list[str]:
         """The names in a folder, sorted and without the folder; none if it does not exist."""
         ...

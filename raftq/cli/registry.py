@@ -57,6 +57,10 @@ COMMANDS: Final = {
         "logs.audit:audit",
         "Check a cluster's logs: checksums, replicas, acknowledgements, deliveries, transactions.",
     ),
+    "archive": CommandEntry(
+        "backup.archive:archive",
+        "Copy every group's committed log to a log archive, for audits and history beyond retention.",
+    ),
     "export": CommandEntry(
         "logs.export:export",
         "Export messages to Parquet, partitioned by queue and day, so that they outlive retention.",

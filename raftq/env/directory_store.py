@@ -2,7 +2,7 @@
 
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,11 +28,15 @@ class DirectoryStore:
             return []
 
     def sizes(self, folder: str) -> dict[str, int]:
-        found = {}
+        return {name: stat.st_size for name, stat in self._stats(folder)}
+
+    def versions(self, folder: str) -> dict[str, str]:
+        return {name: f"{stat.st_size} {stat.st_ctime_ns}" for name, stat in self._stats(folder)}
+
+    def _stats(self, folder: str) -> Iterator[tuple[str, os.stat_result]]:
         for name in self.names(folder):
             with suppress(FileNotFoundError):
-                found[name] = (self._path / folder / name).stat().st_size
-        return found
+                yield name, (self._path / folder / name).stat()
 
     def read(self, name: str) -> bytes:
         return (self._path / name).read_bytes()

@@ -24,6 +24,20 @@ def is_alive(pid: int) -> bool:
     return pid > 0
 
 
+def pid_namespace() -> str:
+    """Hex digits that are equal for processes that can see each other's ids."""
+    from hashlib import sha256  # noqa: PLC0415 - slow to import.
+    from pathlib import Path  # noqa: PLC0415
+    from socket import gethostname  # noqa: PLC0415
+
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
+        name = f"{boot} {Path('/proc/self/ns/pid').readlink()}"
+    except OSError:
+        name = gethostname()
+    return sha256(os.fsencode(name)).hexdigest()[:16]
+
+
 def after_fork(callback: Callable[[], object]) -> None:
     """Call `callback` in every forked child. It must not start threads."""
     if hasattr(os, "register_at_fork"):

@@ -68,6 +68,15 @@ class S3Store:
 
     def walk(self, folder: str = "") -> Iterator[tuple[str, int]]:
         """The name within the folder and the size of each object below it, at any depth."""
+        return ((name, each["size"]) for name, each in self._objects(folder))
+
+    def versions(self, folder: str) -> dict[str, str]:
+        return {
+            name: f"{each['size']} {each['e_tag']} {each['last_modified']}"
+            for name, each in self._objects(folder)
+        }
+
+    def _objects(self, folder: str) -> Iterator[tuple[str, dict[str, Any]]]:
         prefix = self._prefix + (f"{folder}/" if folder else "")
         seen: set[str] = set()
         pages = None
@@ -86,7 +95,7 @@ class S3Store:
             for each in page:
                 seen.add(each["path"])
                 if each["path"].startswith(prefix):
-                    yield each["path"].removeprefix(prefix), each["size"]
+                    yield each["path"].removeprefix(prefix), each
 
     def sizes(self, folder: str) -> dict[str, int]:
         return {name: size for name, size in self.walk(folder) if "/" not in name}

@@ -15,13 +15,16 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
-from raftq.errors import Corrupted, ProtocolError, UnsupportedVersion
-from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedVersion
+from raftq.host import identity as identities
+from raftq.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.limits import SNAPSHOT_CHUNK_BYTES
 from raftq.metadata.records import PastMove
 from raftq.past.lease import LogLease
 from raftq.past.location import MemoryFile
 from raftq.past.record import RecordedLog, ReplayableRange, Start
 from raftq.raft.entry import Entry, parse, verify
+from raftq.storage import small_file
 from raftq.storage.snapshots import body_slices
 from raftq.wire import operations as ops
 
@@ -76,6 +79,18 @@ class Cluster:
             return ()
         return [PastMove(*row[:5], note=row[5]) for row in reply["moves"]]
 
+    async def identity(self) -> identities.Identity:
+        """Internal: the identity of any node, which has the cluster's ids and initial members."""
+        try:
+            await self.record(METADATA_GROUP).extent()  # Waits until the cluster has formed.
+        except InvalidArgument as error:
+            raise UnsupportedVersion(
+                "this cluster's release cannot serve its metadata log to an archive; upgrade every node"
+            ) from error
+        request = ops.LOG_READ(file=identities.PATH, position=0, length=SNAPSHOT_CHUNK_BYTES)
+        reply = await self._router.call(request, self._seconds, group=METADATA_GROUP)
+        return identities.decode(small_file.decode(bytes(reply["data"]), identities.PATH))
+
     def lease(self, holder: str, **options: Any) -> LogLease:
         """Internal: a lease on the logs, with the options of `LogLease`."""
         return LogLease(self._router, holder, **options)
@@ -120,7 +135,7 @@ class _GroupRecord:
             reply = await self._request(ops.LOG_ENTRIES(group=self._group, first=index + 1))
             if not reply["entries"]:
                 raise ProtocolError(f"the node sent neither entry {index + 1} nor an error")
-            for entry in _parsed(reply["entries"]):
+            for entry in parse_entries(reply["entries"]):
                 if index == stop:
                     return
                 if entry.index != index + 1 or not verify(entry, chain):
@@ -132,10 +147,11 @@ class _GroupRecord:
         reply = await self._request(
             ops.LOG_FIND(group=self._group, queue=queue, partition=partition, offset=offset)
         )
-        return next(_parsed(reply["entry"]), None)
+        return next(parse_entries(reply["entry"]), None)
 
 
-def _parsed(data: bytes) -> Iterator[Entry]:
+def parse_entries(data: bytes) -> Iterator[Entry]:
+    """Internal: the entries in `data`, not yet verified."""
     view, position = memoryview(data), 0
     while position < len(view):
         entry = parse(view, position)

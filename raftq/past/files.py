@@ -4,7 +4,7 @@ For each group, the replica with the highest commit index is read. The metadata 
 names, including those of deleted queues that a queue log still refers to.
 """
 
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -13,6 +13,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.env.clock import RealClock
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
 from raftq.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.metadata.history import KnownQueue
 from raftq.metadata.records import PastMove
 from raftq.parsing import parse_path
 from raftq.past import directory as directories
@@ -73,23 +74,44 @@ class Files:
                 f"cannot look up queue {name!r}: that needs the file 'node' and a readable group-0 "
                 "of exactly one cluster; give the directory of another node"
             )
-        named = [each for _, each in sorted(queues.items()) if each.queue.name == name]
-        if moment is not None:
-            named = [each for each in named if each.existed_at(moment)]
-        if not named:
-            when = "" if moment is None else "at that time, "
-            raise QueueNotFound(
-                f"no queue was called {name!r} {when}as far as these logs reach back"
-            )
-        known = named[-1].queue
-        count = len(known.groups) if moment is None else named[-1].partitions_at(moment)
-        self._moves[known.queue] = named[-1].history.moves
-        config = cast("ops.StoredConfig", known.config)
-        return QueueInfo(known.name, known.queue, known.groups[:count], config, count)
+        found = named_queue(queues, name, moment)
+        self._moves[found.id] = queues[found.id].history.moves
+        return found
 
     async def moves(self, queue: QueueId) -> Sequence[PastMove]:
         """Internal: the past moves of the partitions of a queue that `queue` has returned."""
         return self._moves.get(queue, ())
+
+
+def named_queue(
+    queues: Mapping[QueueId, KnownQueue], name: str, moment: Micros | None
+) -> QueueInfo:
+    """Internal: the newest queue that had this name at that time. Raises: QueueNotFound."""
+    named = [each for _, each in sorted(queues.items()) if each.queue.name == name]
+    if moment is not None:
+        named = [each for each in named if each.existed_at(moment)]
+    if not named:
+        when = "" if moment is None else "at that time, "
+        raise QueueNotFound(f"no queue was called {name!r} {when}as far as these logs reach back")
+    known = named[-1].queue
+    count = len(known.groups) if moment is None else named[-1].partitions_at(moment)
+    config = cast("ops.StoredConfig", known.config)
+    return QueueInfo(known.name, known.queue, known.groups[:count], config, count)
+
+
+def find_batch(
+    entries: Iterable[Entry], queue: QueueId, partition: Partition, offset: Offset
+) -> Entry | None:
+    """Internal: the entry with the original of a message, or else with its last imported copy."""
+    found = None
+    for entry in entries:
+        for (header, body), is_gone in zip(commands(entry), replaced(entry), strict=True):
+            stamp = stamped(header) if len(body) and not is_gone else None
+            if stamp and stamp[:2] == (queue, partition) and stamp[2] <= offset < stamp[3]:
+                if not read_stamp(header).is_imported:
+                    return entry
+                found = entry
+    return found
 
 
 class _Replica(NamedTuple):
@@ -127,15 +149,9 @@ class _Replica(NamedTuple):
             yield entry
 
     async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
-        """The original, or else the last imported copy."""
-        base, found = self.replica.base, None
-        for entry in directories.entries(self.directory, self.replica, directories.start_of(base)):
-            for (header, body), is_gone in zip(commands(entry), replaced(entry), strict=True):
-                stamp = stamped(header) if len(body) and not is_gone else None
-                if stamp and stamp[:2] == (queue, partition) and stamp[2] <= offset < stamp[3]:
-                    if not read_stamp(header).is_imported:
-                        return entry
-                    found = entry
+        base = directories.start_of(self.replica.base)
+        entries = directories.entries(self.directory, self.replica, base)
+        found = find_batch(entries, queue, partition, offset)
         return found or self._find_kept(queue, partition, offset)
 
     def _find_kept(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:

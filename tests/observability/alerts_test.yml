@@ -163,6 +163,28 @@ tests:
           - exp_labels: {severity: warning, job: raftq, queue: jobs}
             exp_annotations: {summary: The standby of jobs is over a minute behind. Check raftq mirror --standby.}
 
+  # One archiver is stuck, one has stopped, and one has caught up after a gap.
+  - interval: 1m
+    input_series:
+      - {series: 'raftq_archive_lag_seconds{job="stuck"}', values: 0+60x10}
+      - {series: 'raftq_archive_lag_seconds{job="stopped"}', values: 3 3 stale}
+      - {series: 'raftq_archive_lag_seconds{job="well"}', values: 3x10}
+      - {series: 'raftq_archive_gaps_total{job="well"}', values: 1x70}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: RaftqArchiveBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: stuck}
+            exp_annotations: &archive {summary: The log archive is over two minutes behind. Check raftq archive --follow.}
+          - exp_labels: {severity: warning, job: stopped}
+            exp_annotations: *archive
+      - eval_time: 8m
+        alertname: RaftqArchiveGap
+        exp_alerts:
+          - exp_labels: {severity: warning, job: well}
+            exp_annotations: {summary: The log archive has a new gap. Run raftq audit on it for the times.}
+      - {eval_time: 65m, alertname: RaftqArchiveGap}
+
   # Two logs without consumers. "read" has only readers; one partition of "used" has delivered before.
   - interval: 1m
     input_series:

@@ -10,9 +10,12 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from server_world import SHORT_LOGS, World
 
+from raftq.archive.metrics import ArchiveCollector
+from raftq.archive.stats import ArchiveStats
 from raftq.embedded.metrics import metrics_page
 from raftq.embedded.security_metrics import SecurityCollector
 from raftq.machine import Meta
@@ -178,6 +181,7 @@ def page():
 
 @pytest.mark.parametrize("path", [ALERTS, ROOT / "docs/operating/monitoring.md"])
 def test_every_metric_that_is_mentioned_exists(page, path):
+    page += generate_latest(ArchiveCollector(ArchiveStats(int))).decode()
     names = re.compile(r"raftq_\w+")
     assert set(names.findall(path.read_text())) - set(names.findall(page)) == set()
 

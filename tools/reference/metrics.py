@@ -9,6 +9,8 @@ from urllib.request import ProxyHandler, build_opener
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftq.archive.metrics import ArchiveCollector
+from raftq.archive.stats import ArchiveStats
 from raftq.backup.cluster import ClusterRequests
 from raftq.embedded import Node
 from raftq.federation.mirrors.metrics import MirrorCollector
@@ -78,6 +80,7 @@ def render(current: str) -> str:
         "Mirrors with --standby": StandbyCollector(
             StandbyProgress(int, {"jobs": QueueProgress()})
         ).collect(),
+        "Log archives": ArchiveCollector(ArchiveStats(int)).collect(),
     }
     return with_generated(
         current, (f"## {name}\n\n{_table(each)}" for name, each in sections.items())

@@ -183,6 +183,11 @@ def given_directory(text: str) -> Path:
     return parse_path(text)
 
 
+def given_source(text: str) -> str | Path:
+    """A `Path` would lose a slash of a URL."""
+    return text if "://" in text else given_directory(text)
+
+
 DIRECTORY: Final[dict[str, Any]] = {"parser": given_directory, "metavar": "DIRECTORY"}
 """Settings for an option that names a directory."""
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftq.cli.framework.options import FILE, JsonOption, given_directory
+from raftq.cli.framework.options import FILE, JsonOption, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import BackupOption
@@ -32,16 +32,11 @@ AllowPartialOption = Annotated[
 ]
 
 
-def _given_source(text: str) -> str | Path:
-    """A `Path` would lose a slash of a URL."""
-    return text if "://" in text else given_directory(text)
-
-
 DirectoriesArgument = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[DIR]...",
-        parser=_given_source,
+        parser=given_source,
         help="The data directories of all nodes, their parent, or the DEST of a backup.",
     ),
 ]

@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Annotated, Final, TypeVar
 
 import typer
@@ -10,10 +9,10 @@ import typer
 from raftq.cli.framework.connect import advised, connected
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
-    DIRECTORY,
     JsonOption,
     QueueArgument,
     ServerOptions,
+    given_source,
 )
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
@@ -36,19 +35,33 @@ OneSubscriptionOption = Annotated[
     str | None, typer.Option("--subscription", "-s", help="Only this subscription. Default: all.")
 ]
 DataOption = Annotated[
-    list[Path] | None,
+    list[str] | None,
     typer.Option(
         "--data",
-        **DIRECTORY,
-        help="Read this data directory instead of a cluster. Its node may be running. Repeatable.",
+        metavar="DIRECTORY",
+        parser=given_source,
+        help="Read this data directory or log archive instead of a cluster. Directories can be repeated, and their nodes may be running.",
     ),
 ]
 LIMIT: Final = 20
 
 
+def _stored(paths: list[str]) -> Source:
+    from raftq.archive.repository import find_archive  # noqa: PLC0415 - slow to import.
+    from raftq.archive.source import Archive  # noqa: PLC0415
+
+    if found := find_archive(paths):
+        return Archive(found.store)
+    if any("://" in str(each) for each in paths):
+        raise typer.BadParameter(
+            "the URL after --data is not a log archive; for a cluster use --url"
+        )
+    return Files(*paths)
+
+
 def _query(
     servers: ServerOptions,
-    data: list[Path] | None,
+    data: list[str] | None,
     query: Callable[[Source, Told], Awaitable[Result]],
 ) -> Result:
     """Run a query against a cluster or data directories. A long replay shows its progress."""
@@ -64,7 +77,7 @@ def _query(
                 progress[0].advance(done, "entries")
 
             if data:
-                return await query(Files(*data), told)
+                return await query(_stored(data), told)
             async with connected(
                 servers, lambda to: Cluster(to.url, timeout=to.timeout)
             ) as cluster:
@@ -110,6 +123,7 @@ def at(
     raftq queue at orders --time 2025-03-01T12:00:00Z
     raftq queue at orders --index 1042 --partition 0
     raftq queue at orders --time 1740830400 --data raftq-data/n1
+    raftq queue at orders --time 1740830400 --data s3://archives/raftq
     ```
     """
     if (index is None) == (time is None):

@@ -2,8 +2,7 @@
 
 import asyncio
 import signal
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
@@ -11,15 +10,13 @@ import typer
 
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.connect import cluster_logins
+from raftq.cli.framework.metrics_port import MetricsOption, serving_metrics
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions
 from raftq.cli.framework.output import print_json, print_note, print_result, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.standby import follow
-from raftq.embedded.address import parse_address
 from raftq.env import loop
-from raftq.env.descriptors import open_file_limit
-from raftq.env.network import RealNetwork
 from raftq.env.signals import stop_on_signal, survive_hangup
 from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument
@@ -28,8 +25,6 @@ from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import HoldStatus, list_holds, remove_hold
 from raftq.federation.mirrors.mirror import Mirror, MirrorStats, unknown_hold
 from raftq.federation.receiving import race
-from raftq.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse
-from raftq.pending import small_port_limit
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
@@ -51,9 +46,6 @@ _Hold = Annotated[
 ]
 _Standby = Annotated[
     bool, typer.Option("--standby", help="Follow acks too, and deliver nothing until promoted.")
-]
-_Metrics = Annotated[
-    str | None, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics here.")
 ]
 
 
@@ -84,7 +76,7 @@ def mirror(
     to: _Target = None,
     source: _Source = None,
     target_queue: _TargetQueue = None,
-    metrics: _Metrics = None,
+    metrics: MetricsOption = None,
     once: Annotated[bool, typer.Option("--once", help="Stop at the present end.")] = False,
     audit: Annotated[bool, typer.Option("--audit", help="Compare both sides with Spark.")] = False,
     remove: Annotated[bool, typer.Option("--remove", help="End a stopped mirror.")] = False,
@@ -169,7 +161,9 @@ async def _copy(
 ) -> None:
     async with sides[0].client() as reader, sides[1].client() as writer:
         job = Mirror(reader, writer, queue, target_queue, allow_gaps=allow_gaps)
-        async with _serving(metrics, _collector(queue, job.stats)) if metrics else nullcontext():
+        async with (
+            serving_metrics(metrics, _collector(queue, job.stats)) if metrics else nullcontext()
+        ):
             await _run(job, queue, once=once, as_json=as_json)
         await writer.close(flush=False)  # The next run resumes after what was stored.
 
@@ -188,7 +182,9 @@ async def _follow(
 
     async with sides[0].client() as reader, sides[1].client() as writer:
         job = StandbyMirror(reader, writer, patterns, target_queue)
-        async with _serving(metrics, StandbyCollector(job.progress)) if metrics else nullcontext():
+        async with (
+            serving_metrics(metrics, StandbyCollector(job.progress)) if metrics else nullcontext()
+        ):
             await follow(job, patterns, once=once, as_json=as_json)
 
 
@@ -258,25 +254,6 @@ def _collector(queue: str, stats: MirrorStats) -> "Collector":
     from raftq.federation.mirrors.metrics import MirrorCollector  # noqa: PLC0415
 
     return MirrorCollector(queue, stats)
-
-
-@asynccontextmanager
-async def _serving(listen: str, collector: "Collector") -> AsyncIterator[None]:
-    from prometheus_client import CollectorRegistry, generate_latest  # noqa: PLC0415
-
-    registry, address = CollectorRegistry(), parse_address(listen)
-    registry.register(collector)
-    pages = dict.fromkeys(
-        ("/metrics", "/"), lambda: HttpResponse(200, METRICS_TYPE, generate_latest(registry))
-    )
-    port = AdminPort(pages, small_port_limit(open_file_limit()))
-    listener = await RealNetwork().listen(address.host, address.port, port)
-    print_note(f"metrics at http://{address._replace(port=listener.address[1])}/metrics")
-    try:
-        yield
-    finally:
-        listener.close()
-        port.close()
 
 
 def _audit(

@@ -20,6 +20,7 @@ from raftq.wire import operations as ops
 _OF_PARTITION: Final = (
     Cancel | Purge | PurgeDead | Redrive | SetCursor | SetHold | Subscribe | Sweep | Unsubscribe
 )
+_OF_ANY_LOG: Final = {each.name for each in (ops.LOG_EXTENT, ops.LOG_ENTRIES, ops.LOG_SNAPSHOT)}
 
 
 def route(call: ServerCall, operation: ops.AnyOperation, fields: Mapping[str, Any]) -> None:
@@ -28,7 +29,7 @@ def route(call: ServerCall, operation: ops.AnyOperation, fields: Mapping[str, An
     if rule is not None:
         # The executor may be too old to know the operation, so this cannot be left to it.
         _check_members(call.context, rule, unknown_level=rule.level)
-    if executor == "metadata leader":
+    if executor == "metadata leader" or (operation.name in _OF_ANY_LOG and not fields["group"]):
         call.lead(METADATA_GROUP)
     elif executor == "group leader":
         call.lead(call.router.queue_group(fields["group"]))

@@ -2,6 +2,7 @@
 
 import errno
 from collections.abc import Sequence
+from zlib import crc32
 
 
 class MemoryStore:
@@ -18,6 +19,9 @@ class MemoryStore:
 
     def sizes(self, folder: str) -> dict[str, int]:
         return {name: len(self.files[f"{folder}/{name}"]) for name in self.names(folder)}
+
+    def versions(self, folder: str) -> dict[str, str]:
+        return {name: str(crc32(self.files[f"{folder}/{name}"])) for name in self.names(folder)}
 
     def names(self, folder: str) -> list[str]:
         prefix = f"{folder}/"

@@ -24,7 +24,8 @@ class LogExtent(TypedDict):
 
 LOG_EXTENT = Operation("log_extent", GroupRequest, LogExtent, "audit", "group leader")
 """A replay can start after any of `starts`, which are snapshots or index 0 for the empty state. `last`
-is the last index; `since` and `until` bound the available log times."""
+is the last index; `since` and `until` bound the available log times. This operation, `log_entries` and
+`log_snapshot` also serve group 0."""
 
 GetEntries = TypedDict("GetEntries", {"group": GroupNumber, "first": Positive})
 Entries = TypedDict("Entries", {"entries": bytes})
