@@ -133,7 +133,7 @@ class LedgerWriter:
 class LedgerReader:
     """Iterates over the rows of a ledger; its attributes are complete afterwards."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: str | Path) -> None:
         self.path = path
         self.clusters: set[str] = set()
         self.has_gaps = False
@@ -143,13 +143,24 @@ class LedgerReader:
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         """Raises: Corrupted, OSError."""
-        lines = self._lines()
-        start, first = next(lines, (1, ""))
-        if not _is_header(_parse(first)):
+        with Path(self.path).open("rb") as raw:
+            encoding = detect_encoding(raw.peek(4)) or "utf-8"
+            with TextIOWrapper(raw, encoding=encoding, errors="replace") as file:
+                yield from self.rows(enumerate(file, 1), is_start=True)
+
+    def rows(
+        self, numbered: Iterable[tuple[int, str]], *, is_start: bool
+    ) -> Iterator[dict[str, Any]]:
+        """The rows in part of a ledger. The lines that follow that part have the number 0."""
+        lines = ((n, text) for n, line in numbered if (text := line.lstrip("\ufeff").lstrip()))
+        start, first = next(lines, (int(is_start), ""))
+        if is_start and not _is_header(_parse(first)):
             raise Corrupted(
                 f"{self.path} is not a ledger: its first line (line {start}) does not say {FORMAT!r}"
             )
         for (number, line), (_, following) in pairwise(chain([(start, first)], lines, [(0, "")])):
+            if not number:
+                return
             value = _parse(line)
             if value is None:
                 ends_run = not line.endswith("\n") or _is_header(_parse(following))
@@ -163,14 +174,6 @@ class LedgerReader:
             else:
                 self.has_gaps |= bool(value.get("dropped"))
                 self.clusters |= {str(value.get("cluster") or "").lower()} - {""}
-
-    def _lines(self) -> Iterator[tuple[int, str]]:
-        with self.path.open("rb") as raw:
-            encoding = detect_encoding(raw.peek(4)) or "utf-8"
-            with TextIOWrapper(raw, encoding=encoding, errors="replace") as file:
-                for number, line in enumerate(file, 1):
-                    if text := line.lstrip("\ufeff").lstrip():
-                        yield number, text
 
 
 def _parse(line: str) -> dict[str, Any] | None:

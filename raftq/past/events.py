@@ -3,6 +3,7 @@
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final, NamedTuple
 
 from raftq.batch import PUBLISH, read_stamp
@@ -81,22 +82,26 @@ def events_of_steps(
     Raises: Corrupted; AssertionError for a command that no leader could have admitted.
     """
     machine, guests = replay.machine, Guests()
-    for event in _events(replay, steps):
+    for event in chain(open_deliveries(replay), changes(machine, steps)):
         shown = event.session and guests.shown(machine, event.session)
         yield event if shown == event.session else event._replace(session=shown)
 
 
-def _events(replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> Iterator[LogEvent]:
+def open_deliveries(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
     machine = replay.machine
     for queue, partition, _ in machine.partitions():
         start = LogEvent("delivered", queue, partition, 0, 0, replay.index, 0)
         yield from _in_flight(start, machine.standings(queue, partition, Offset(0), EVERYTHING))
+
+
+def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[LogEvent]:
+    """The events of the steps. A guest session has the number that it has in this group."""
     journal, transitions = machine.keep_journal(), Transitions(machine)
     times, members = _PublishTimes(), range(0)
     for step in steps:
         index, _, log_time, position = step.meta
         kind = step.header[0] if step.header else 0
-        changes = _published(step) + journal
+        found = _published(step) + journal
         journal.clear()
         if not position:
             members = range(0)
@@ -104,12 +109,12 @@ def _events(replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> It
             commit = decode(step.header)
             assert isinstance(commit, Commit)
             members = range(position, position + 1 + len(commit.stamps))
-            changes = _declared(commit) + changes
-        elif kind == PUBLISH and not changes:
+            found = _declared(commit) + found
+        elif kind == PUBLISH and not found:
             times.imported(step.header)
         elif (moved := transitions.after(step)) and moved.command.action != FENCE:
             yield from _arrived(moved.partition, step)
-        for change in changes:
+        for change in found:
             timed_out = kind == layout.TICK and change.kind == "interrupted"
             event = LogEvent(
                 "expired" if timed_out else _RENAMED.get(change.kind, change.kind),
@@ -213,7 +218,8 @@ class _PublishTimes:
         at = bisect_right(offsets, start)
         while start < end:
             stop = min(offsets[at], end) if at < len(offsets) else end
-            yield event._replace(
-                offset=start, count=stop - start, published_at=times[at - 1] or None
+            # `_replace` takes three times as long.
+            yield LogEvent(
+                *event[:3], start, stop - start, *event[5:12], times[at - 1] or None, event[13]
             )
             start, at = stop, at + 1

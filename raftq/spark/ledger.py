@@ -1,94 +1,246 @@
-"""Loads client ledgers, JSON lines or Parquet, into one Arrow table on the driver."""
+"""Reads client ledgers, JSON lines or Parquet, in *splits* that are small enough for one task."""
 
+import weakref
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 
 import pyarrow as pa
 from pyarrow import parquet
 
 from raftq.client.ledger import LedgerReader
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.parsing import parse_path
+from raftq.limits import MIB
 from raftq.past.coverage import Coverage
+from raftq.spark.ledger_files import LedgerFile, find_files
+
+SPLIT_BYTES: Final = 16 * MIB
+SPLIT_ROWS: Final = 1 << 17
 
 _REQUIRED: Final = ("queue", "partition", "base_offset", "count", "index", "chain")
 _OPTIONAL: Final = {"group": -1, "digest": None, "producer": 0, "epoch": 0, "sequence": 0}
-_SCHEMA: Final = pa.schema(
-    [(name, pa.binary() if name == "chain" else pa.int64()) for name in (*_REQUIRED, *_OPTIONAL)]
-)
-_ROWS_AT_ONCE: Final = 50_000
+_NAMES: Final = (*_REQUIRED, *_OPTIONAL)
+_ROWS_AT_ONCE: Final = 8192
 
 
-class Ledgers(NamedTuple):
-    """The rows of all ledgers, and their readers, which know of gaps and torn lines."""
+class Row(NamedTuple):
+    """One receipt. Unsigned 64-bit values are signed here."""
 
-    rows: pa.Table
-    readers: list[LedgerReader]
+    queue: int
+    partition: int
+    offset: int
+    count: int  # type: ignore[assignment]  # Shadows tuple.count.
+    index: int  # type: ignore[assignment]  # Shadows tuple.index.
+    chain: bytes
+    group: int
+    digest: int | None
+    producer: int
+    epoch: int
+    sequence: int
+
+
+@dataclass
+class Survey:
+    """What some splits hold, apart from their rows."""
+
+    rows: int = 0
+    lines: int = 0
+    clusters: set[str] = field(default_factory=set)
+    has_gaps: bool = False
+    torn_lines: list[int] = field(default_factory=list)
+    offsets: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
+    """From the lowest to after the highest, by queue and partition."""
+    groups: set[tuple[int, int, int]] = field(default_factory=set)
+    """Each queue, partition and group that a row names."""
+    producers: set[int] = field(default_factory=set)
+    queues: dict[int, bool] = field(default_factory=dict)
+    """Whether any row of the queue names its producer."""
+
+    def speaks_for(self, queue: int, producer: int | None) -> bool:
+        """Ledgers that name no producer of a queue stand for all."""
+        return producer in self.producers or self.queues.get(queue) is False
+
+    def add(self, row: Row) -> None:
+        self.rows += 1
+        self._widen(row[:2], row.offset, row.offset + row.count)
+        self.groups.add((row.queue, row.partition, row.group))
+        self.queues[row.queue] = bool(row.producer or self.queues.get(row.queue))
+        if row.producer:
+            self.producers.add(row.producer)
+
+    def _widen(self, key: tuple[int, int], start: int, stop: int) -> None:
+        low, high = self.offsets.get(key, (start, stop))
+        self.offsets[key] = min(low, start), max(high, stop)
+
+    def append(self, later: "Survey") -> None:
+        self.torn_lines += [self.lines + number for number in later.torn_lines]
+        self.rows += later.rows
+        self.lines += later.lines
+        self.clusters |= later.clusters
+        self.has_gaps |= later.has_gaps
+        self.groups |= later.groups
+        self.producers |= later.producers
+        for key, span in later.offsets.items():
+            self._widen(key, *span)
+        for queue, is_named in later.queues.items():
+            self.queues[queue] = is_named or self.queues.get(queue, False)
+
+
+class Split(NamedTuple):
+    """The lines that begin in a range of bytes, or a range of Parquet rows."""
+
+    file: LedgerFile
+    start: int
+    stop: int
+    lines_before: int = 0
+    rows_before: int = 0
+
+    def rows(self, survey: Survey) -> Iterator[Row]:
+        """Fills `survey`, which must be new. Raises: InvalidArgument."""
+        with _reading(self.file.name), self.file.open() as file:
+            source = self._parquet(file) if self.file.is_parquet else self._json(file, survey)
+            for number, fields in enumerate(source, self.rows_before + 1):
+                row = _row(fields, number, self.file.name)
+                survey.add(row)
+                yield row
+
+    def _parquet(self, file: IO[bytes]) -> Iterator[dict[str, Any]]:
+        table, end = parquet.ParquetFile(file, buffer_size=MIB, pre_buffer=False), 0
+        for group in range(table.num_row_groups):
+            at, end = end, end + table.metadata.row_group(group).num_rows
+            if end <= self.start:
+                continue
+            for batch in table.iter_batches(_ROWS_AT_ONCE, [group], use_threads=False):
+                yield from batch[max(self.start - at, 0) : self.stop - at].to_pylist()
+                if (at := at + len(batch)) >= self.stop:
+                    return
+
+    def _json(self, file: IO[bytes], survey: Survey) -> Iterator[dict[str, Any]]:
+        reader = LedgerReader(self.file.name)
+        yield from reader.rows(self._lines(file, survey), is_start=not self.start)
+        survey.clusters, survey.has_gaps = reader.clusters, reader.has_gaps
+        survey.torn_lines = [number - self.lines_before for number in reader.torn_lines]
+
+    def _lines(self, file: IO[bytes], survey: Survey) -> Iterator[tuple[int, str]]:
+        position = file.seek(self.start - 1) + len(file.readline()) if self.start else 0
+        while line := file.readline(max(self.file.size - position, 0)):
+            is_own = position < self.stop
+            survey.lines += is_own
+            yield self.lines_before + survey.lines if is_own else 0, line.decode(errors="replace")
+            position += len(line)
+
+
+@contextmanager
+def _reading(name: object) -> Iterator[None]:
+    try:
+        yield
+    except Corrupted as error:
+        raise InvalidArgument(str(error)) from error
+    except (OSError, pa.ArrowInvalid) as error:
+        raise InvalidArgument(f"the ledger {name} cannot be read: {error}") from error
+
+
+class Ledgers:
+    """The splits of all ledgers, and a survey of those that have been read."""
+
+    def __init__(self) -> None:
+        self.splits: list[Split] = []
+        self.survey = Survey()
+        self._surveys: dict[str, Survey] = {}
+        self._included = 0
+        self._copies: list[IO[str]] = []
+        weakref.finalize(self, _close, self._copies)
+
+    def add(self, path: str | Path) -> None:
+        """Reads only as far as the first row. Raises: InvalidArgument."""
+        with _reading(path):
+            for file in find_files(path, self._copies):
+                if file.name not in self._surveys:
+                    splits = _splits(file)
+                    next(splits[0].rows(Survey()), None)
+                    self.splits += splits
+                    self._surveys[file.name] = Survey()
+
+    def numbered(self, split: Split) -> Split:
+        """The next split, such that its errors count lines and rows from the start of its file."""
+        before = self._surveys[split.file.name]
+        return split._replace(lines_before=before.lines, rows_before=before.rows)
+
+    def include(self, split: Split, survey: Survey) -> None:
+        """Record that the next split has been read."""
+        self._surveys[split.file.name].append(survey)
+        self.survey.append(survey)
+        self._included += 1
+
+    def rows(self) -> Iterator[Row]:
+        """Read the remaining splits in this process. Raises: InvalidArgument."""
+        for split in self.splits[self._included :]:
+            survey = Survey()
+            yield from self.numbered(split).rows(survey)
+            self.include(split, survey)
 
     def coverage(self, cluster_ids: tuple[int, ...], source: str = "the logs") -> Coverage:
         """Ledgers of another cluster, unfinished lines, and the absence of any row."""
+        for _ in self.rows():
+            pass
         known = [f"{cluster:032x}" for cluster in cluster_ids]
         conflicts = [
-            f"mixed clusters: the ledger {reader.path} is from cluster {cluster}, {source} from "
+            f"mixed clusters: the ledger {name} is from cluster {cluster}, {source} from "
             f"cluster {known[0]}"
-            for reader in self.readers
-            for cluster in sorted(reader.clusters)
+            for name, survey in self._surveys.items()
+            for cluster in sorted(survey.clusters)
             if known and cluster.zfill(32) not in known
         ]
         notes = [
-            f"line {number} of the ledger {reader.path} is cut off and was skipped"
-            for reader in self.readers
-            for number in reader.torn_lines
+            f"line {number} of the ledger {name} is cut off and was skipped"
+            for name, survey in self._surveys.items()
+            for number in survey.torn_lines
         ]
-        if not self.rows.num_rows:
+        if not self.survey.rows:
             notes.append("the ledger has no rows, so no acknowledgement was checked")
         missing = [
-            f"the ledger {reader.path} lacks rows that its client could not write"
-            for reader in self.readers
-            if reader.has_gaps
+            f"the ledger {name} lacks rows that its client could not write"
+            for name, survey in self._surveys.items()
+            if survey.has_gaps
         ]
         return Coverage(tuple(missing), tuple(conflicts), tuple(notes))
 
 
-def read_ledger(path: str | Path) -> pa.Table:
-    """The rows of one ledger. Raises: InvalidArgument."""
-    return read_ledgers([path]).rows
+def _close(files: Iterable[IO[str]]) -> None:
+    for file in files:
+        file.close()
 
 
 def read_ledgers(paths: Iterable[str | Path]) -> Ledgers:
-    """Raises: InvalidArgument when a file cannot be read or holds anything but ledger rows."""
-    readers = [LedgerReader(parse_path(path)) for path in paths]
-    batches = [batch for reader in readers for batch in _batches(reader)]
-    return Ledgers(pa.Table.from_batches(batches, _SCHEMA), readers)
+    """Plan to read the ledgers as they are now. Raises: InvalidArgument if one is no ledger."""
+    ledgers = Ledgers()
+    for path in paths:
+        ledgers.add(path)
+    return ledgers
 
 
-def _batches(reader: LedgerReader) -> Iterator[pa.RecordBatch]:
-    path = reader.path
-    try:
-        source = (
-            parquet.read_table(path).to_pylist() if path.suffix.lower() == ".parquet" else reader
-        )
-        rows = (_row(fields, number, path) for number, fields in enumerate(source, 1))
-        while some := list(islice(rows, _ROWS_AT_ONCE)):
-            yield pa.RecordBatch.from_pylist(some, _SCHEMA)
-    except Corrupted as error:
-        raise InvalidArgument(str(error)) from error
-    except (OSError, pa.ArrowInvalid) as error:
-        raise InvalidArgument(f"the ledger {path} cannot be read: {error}") from error
+def _splits(file: LedgerFile) -> list[Split]:
+    size, step = file.size, SPLIT_BYTES
+    if file.is_parquet:
+        with file.open() as opened:
+            size, step = parquet.read_metadata(opened).num_rows, SPLIT_ROWS
+    return [Split(file, start, start + step) for start in range(0, size or 1, step)]
 
 
-def _row(fields: dict[str, Any], number: int, path: Path) -> dict[str, Any]:
-    row = {}
-    for name in (*_REQUIRED, *_OPTIONAL):
+def _row(fields: dict[str, Any], number: int, path: str) -> Row:
+    values = []
+    for name in _NAMES:
+        value = fields.get(name)
+        is_plain = type(value) is int and 0 <= value < 1 << 62 and name != "chain"
         try:
-            row[name] = _value(name, fields.get(name))
+            values.append(value if is_plain else _value(name, value))
         except (TypeError, ValueError) as error:
             raise InvalidArgument(
-                f"row {number} of the ledger {path} has no valid {name!r}: {fields.get(name)!r:.60}"
+                f"row {number} of the ledger {path} has no valid {name!r}: {value!r:.60}"
             ) from error
-    return row
+    return Row._make(values)
 
 
 def _value(name: str, value: Any) -> int | bytes | None:

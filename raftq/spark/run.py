@@ -1,14 +1,13 @@
 """`audit`: what `raftq audit` does, from Python.
 
-Log headers are read once and cached; most audits are queries on them. The others replay logs in
-tasks. Message bodies never enter the JVM. With a local master, small local logs are read in this
-process, because starting Spark's Python workers would take longer than the reading.
+Spark tasks check the intervals of the logs and read the ledgers. Message bodies never enter the JVM.
+With a local master, small local logs are scanned in this process while Spark starts.
 """
 
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
@@ -90,6 +89,7 @@ def audit(
     Raises: InvalidArgument, SparkUnavailableError, SparkQueryError, OSError; with `url`, what a
     client raises; Busy when a node stops or compacts a file during the audit.
     """
+    memory = "1g" if is_local(master) else None
     if ledger is None and only and "acknowledged" in _names(only):
         raise InvalidArgument(
             "the audit 'acknowledged' needs a ledger; a client writes one with ledger=PATH"
@@ -99,17 +99,17 @@ def audit(
         if saved.size < _SMALL_BACKUP_BYTES and is_local(master):
             return _run_backup(saved, IN_PROCESS, progress, allow_partial=allow_partial)
         progress("starting Spark", 0, 2)
-        with session(app_name="raftq audit", master=master, memory="1g", short_job=True) as spark:
+        with session(app_name="raftq audit", master=master, memory=memory, short_job=True) as spark:
             return _run_backup(saved, Tasks(spark), progress, allow_partial=allow_partial)
     request = _prepare(directories, url, tls_ca, ledger, only)
     local = [node.directory for node in request.nodes if isinstance(node.directory, Path)]
     is_small = sum(map(_stored_bytes, local)) < _SMALL_BYTES
     progress("starting Spark", 0, len(request.chosen) + 2)
-    with ThreadPoolExecutor(1) as pool:
+    with _leased(request), ThreadPoolExecutor(1) as pool:
         read_here = local and is_small and is_local(master)
         early = pool.submit(read_logs, request.nodes, IN_PROCESS) if read_here else None
         with session(
-            app_name="raftq audit", master=master, memory="1g", short_job=is_small
+            app_name="raftq audit", master=master, memory=memory, short_job=is_small
         ) as spark:
             logs = early.result() if early else None
             report = _run(
@@ -139,10 +139,17 @@ def audit_with(
     if saved := _prepare_backup(directories, url, backup, only, *claims):
         return _run_backup(saved, Tasks(spark), progress, allow_partial=allow_partial)
     request = _prepare(directories, url, tls_ca, ledger, only)
-    report = _run(
-        spark, request, logs, machine_entries_max, progress, is_complete=ledger_is_complete
-    )
+    with _leased(request):
+        report = _run(
+            spark, request, logs, machine_entries_max, progress, is_complete=ledger_is_complete
+        )
     return replace(report, allow_partial=allow_partial)
+
+
+def _leased(request: _Request) -> AbstractContextManager[object]:
+    from raftq.spark.files.remote import leased  # noqa: PLC0415 - optional dependencies.
+
+    return leased(request.nodes)
 
 
 def _stored_bytes(directory: Path) -> int:
@@ -227,7 +234,7 @@ def _prepare(
     from raftq.spark.ledger import read_ledgers  # noqa: PLC0415
     from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
 
-    # Ledgers are read before logs, so that a running client's newest rows are in the logs too.
+    # Ledgers are measured first, so that a running client's newest rows are in the logs too.
     ledgers = None if ledger is None else read_ledgers(_listed(ledger))
     if url:
         connection = Connection.resolve(url, tls_ca=tls_ca, encryption_keys={})
@@ -246,7 +253,7 @@ def _run(
     *,
     is_complete: bool,
 ) -> AuditReport:
-    from raftq.spark.audits.runner import audit_runner  # noqa: PLC0415 - optional dependencies.
+    from raftq.spark.audits.runner import AuditOptions, AuditRunner  # noqa: PLC0415 - optional dependencies.
 
     sources, nodes, ledgers, chosen, begun = request
     steps = len(chosen) + 2
@@ -254,27 +261,17 @@ def _run(
     tasks = IN_PROCESS if logs and logs.entries <= _SMALL_ENTRIES else Tasks(spark)
     logs = logs or read_logs(nodes, tasks)
     planned, evidence = logs
-    summaries = []
-    with audit_runner(
-        spark,
-        tasks,
-        logs,
-        ledgers.rows if ledgers else None,
-        machine_entries_max=machine_entries_max,
-        is_complete=is_complete,
-    ) as runner:
-        messages, copies = runner.count_messages()
-        for done, (name, wait) in enumerate(runner.start(chosen).items(), 2):
-            progress(name, done, steps)
-            summaries.append(wait())
+    options = AuditOptions(chosen, ledgers, is_complete, machine_entries_max)
+    runner = AuditRunner(logs, options, Tasks(spark), tasks)
+    summaries = list(runner.run(lambda name: progress(name, chosen.index(name) + 2, steps)))
     progress("done", steps, steps)
     coverage = evidence.coverage
     return AuditReport(
         directories=sources,
         nodes=tuple(sorted({one.node for one in planned})),
         groups=len({one.group for one in planned}),
-        messages=messages,
-        copies=copies,
+        messages=runner.messages,
+        copies=runner.copies,
         seconds=time.monotonic() - begun,
         audits=tuple(summaries),
         history=tuple(found.to_map() for found in runner.history.beginnings),

@@ -12,6 +12,7 @@ Rule 3. Repaired entries are read from the patches that join the log, as on a ru
 Rule 4. There is no `env.Disk` here: a directory is a list of names and a function that opens one.
 """
 
+from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -23,9 +24,10 @@ from raftq.raft.entry import (
     ENTRY_HEADER_BYTES,
     GENESIS,
     HEADER,
-    Entry,
     parse,
-    verify,
+)
+from raftq.raft.entry import (
+    Entry as Entry,  # noqa: PLC0414
 )
 from raftq.raft.entry import (
     commands as commands,  # noqa: PLC0414 - re-exported, so that readers need not import raft.
@@ -35,6 +37,9 @@ from raftq.raft.entry import (
 )
 from raftq.raft.entry import (
     replaced as replaced,  # noqa: PLC0414
+)
+from raftq.raft.entry import (
+    verify as verify,  # noqa: PLC0414
 )
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage import small_file
@@ -133,6 +138,10 @@ class FoundEntry(NamedTuple):
     """Whether its chain follows from its predecessor. If not, one of the two is corrupted."""
 
 
+_RANGE_UNITS = 8192
+"""A range is read from its start, so this limits the search for an entry."""
+
+
 class _ByteRange(NamedTuple):
     segment: int
     start: int
@@ -144,25 +153,28 @@ class _Collector(UnitReplay):
 
     def __init__(self, horizon: Horizon | None) -> None:
         super().__init__(horizon)
-        self._units: list[_ByteRange] = []
+        self._units = array("q")
+        """The fields of a `_ByteRange` for each unit."""
 
     def accept(self, segment: int, header: UnitHeader, body: bytes) -> None:
         super().accept(segment, header, body)
-        self._units.append(_ByteRange(segment, header.position, header.end))
+        self._units.extend((segment, header.position, header.end))
 
     def live(self) -> list[_ByteRange]:
         """The live parts of the units, joined across the empty units that an idle log writes."""
         merged: list[_ByteRange] = []
         joins_at = (0, 0)
-        for unit in self._units:
+        fields, joined = iter(self._units), 0
+        for unit in map(_ByteRange, fields, fields, fields):
             is_adjacent = (unit.segment, unit.start) == joins_at
             stop = _live_stop(unit, self.contents)
             if stop == unit.start:
                 if is_adjacent and unit.stop - unit.start == UNIT_HEADER_BYTES:
                     joins_at = (unit.segment, unit.stop)
                 continue
-            if is_adjacent:
-                merged[-1] = merged[-1]._replace(stop=stop)
+            joined = (joined + 1) % _RANGE_UNITS if is_adjacent else 0
+            if joined:
+                merged[-1] = _ByteRange(unit.segment, merged[-1].start, stop)
             else:
                 merged.append(unit._replace(stop=stop))
             joins_at = (unit.segment, stop)
@@ -408,10 +420,11 @@ def _snapshots(
     return tuple(found)
 
 
-def entries_in(file: OfflineFile, live: LiveRange) -> Iterator[FoundEntry]:
+def entries_in(file: OfflineFile, live: LiveRange, first: int = 0) -> Iterator[FoundEntry]:
     """The entries of a live range, in order, each with whether its chain verifies.
 
-    A corrupted unit is skipped, and the entry after it has `proved` False.
+    A corrupted unit is skipped, and the entry after it has `proved` False. So are the units that end
+    before the index `first`.
     """
     if live.segment >= PATCH:
         yield from _entries_of_patch(file, live)
@@ -419,7 +432,7 @@ def entries_in(file: OfflineFile, live: LiveRange) -> Iterator[FoundEntry]:
     seed = seed_of(live.incarnation, live.segment)
     previous = live.previous_chain
     for header, body in Scanner(file, seed, start=live.start, stop=live.stop, partial=True):
-        if body is None:
+        if body is None or header.last_index < first:
             previous = None
             continue
         view = memoryview(body)

@@ -5,20 +5,13 @@ import asyncio
 import pyarrow as pa
 
 from raftq.past.files import Files
-from raftq.past.inventory import data_directories, local_nodes
 from raftq.past.lives import history
-from raftq.spark.audits import lifecycle
-from raftq.spark.audits import moves as moves_audit
-from raftq.spark.audits.history import read_history
-from raftq.spark.audits.scanned_logs import read_logs
-from raftq.spark.logs.copies import find_copies
-from raftq.spark.logs.plan import by_group
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import log_files
 from raftq.spark.pipeline.recordings.recording import Cursor
+from raftq.spark.run import audit_with
 from raftq.spark.source import RaftqDataSource
 from raftq.spark.tables import arrow_schema, schema_of
-from raftq.spark.tasks import IN_PROCESS
 
 
 def save(world, root):
@@ -67,11 +60,7 @@ def life(root, offset, name="q"):
 
 
 def audited(root):
-    """The violations of the audits that need no Spark, and the figures of `moves`."""
-    planned, evidence = read_logs(local_nodes(data_directories([root])), IN_PROCESS)
-    copies = find_copies(planned, evidence.catalog, with_digests=True)
-    found, _, figures = moves_audit.moves(planned, copies, evidence.catalog)
-    found += read_history(planned).findings
-    for group, members in by_group(planned).items():
-        found += lifecycle.audit_group(members).findings if group else []
-    return [each for each in found if not each.is_note], figures
+    """The violations of all audits but `machine`, and the figures of `moves`."""
+    audits = {each.name: each for each in audit_with(None, root, machine_entries_max=0).audits}
+    found = [each for audit in audits.values() for each in audit.findings if not each.is_note]
+    return found, audits["moves"].figures

@@ -133,7 +133,7 @@ def violations(report):
     return [each for one in report.audits for each in one.findings if not each.is_note]
 
 
-def test_an_audit_reports_only_the_lost_and_altered_messages(root, spark):
+def test_an_audit_reports_only_the_lost_and_altered_messages(root):
     for directory in root.glob("n*/group-2"):
         LOSSES["all"](directory)
     rewrite(root / "n2/group-1", alter)
@@ -141,10 +141,10 @@ def test_an_audit_reports_only_the_lost_and_altered_messages(root, spark):
     [each for each in lines if each.get("bytes") == len(EVENTS[0])][31]["digest"] ^= 1
     (root / "ledger").write_text("".join(json.dumps(each) + "\n" for each in lines))
     only = ["offsets", "replicas", "acknowledged"]
-    report = audit_with(spark, root, ledger=root / "ledger", ledger_is_complete=True, only=only)
+    report = audit_with(None, root, ledger=root / "ledger", ledger_is_complete=True, only=only)
     figures = report.audits[-1].figures
     assert figures["present"] == figures["bodies_compared"] >= len(EVENTS) - 1
-    assert figures["released"] > 50
+    assert figures["unchecked"] > 50
     assert sorted((each.audit, each.group, each.offset) for each in violations(report)) == [
         ("acknowledged", 1, 31),
         ("acknowledged", 2, 0),

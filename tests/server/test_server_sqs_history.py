@@ -35,9 +35,7 @@ def test_a_history_shows_old_handles_and_dead_lettering_by_a_receive(data):
 
 def test_the_audit_of_deliveries_passes(data):
     pytest.importorskip("pyspark", reason="pyspark is not installed")
-    from raftq.spark.audits.lifecycle import audit_group
-    from raftq.spark.logs.plan import plan
+    from raftq.spark.run import audit_with
 
-    outcome = audit_group([each for each in plan([data]) if each.group == 1])
-    assert outcome.findings == []
-    assert outcome.checked["deliveries"] == outcome.checked["settled"] == 3
+    audits = audit_with(None, data, only=["deliveries", "settled"]).audits
+    assert [(each.checked, each.findings) for each in audits] == [(3, ()), (3, ())]

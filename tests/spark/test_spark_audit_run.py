@@ -7,10 +7,10 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from pyspark.sql import functions as F  # noqa: N812
+from spark_audits import scanned
 from spark_replicas import QUEUE, Author, flip, segments, write_cluster, write_replica
 
 from raftq.errors import InvalidArgument
-from raftq.past.inventory import data_directories, local_nodes
 from raftq.past.verify import read_directory
 from raftq.queue import commands
 from raftq.queue.config import QueueConfig
@@ -18,14 +18,12 @@ from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Command
 from raftq.spark import run
 from raftq.spark.audits import machine as machine_audit
-from raftq.spark.audits import runner
+from raftq.spark.audits import tally
 from raftq.spark.audits.machine import machine
-from raftq.spark.audits.scanned_logs import read_logs
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.plan import plan
 from raftq.spark.run import audit_with
 from raftq.spark.source import FORMAT, read_table, register
-from raftq.spark.tasks import IN_PROCESS
 
 
 def build_author(entries=30):
@@ -40,10 +38,6 @@ def build_author(entries=30):
         )
     author.add(Command(commands.encode_tick()))
     return author
-
-
-def scanned(root):
-    return read_logs(local_nodes(data_directories([root])), IN_PROCESS)
 
 
 def ledger_of(author, path):
@@ -69,7 +63,10 @@ def test_machines_of_all_replicas_come_to_the_same_state(cluster):
     answer = machine(plan([cluster]), entries_max=1_000, every=10)
     assert (answer.findings, answer.checked, answer.compared) == ([], 3 * 33, 4)
     answer = machine(plan([cluster]), entries_max=7, every=10)
-    assert (answer.findings, answer.checked, answer.compared) == ([], 21, 1)
+    assert answer[1:] == (21, 1, 7, 26)
+    assert [(each.is_note, each.detail[:27]) for each in answer.findings] == [
+        (True, "covers entries 1 to 7 of 33")
+    ]
 
 
 def test_a_replayed_digest_is_that_of_the_machine(cluster):
@@ -143,10 +140,8 @@ def test_spark_reads_what_the_reader_gives(spark, cluster):
 
 
 def test_the_whole_audit_fails_with_the_place_of_what_is_wrong(spark, tmp_path, monkeypatch):
-    """One missing acknowledgement, one producer's key out of order; found through headers that were
-    read without Spark, and messages that Spark read. Findings are cut, not their count.
-    """
-    monkeypatch.setattr(runner, "FINDINGS_MAX", 2)
+    """One missing acknowledgement, one producer's key out of order. Findings are cut, not their count."""
+    monkeypatch.setattr(tally, "FINDINGS_MAX", 2)
     author = build_author(5)
     for sequence in (90, 80, 70, 60):
         author.publish({"bodies": [b"m"], "keys": [b"k"], "producer": 6, "sequence": sequence})
@@ -169,10 +164,10 @@ def test_the_whole_audit_fails_with_the_place_of_what_is_wrong(spark, tmp_path, 
     assert (order.violations, len(order.findings)) == (3, 2)
 
 
-def test_what_was_not_asked_is_said(spark, cluster):
+def test_what_was_not_asked_is_said(cluster):
     only = ["machine", "acknowledged"]
     report = audit_with(
-        spark, [str(cluster)], logs=scanned(cluster), only=only, machine_entries_max=0
+        None, [str(cluster)], logs=scanned(cluster), only=only, machine_entries_max=0
     )
     assert {audit.name: audit.skipped for audit in report.audits} == {
         "acknowledged": "no ledger was given",

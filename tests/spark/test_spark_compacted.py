@@ -6,11 +6,14 @@ let go of nothing. Entries 1 to 24 are released by the command in entry 45.
 
 import json
 import shutil
+from dataclasses import replace
+from functools import partial
 
 import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
+from spark_audits import audited, figures, scanned
 from spark_compacted import BODIES, PRODUCER, Replica, build, released_leader
 from spark_replicas import QUEUE, read, rows
 from xxhash import xxh3_64_intdigest
@@ -18,18 +21,14 @@ from xxhash import xxh3_64_intdigest
 from raftq import batch
 from raftq.errors import Corrupted
 from raftq.past.verify import read_directory
-from raftq.spark.audits.acknowledged import Compaction, acknowledged
+from raftq.spark.audits import history as histories
 from raftq.spark.audits.history import read_history
 from raftq.spark.audits.machine import machine
-from raftq.spark.audits.offsets import offsets
 from raftq.spark.audits.released import released
-from raftq.spark.audits.replicas import replicas
-from raftq.spark.audits.runner import _BOUNDS
-from raftq.spark.ledger import read_ledger
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.plan import plan
 from raftq.spark.run import audit_with
-from raftq.spark.tables import columns_of, signed
+from raftq.spark.tables import signed
 
 RELEASED = 24
 """The last entry before the first message that is needed."""
@@ -269,35 +268,21 @@ def write_ledger(path, told):
     return path
 
 
-class Tables:
-    def __init__(self, spark, root, tmp_path, told):
-        def table(name):
-            return spark.createDataFrame(read(root, name, columns_of(name), onError="row"))
-
-        self.replicas, self.entries, self.batches = map(table, ("replicas", "entries", "batches"))
-        self.ledger = spark.createDataFrame(read_ledger(write_ledger(tmp_path / "ledger", told)))
-        self.bounds = spark.createDataFrame(read_history(plan([root])).bounds, _BOUNDS)
-
-    def acknowledged(self, *, is_complete=True):
-        compaction = Compaction(self.bounds, self.entries)
-        return acknowledged(self.batches, self.ledger, compaction, is_complete=is_complete)
+def auditor(root, tmp_path, told):
+    return partial(audited, root, ledger=write_ledger(tmp_path / "ledger", told), is_complete=True)
 
 
 def told(answer):
     """Violations and notes, as texts."""
     found = sorted(
         (row.is_note, row.node or "", row.partition or 0, row.offset or 0, row.detail)
-        for row in answer.findings.collect()
+        for row in answer.findings
+        if not row.detail.startswith("checked only")
     )
     return tuple([row[1:] for row in found if row[0] is wanted] for wanted in (False, True))
 
 
-def figures(answer):
-    (row,) = answer.summary.collect()
-    return row.checked, dict(row.figures)
-
-
-def test_each_outcome_of_what_is_gone(spark, copy, leader, tmp_path):
+def test_each_outcome_of_what_is_gone(copy, leader, tmp_path):
     """n3 is lost. A row for each way in which a message can be gone, rightly or not."""
     shutil.rmtree(copy / "n3")
     shutil.rmtree(copy / "n1")
@@ -307,81 +292,80 @@ def test_each_outcome_of_what_is_gone(spark, copy, leader, tmp_path):
     assert [row["partition"] for row in packed] == [0], "settled, and not yet released"
     never = below[0] | {"base_offset": 500}
     no_digest = packed[0] | {"chain": "00" * 16}
-    tables = Tables(spark, copy, tmp_path, [*good, never, no_digest])
-    answer = tables.acknowledged()
+    audit = auditor(copy, tmp_path, [*good, never, no_digest])
+    answer = audit("acknowledged")
     violations, notes = told(answer)
     twice = (no_digest["partition"], no_digest["base_offset"])
     # It is not there, and its offset was told to somebody else.
     assert [(partition, offset) for _, partition, offset, _ in violations] == sorted(
         [(never["partition"], 500), twice, twice]
     )
-    assert notes == []
+    assert [note[3].partition(":")[0] for note in notes] == [
+        f"{COUNT * len(below)} acknowledged messages are unchecked"
+    ]
     checked, found = figures(answer)
-    assert checked == (48 + 2) * COUNT
+    assert checked == (48 + 2 - len(below)) * COUNT
     assert found["missing"] == 2 * COUNT
     bodies = rows(copy, "batches", ["body_released"])
     assert found["present"] == COUNT * bodies.count(False)
-    assert found["released"] == COUNT * (len(below) + bodies.count(True))
-    # Without what proves it, nothing is taken for released.
-    _, found = figures(acknowledged(tables.batches, tables.ledger))
+    assert found["released"] == COUNT * bodies.count(True)
+    assert found["unchecked"] == COUNT * len(below)
+    # Without proof that the truncation was allowed, nothing is excused.
+    for path in snapshots(copy, "n2"):
+        path.unlink()
+    _, found = figures(audit("acknowledged"))
     assert found["missing"] == COUNT * (len(below) + 2)
 
 
-def test_a_message_that_a_held_entry_does_not_hold_is_not_released(
-    spark, cluster, leader, tmp_path
-):
+def test_a_message_that_a_held_entry_does_not_hold_is_not_released(cluster, leader, tmp_path):
     """n3 holds the entry, so it shows that the message was never in it."""
     row = next(row for row in ledger_rows(leader) if row["index"] == 4)
     wrong = row | {"index": 3}
-    tables = Tables(spark, cluster, tmp_path, [wrong])
-    violations, _ = told(tables.acknowledged(is_complete=False))
+    audit = auditor(cluster, tmp_path, [wrong])
+    violations, _ = told(audit("acknowledged", is_complete=False))
     assert ["0 are there" in detail for *_, detail in violations] == [True]
 
 
-def test_offsets_begin_where_the_release_ends(spark, cluster, leader, tmp_path):
-    tables = Tables(spark, cluster, tmp_path, ledger_rows(leader))
-    early = tables.bounds.selectExpr(
-        "group", "queue", "partition", "released_index", "released - 6 as released"
-    )
-    violations, _ = told(offsets(tables.replicas, tables.batches, None, early))
-    assert [(node, partition) for node, partition, *_ in violations] == [("n2", 0), ("n2", 1)]
-    assert "are missing" in violations[0][-1]
-    later = early.selectExpr("group", "queue", "partition", "99 as released_index", "released")
-    assert len(told(offsets(tables.replicas, tables.batches, None, later))[0]) == 2
-    later = later.selectExpr(
-        "group", "queue", "partition", "released_index", "released + 12 released"
-    )
-    assert told(offsets(tables.replicas, tables.batches, None, later)) == ([], [])
+def test_offsets_begin_where_the_release_ends(cluster, monkeypatch):
+    bounds = read_history(plan([cluster])).bounds
+
+    def violations(shift, **changes):
+        moved = [each._replace(released=each.released + shift, **changes) for each in bounds]
+        monkeypatch.setattr(histories, "_bounds", lambda *_: moved)
+        return told(audited(cluster, "offsets"))[0]
+
+    assert [each[:2] for each in violations(-6)] == [("n2", 0), ("n2", 1)]
+    assert "are missing" in violations(-6)[0][-1]
+    assert len(violations(-6, released_index=99)) == len(violations(6)) == 2
+    assert violations(6, released_index=99) == []
 
 
-def test_a_log_that_begins_behind_another_history_is_found(spark, copy, leader, tmp_path):
-    tables = Tables(spark, copy, tmp_path, ledger_rows(leader))
-    wrong = (
-        tables.replicas.selectExpr("*", "if(node = 'n2', unhex('00'), base_chain) as other")
-        .drop("base_chain")
-        .withColumnRenamed("other", "base_chain")
-    )
-    violations, _ = told(replicas(wrong, tables.entries))
+def test_a_log_that_begins_behind_another_history_is_found(cluster):
+    logs = scanned(cluster)
+    one = logs.planned[1]
+    base = one.replica.base._replace(chain=bytes(16))
+    logs.planned[1] = one._replace(replica=replace(one.replica, base=base))
+    violations, _ = told(audited(cluster, "replicas", logs=logs))
     assert violations == [
         ("n2", 0, 0, "starts after entry 24 with a different chain value than n1, n3 has there")
     ]
 
 
-def test_who_sent_what_is_gone_is_said_to_be_unknown(spark, copy, leader, tmp_path):
+def test_who_sent_what_is_gone_is_said_to_be_unknown(copy, leader, tmp_path):
     shutil.rmtree(copy / "n3")
-    partial = [row for row in ledger_rows(leader) if row["index"] not in {3, 5}]
-    tables = Tables(spark, copy, tmp_path, partial)
-    violations, notes = told(tables.acknowledged())
+    some = [row for row in ledger_rows(leader) if row["index"] not in {3, 5}]
+    audit = auditor(copy, tmp_path, some)
+    violations, notes = told(audit("acknowledged"))
     assert violations == []
     (note,) = notes
     assert note[:3] == ("", 0, 0)
     assert note[3].startswith(f"{2 * COUNT} compacted messages are in no row")
 
 
-def test_the_verdict_says_how_far_history_goes(spark, cluster, leader, tmp_path):
+def test_the_verdict_says_how_far_history_goes(cluster, leader, tmp_path):
     ledger = write_ledger(tmp_path / "ledger", ledger_rows(leader))
     report = audit_with(
-        spark, [str(cluster)], ledger=ledger, ledger_is_complete=True, allow_partial=True
+        None, [str(cluster)], ledger=ledger, ledger_is_complete=True, allow_partial=True
     )
     assert report.verdict == "passed", [str(f) for a in report.audits for f in a.findings]
     assert not report.is_whole

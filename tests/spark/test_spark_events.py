@@ -4,6 +4,7 @@ import json
 import shutil
 from collections import Counter
 from dataclasses import replace
+from itertools import combinations, pairwise
 
 import pytest
 
@@ -26,7 +27,7 @@ from raftq.queue.structures.spans import Span
 from raftq.raft.entry import Command
 from raftq.spark.audits.activity import Activity
 from raftq.spark.audits.html_report import render_html
-from raftq.spark.audits.lifecycle import NAMES, GroupOutcome, audit_group, check
+from raftq.spark.audits.lifecycle import NAMES, EventSummary
 from raftq.spark.audits.scanned_logs import read_logs
 from raftq.spark.files.remote import remote_nodes
 from raftq.spark.logs.plan import plan
@@ -219,7 +220,8 @@ def with_deliveries():
 
 
 def violations(root):
-    return [(each.audit, each.offset, each.detail) for each in audit_group(plan([root])).findings]
+    audits = audit_with(None, root, only=NAMES).audits
+    return [(each.audit, each.offset, each.detail) for one in audits for each in one.findings]
 
 
 def test_a_state_machine_that_delivers_twice_is_found(tmp_path, monkeypatch):
@@ -268,9 +270,9 @@ def test_a_delivery_from_compacted_history_can_be_acked(tmp_path):
         leader.settle() if number == 30 else leader.send()
     leader.add(Command(commands.encode_ack((session, 0, 3, 1), [(QUEUE, 0, "default", 1, 0, 2)])))
     Replica(tmp_path, leader).pack().end()
-    outcome = audit_group(plan([tmp_path]))
-    assert (outcome.violations.total(), outcome.checked["settled"]) == (0, 2)
-    assert "earlier history was compacted" in outcome.findings[0].detail
+    outcome = audit_with(None, tmp_path, only=NAMES)
+    assert (outcome.violations, outcome.audits[1].checked) == (0, 2)
+    assert "earlier history was compacted" in outcome.audits[0].findings[0].detail
 
 
 @pytest.mark.parametrize(
@@ -279,12 +281,21 @@ def test_a_delivery_from_compacted_history_can_be_acked(tmp_path):
         ("delivered acked delivered", {"deliveries": 1}),
         ("delivered expired acked", {"settled": 1}),
         ("delivered unsubscribed delivered acked", {}),
+        ("delivered delivered", {"deliveries": 1}),
+        ("delivered nacked delivered acked acked", {"settled": 1}),
+        ("delivered nacked dead redriven delivered acked delivered", {"deliveries": 1}),
+        ("delivered acked delivered unsubscribed acked", {"deliveries": 1, "settled": 1}),
     ],
 )
-def test_event_sequences(kinds, expected):
-    outcome = GroupOutcome(1)
-    check([LogEvent(kind, 1, 0, 0, 5, 1, 0, "s", delivery=1) for kind in kinds.split()], outcome)
-    assert outcome.violations == expected
+def test_event_sequences_wherever_intervals_end(kinds, expected):
+    events = [LogEvent(kind, 1, 0, 0, 5, 1, 0, "s", delivery=1) for kind in kinds.split()]
+    for cuts in combinations(range(len(events) + 1), 2):
+        joined = EventSummary(1)
+        for after, last in pairwise((0, *cuts, len(events))):
+            part = EventSummary(1, after, last, b"same", b"same")
+            part.check(events[after:last])
+            joined.append(part)
+        assert joined.tally.violations == expected, cuts
 
 
 def test_activity_is_merged_by_hour_and_rendered_as_text():

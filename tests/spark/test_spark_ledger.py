@@ -9,7 +9,30 @@ from spark_replicas import build_author, ledger_rows, write_ledger
 
 from raftq.client.ledger import header_line
 from raftq.errors import InvalidArgument
-from raftq.spark.ledger import read_ledger, read_ledgers
+from raftq.spark import ledger
+from raftq.spark.ledger import read_ledgers
+
+
+@pytest.fixture(autouse=True, params=[1, 1 << 20])
+def _split_size(request, monkeypatch):
+    monkeypatch.setattr(ledger, "SPLIT_BYTES", request.param)
+    monkeypatch.setattr(ledger, "SPLIT_ROWS", request.param)
+
+
+def read_ledger(path):
+    return list(read_ledgers([path]).rows())
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_lines_are_numbered_across_splits_and_later_rows_are_left_out(tmp_path, encoding):
+    path = write_ledger(tmp_path / "ledger", ledger_rows(build_author(), 2))
+    text = path.read_text()
+    path.write_text(text + '{"queue": 7, "pa\n\n' + text, encoding)
+    ledgers = read_ledgers([path])
+    with path.open("a") as file:
+        file.write(text)
+    assert [row.offset for row in ledgers.rows()] == [0, 3, 0, 3]
+    assert [note[:10] for note in ledgers.coverage(()).notes] == ["line 4 of "]
 
 
 def test_a_ledger_is_read_with_unsigned_numbers_and_without_a_cut_line(tmp_path):
@@ -18,15 +41,15 @@ def test_a_ledger_is_read_with_unsigned_numbers_and_without_a_cut_line(tmp_path)
     with path.open("a") as file:
         file.write('{"queue": 7, "part')
     table = read_ledger(path)
-    assert table["base_offset"].to_pylist() == [0, 3]
-    assert table["producer"].to_pylist() == [-2, -2]
-    assert table["chain"].to_pylist()[0] == bytes.fromhex(rows[0]["chain"])
+    assert [row.offset for row in table] == [0, 3]
+    assert [row.producer for row in table] == [-2, -2]
+    assert table[0].chain == bytes.fromhex(rows[0]["chain"])
     from pyarrow import parquet
 
     columns = {name: [row[name] for row in rows] for name in rows[0]}
     columns["producer"] = pa.array(columns["producer"], pa.uint64())
     parquet.write_table(pa.table(columns), tmp_path / "ledger.parquet")
-    assert read_ledger(tmp_path / "ledger.parquet").equals(table)
+    assert read_ledger(tmp_path / "ledger.parquet") == table
 
 
 @pytest.mark.parametrize(

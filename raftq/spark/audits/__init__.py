@@ -1,10 +1,11 @@
-"""The audits; `docs/guide/audit.md` lists them.
+"""The audits; `docs/reference/audit.md` lists them, and decision 0034 explains their design.
 
-Most are functions from DataFrames of log headers to a `QueryResult`, and read no files. `machine`,
-`released`, `moves` and those in `lifecycle` replay logs in executor tasks.
+A task checks one interval of a group's log and returns a summary, and the driver joins the summaries.
+`stored` does that for what the entries hold, and `lifecycle` for what a replay makes of them. Only
+`acknowledged` needs a shuffle. `machine`, `released` and `moves` take a group at a time.
 
-`runner` runs them over `scanned_logs`. `history` finds what compaction has removed from the logs,
-`activity` counts traffic, and `html_report` renders the result.
+`runner` audits replicas, which `cuts` divides into intervals. `intervals` audits a single copy, such as
+a log archive. `history` finds what compaction has removed, and `html_report` renders the result.
 
 A finding is a violation or a note. Only violations change the verdict.
 """

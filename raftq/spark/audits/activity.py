@@ -1,6 +1,6 @@
 """Traffic, redeliveries and time in queue, per queue and hour, in a form that tasks can merge."""
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -11,36 +11,99 @@ from raftq.limits import SECOND
 from raftq.past.events import KINDS, LogEvent
 
 _HOUR_SECONDS: Final = 3600
+_HOUR: Final = _HOUR_SECONDS * SECOND
 _PERCENTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}
 _SIGNIFICANT_BITS: Final = 8
 """Times are rounded down to this precision, which is within 1%."""
 
 
 class Activity:
-    """Time in queue runs from a message's publish to its first delivery in a subscription."""
+    """Time in queue runs from a message's publish to its first delivery in a subscription.
+
+    If those are in different intervals, `merge` pairs them. Both are kept only as precisely as their
+    distance from the boundary requires, so a backlog takes little room.
+    """
 
     def __init__(self) -> None:
         self.counts = defaultdict[tuple[int, int], Counter[str]](Counter)
         self.waits = defaultdict[tuple[int, int], Counter[int]](Counter)
+        self.since = 0
+        self.publishes = defaultdict[tuple[int, int], list[list[int]]](list)
+        """By queue and partition: a range of offsets, and its log time."""
+        self.waiting: Mapping[tuple[int, int], int] = {}
+        """The first offset of each partition that is still to be delivered."""
+        self.unpaired = defaultdict[tuple[int, int, str | None], list[list[int]]](list)
+        """Like `publishes`, by subscription: first deliveries of messages from before `since`."""
 
     def add(self, event: LogEvent) -> None:
-        if event.event not in KINDS:
+        kind, queue, partition, start, count, _, time = event[:7]
+        if kind not in KINDS:
             return
-        key = event.queue, event.log_time // (_HOUR_SECONDS * SECOND)
-        self.counts[key][event.event] += event.count
-        if event.event != "delivered":
+        counts = self.counts[queue, time // _HOUR]
+        counts[kind] += count
+        if kind == "published":
+            _extend(self.publishes[queue, partition], [start, start + count, time], 0)
+        elif kind != "delivered":
             return
-        if event.delivery_count != 1:
-            self.counts[key]["redelivered"] += event.count
+        elif event.delivery_count != 1:
+            counts["redelivered"] += count
         elif event.published_at is not None:
-            wait = max(event.log_time - event.published_at, 0)
-            dropped = max(wait.bit_length() - _SIGNIFICANT_BITS, 0)
-            self.waits[key][wait >> dropped << dropped] += event.count
+            self._wait(queue, event.published_at, time, count)
+        else:
+            ranges = self.unpaired[queue, partition, event.subscription]
+            _extend(ranges, [start, start + count, time], time - self.since)
 
-    def merge(self, other: "Activity") -> None:
+    def _wait(self, queue: int, published: int, delivered: int, count: int) -> None:
+        wait = max(delivered - published, 0)
+        dropped = max(wait.bit_length() - _SIGNIFICANT_BITS, 0)
+        self.waits[queue, delivered // _HOUR][wait >> dropped << dropped] += count
+
+    def finish(self, until: int, waiting: Mapping[tuple[int, int], int]) -> None:
+        """End an interval, and keep only the publishes that a later one may need."""
+        self._forget(waiting)
+        for key, ranges in self.publishes.items():
+            self.publishes[key] = []
+            for each in ranges:
+                _extend(self.publishes[key], each, until - each[2])
+
+    def _forget(self, waiting: Mapping[tuple[int, int], int]) -> None:
+        self.waiting = waiting
+        for key, ranges in list(self.publishes.items()):
+            if key in waiting:
+                del ranges[: bisect_right(ranges, waiting[key], key=lambda each: each[1])]
+            else:
+                del self.publishes[key]
+
+    def merge(self, later: "Activity") -> None:
+        """Include the next interval of the same group."""
+        self.add_totals(later)
+        for (queue, partition, _), deliveries in later.unpaired.items():
+            known = self.publishes.get((queue, partition), [])
+            for start, stop, time in deliveries:
+                first = bisect_right(known, start, key=lambda each: each[1])
+                for low, high, published in known[first : bisect_left(known, [stop])]:
+                    self._wait(queue, published, time, min(high, stop) - max(low, start))
+        for key, ranges in later.publishes.items():
+            self.publishes[key] += ranges
+        self._forget(later.waiting)
+
+    def add_totals(self, other: "Activity") -> None:
         for key, counts in other.counts.items():
             self.counts[key].update(counts)
-            self.waits[key].update(other.waits[key])
+            self.waits[key].update(other.waits.get(key, {}))
+
+    def plain(self) -> list[Any]:
+        return [self.counts, self.waits, self.publishes, self.unpaired, self.waiting]
+
+    @classmethod
+    def from_plain(cls, values: list[Any]) -> "Activity":
+        found = cls()
+        counts, waits, publishes, unpaired, found.waiting = values
+        found.counts.update({key: Counter(each) for key, each in counts.items()})
+        found.waits.update({key: Counter(each) for key, each in waits.items()})
+        found.publishes.update(publishes)
+        found.unpaired.update(unpaired)
+        return found
 
     def rows(self, names: Mapping[int, str]) -> tuple[dict[str, Any], ...]:
         """One row of plain values for each queue and hour that had an event."""
@@ -54,6 +117,17 @@ class Activity:
             }
             for (queue, hour), counts in sorted(self.counts.items())
         )
+
+
+def _extend(ranges: list[list[int]], new: list[int], least_wait: int) -> None:
+    """Append a range, or widen the last one if their times differ too little to matter."""
+    if ranges:
+        _, stop, time = ranges[-1]
+        is_close = new[2] - time <= least_wait >> _SIGNIFICANT_BITS
+        if stop == new[0] and is_close and time // _HOUR == new[2] // _HOUR:
+            ranges[-1][1] = new[1]
+            return
+    ranges.append(new)
 
 
 def _percentiles_ms(waits: Counter[int]) -> dict[str, float] | None:

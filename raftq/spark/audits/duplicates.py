@@ -8,39 +8,41 @@ sequence numbers, and compacted batches have lost theirs, so neither can be chec
 Each arrival of a partition is checked by itself, together with the batches that it imported.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
-from pyspark.sql import DataFrame, Window
-from pyspark.sql import functions as F  # noqa: N812
-
-from raftq.spark.audits.query_result import QueryResult, findings, numbered_summary
+from raftq.spark.audits.tally import Tally
+from raftq.spark.report import Finding
 
 NAME: Final = "duplicates"
 
+Epoch = tuple[int, int, int, int, int]
+"""A queue, a partition, its arrival, a producer and its epoch."""
+Run = tuple[int, int, int, int, int]
+"""Batches without a gap in their sequence numbers: the sequence number and offset of the first, those
+of the last, and the sequence number at which that ends."""
 
-def duplicates(batches: DataFrame) -> QueryResult:
-    """`batches` needs the columns node, group, queue, partition, base_offset, count, producer, epoch,
-    sequence, body_released and arrival.
-    """
-    numbered = batches.where("producer != 0 and base_offset is not null")
-    # By node, because the audit `replicas` reports replicas that have diverged.
-    before = (
-        Window.partitionBy("node", "group", "queue", "partition", "arrival", "producer", "epoch")
-        .orderBy("sequence", "base_offset")
-        .rowsBetween(Window.unboundedPreceding, -1)
-    )
-    reach = F.struct((F.col("sequence") + F.col("count")).alias("end"), F.col("base_offset"))
-    twice = (
-        numbered.withColumn("reach", F.max(reach).over(before))
-        .where("sequence < reach.end")
-        .withColumnRenamed("base_offset", "offset")
-    )
-    detail = F.format_string(
-        "sequence %d of producer %d, epoch %d, is also in the batch at offset %d",
-        F.col("sequence"),
-        F.col("producer"),
-        F.col("epoch"),
-        F.col("reach.base_offset"),
-    )
-    found = findings(twice, NAME, detail)
-    return QueryResult(found, numbered_summary(batches))
+
+def merge(group: int, key: Epoch, runs: Iterable[Run], tally: Tally) -> list[Run]:
+    """Join single batches, or the runs of intervals, and report each overlap."""
+    queue, partition, _, producer, epoch = key
+    merged: list[Run] = []
+    for run in sorted(runs, key=lambda run: (run[0], run[1])):
+        sequence, offset, _, _, end = run
+        if not merged or sequence > merged[-1][4]:
+            merged.append(run)
+            continue
+        first, first_offset, last, last_offset, reach = merged[-1]
+        if sequence < reach:
+            other = (
+                f"the batch at offset {last_offset}"
+                if sequence >= last
+                else f"a batch between offsets {first_offset} and {last_offset}"
+            )
+            detail = (
+                f"sequence {sequence} of producer {producer}, epoch {epoch}, is also in {other}"
+            )
+            tally.add(Finding(NAME, False, None, group, queue, partition, offset, detail))
+        if end >= reach:
+            merged[-1] = first, first_offset, run[2], run[3], end
+    return merged

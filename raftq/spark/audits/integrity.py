@@ -1,67 +1,81 @@
-"""Verifies the checksums and the hash chain of every log.
+"""Verifies the checksums and the hash chain of every log, and decodes it for the other checks.
 
-Three hashes are recomputed. The scan that plans the read verifies each write unit, and reports failures
-in the table `replicas`; the entries that it cannot read show as missing indexes. The hash chain is
-verified over every entry, across units and segments. Each batch has its producer's checksum.
+Three hashes are recomputed. The scan that plans the read verifies each write unit; the entries that it
+cannot read show as missing indexes. The hash chain is verified over every entry, across units and
+segments. Each batch has its producer's checksum.
 
 A compacted batch has no checksum. Its digest is in its entry, and the entry's chain value covers that.
 The scan also reports kept files that are damaged or lack a needed message (`raftq.past.kept_checks`).
 """
 
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
-from pyspark.sql import DataFrame, Window
-from pyspark.sql import functions as F  # noqa: N812
-
-from raftq.spark.audits.query_result import QueryResult, findings, joined, summary
+from raftq.batch import Header, Stamp
+from raftq.errors import RaftqError
+from raftq.queue.structures.ranges import RangeSet
+from raftq.spark.audits.tally import Tally
+from raftq.spark.logs.plan import Planned
+from raftq.spark.logs.rows import Publish, entry_publishes, verify_batch
+from raftq.spark.report import Finding
+from raftq.storage.reader import Entry
 
 NAME: Final = "integrity"
 
 
-def integrity(replicas: DataFrame, entries: DataFrame, batches: DataFrame) -> QueryResult:
-    """`entries` needs the columns node, group, index, chain_ok, bodies_released and error. `batches`
-    also needs queue, partition, base_offset and checksum_ok.
-    """
-    damage = findings(
-        replicas.select("node", "group", F.explode("problems").alias("problem")),
-        NAME,
-        F.concat(F.lit("damaged: "), F.col("problem")),
-    )
-    broken = findings(
-        entries.where("chain_ok = false or error is not null"),
-        NAME,
-        F.format_string(
-            "entry %d: %s",
-            F.col("index"),
-            F.coalesce(F.col("error"), F.lit("its hash chain does not verify")),
-        ),
-    )
-    bad = batches.where("checksum_ok = false or error is not null")
-    corrupt = findings(
-        bad.withColumnRenamed("base_offset", "offset"),
-        NAME,
-        F.format_string(
-            "entry %d: %s",
-            F.col("index"),
-            F.coalesce(F.col("error"), F.lit("a batch fails its checksum")),
-        ),
-    )
-    found = joined(damage, _holes(replicas, entries), broken, corrupt)
-    return QueryResult(
-        found, summary(entries, F.count("*"), bodies_released=F.sum("bodies_released"))
-    )
+class ReadEntry(NamedTuple):
+    """Without `entry`, either only its `kept` batches are left, or `error` says why it is unreadable."""
+
+    index: int  # type: ignore[assignment]  # Shadows tuple.index.
+    entry: Entry | None
+    chain_ok: bool | None
+    error: str | None = None
+    kept: Sequence[Publish] = ()
 
 
-def _holes(replicas: DataFrame, entries: DataFrame) -> DataFrame:
-    """Indexes without an entry, between the first and the last that the replica should have."""
-    borders = [
-        replicas.select("node", "group", index.alias("index"))
-        for index in (F.col("first_index") - 1, F.col("last_index") + 1)
-    ]
-    indexes = joined(entries.select("node", "group", "index"), *borders)
-    before = F.lag("index").over(Window.partitionBy("node", "group").orderBy("index"))
-    holes = indexes.withColumn("before", before).where("index > before + 1")
-    detail = F.format_string(
-        "entries %d to %d are missing", F.col("before") + 1, F.col("index") - 1
-    )
-    return findings(holes, NAME, detail)
+Reader = Callable[[], Iterable[ReadEntry]]
+
+
+class Decoded(NamedTuple):
+    """A stored batch. It has no header if it is compacted or unreadable."""
+
+    stamp: Stamp
+    data: memoryview
+    header: Header | None
+    is_compacted: bool
+    is_valid: bool
+
+
+def decode(group: int, read: ReadEntry, tally: Tally) -> list[Decoded]:
+    """The batches of an entry, decompressed. Damage is added to `tally`."""
+    index, entry, chain_ok, error, found = read
+    try:
+        found = found if entry is None else entry_publishes(entry)
+    except RaftqError as failure:
+        error = str(failure)
+    if error or chain_ok is False:
+        detail = f"entry {index}: {error or 'its hash chain does not verify'}"
+        tally.add(Finding.about(NAME, None, group, detail))
+    batches = []
+    for stamp, stored, is_compacted in found:
+        if is_compacted:
+            batches.append(Decoded(stamp, stored, None, True, bool(chain_ok)))
+            continue
+        data, header, checksum_ok, problem = verify_batch(stamp, stored, check=True, contents=True)
+        if problem:
+            tally.add(Finding(NAME, False, None, group, *stamp[:3], f"entry {index}: {problem}"))
+        batches.append(Decoded(stamp, data, header, False, bool(checksum_ok)))
+    return batches
+
+
+def check_replica(one: Planned, held: RangeSet) -> Iterator[Finding]:
+    """What the scan found, and the entries that the replica should have but that are not `held`."""
+    for problem in one.replica.problems:
+        yield Finding.about(NAME, one.node, one.group, f"damaged: {problem}")
+    for hole in holes(one.group, held, one.replica.first_index, one.replica.last_index):
+        yield hole._replace(node=one.node)
+
+
+def holes(group: int, held: RangeSet, first: int, last: int) -> Iterator[Finding]:
+    for start, stop in held.missing(first, last + 1):
+        yield Finding.about(NAME, None, group, f"entries {start} to {stop - 1} are missing")

@@ -1,137 +1,276 @@
 """The audits on the events of messages: `deliveries`, `settled` and `transactions`.
 
-A group's events are produced in order by one task, so they are checked there, without a shuffle.
-The checks keep their own model of the deliveries, and never query the state machine. A partition
-that arrives brings its state, which the audit `moves` compares with the one that it left with.
+A task replays one interval from a snapshot and checks its events. The checks keep their own model of the
+deliveries, which takes nothing from the snapshot: what depends on earlier intervals is left to the join.
+So a snapshot that has forgotten a delivery or an ack hides no violation. A partition that arrives brings
+its state, which the audit `moves` compares with the one that it left with.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import groupby
-from typing import Final
+from operator import attrgetter
+from typing import Any, Final
 
 from raftq.errors import Corrupted
-from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, LogEvent
-from raftq.queue.structures.ranges import RangeSet
+from raftq.ids import Offset
+from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, LogEvent, changes, open_deliveries
+from raftq.past.moves import EVERYTHING
+from raftq.past.replay import AppliedCommand, Replay
+from raftq.queue.administration.queries import DELAYED, READY
+from raftq.queue.machine import QueueMachine
+from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits.activity import Activity
-from raftq.spark.logs.events import group_events
-from raftq.spark.logs.plan import Planned
-from raftq.spark.report import FINDINGS_MAX, Finding
+from raftq.spark.audits.tally import Tally
+from raftq.spark.report import Finding
 
 NAMES: Final = ("deliveries", "settled", "transactions")
 
 _ENDS_DELIVERY: Final = frozenset(("acked", "nacked", "expired", "requeued"))
 _FINISHES: Final = frozenset(("acked", "dead", "discarded", FINISHED))
 
+Begin = Callable[[], tuple[Replay[QueueMachine], Iterable[AppliedCommand]]]
+_Key = tuple[int, int, str | None]
+
 
 @dataclass
-class GroupOutcome:
-    """The results for one group. The counters are by audit; `findings` has the first ones of each."""
-
-    group: int
-    checked: Counter[str] = field(default_factory=Counter)
-    violations: Counter[str] = field(default_factory=Counter)
-    findings: list[Finding] = field(default_factory=list)
-    activity: Activity = field(default_factory=Activity)
-
-    def violation(self, audit: str, event: LogEvent, start: int, stop: int, text: str) -> None:
-        self.violations[audit] += 1
-        if self.violations[audit] <= FINDINGS_MAX:
-            detail = f"entry {event.index}: {stop - start} messages {text}"
-            if event.subscription:
-                detail += f" (subscription {event.subscription})"
-            finding = Finding.about(audit, None, self.group, detail)
-            self.findings.append(
-                finding._replace(queue=event.queue, partition=event.partition, offset=start)
-            )
-
-
-def audit_group(members: Sequence[Planned]) -> GroupOutcome:
-    """Replay one group and check its events."""
-    outcome = GroupOutcome(members[0].group)
-    try:
-        start, events = group_events(members)
-        if start:
-            note = f"checked from entry {start + 1} on; earlier history was compacted"
-            outcome.findings += [
-                Finding.about(name, None, outcome.group, note, is_note=True) for name in NAMES
-            ]
-        check(events, outcome)
-    except Corrupted as error:
-        detail = f"the log cannot be replayed: {error}"
-        outcome.violations.update(NAMES)
-        outcome.findings += [Finding.about(name, None, outcome.group, detail) for name in NAMES]
-    return outcome
-
-
-def check(events: Iterable[LogEvent], outcome: GroupOutcome) -> None:
-    """Check the events of one group, which are in log order."""
-    subscriptions = defaultdict[tuple[int, int, str | None], _Subscription](_Subscription)
-    for (_, transaction), run in groupby(events, lambda event: (event.index, event.transaction)):
-        together = list(run)
-        if transaction is not None:
-            _check_transaction(together, outcome)
-        for event in together:
-            outcome.activity.add(event)
-            key = event.queue, event.partition, event.subscription
-            if event.event == "unsubscribed":
-                subscriptions.pop(key, None)
-            elif event.event == ARRIVED:
-                for old in [each for each in subscriptions if each[:2] == key[:2]]:
-                    del subscriptions[old]
-            elif event.subscription is not None:
-                subscriptions[key].apply(event, outcome)
-
-
 class _Subscription:
     """Which messages of a partition are held, by which delivery, and which are finished."""
 
-    def __init__(self) -> None:
-        self._held = RangeSet()
-        self._finished = RangeSet()
-        self._deliveries = defaultdict[int | None, RangeSet](RangeSet)
+    held: RangeSet = field(default_factory=RangeSet)
+    finished: RangeSet = field(default_factory=RangeSet)
+    assumed_free: RangeSet = field(default_factory=RangeSet)
+    """Delivered, so earlier intervals must have left them neither held nor finished."""
+    freed: RangeSet = field(default_factory=RangeSet)
+    """Redriven, or taken from a delivery of an earlier interval."""
+    deliveries: dict[int | None, RangeSet] = field(default_factory=dict)
+    assumed_held: list[LogEvent] = field(default_factory=list)
+    """Settlements that need a delivery in an earlier interval."""
 
-    def apply(self, event: LogEvent, outcome: GroupOutcome) -> None:
-        if event.event == "delivered":
-            self._deliver(event, outcome)
-        elif event.event == HELD:
-            self._hold(event)
-        elif event.event in _ENDS_DELIVERY:
-            self._settle(event, outcome)
-        elif event.event == "redriven":
-            _remove(self._finished, event.offset, event.stop)
-        if event.event in _FINISHES:
-            self._finished.include(event.offset, event.stop)
+    def conflicts(self, start: int, stop: int) -> Iterator[tuple[int, int, str]]:
+        for part in self.held.covered(start, stop):
+            yield *part, "were delivered while an overlapping delivery still held them"
+        for part in self.finished.covered(start, stop):
+            yield *part, "were delivered after they were acked, dead-lettered or discarded"
 
-    def _deliver(self, event: LogEvent, outcome: GroupOutcome) -> None:
-        outcome.checked["deliveries"] += event.count
-        for taken, when in (
-            (self._held, "while an overlapping delivery still held them"),
-            (self._finished, "after they were acked, dead-lettered or discarded"),
-        ):
-            for part in taken.covered(event.offset, event.stop):
-                outcome.violation("deliveries", event, *part, f"were delivered {when}")
-        self._hold(event)
+    def hold(self, delivery: int | None, start: int, stop: int) -> None:
+        self.held.include(start, stop)
+        if delivery in self.deliveries:
+            self.deliveries[delivery].include(start, stop)
+        else:
+            self.deliveries[delivery] = own = RangeSet()
+            own.add(start, stop)
 
-    def _hold(self, event: LogEvent) -> None:
-        self._held.include(event.offset, event.stop)
-        self._deliveries[event.delivery].include(event.offset, event.stop)
-
-    def _settle(self, event: LogEvent, outcome: GroupOutcome) -> None:
-        outcome.checked["settled"] += event.count
-        own = self._deliveries[event.delivery]
-        for part in own.missing(event.offset, event.stop):
-            text = f"were {event.event}, but delivery {event.delivery} did not hold them"
-            outcome.violation("settled", event, *part, text)
-        for part in _remove(own, event.offset, event.stop):
-            _remove(self._held, *part)
+    def settle(self, delivery: int | None, start: int, stop: int) -> list[tuple[int, int]]:
+        """Returns the parts that the delivery did not hold."""
+        if (own := self.deliveries.get(delivery)) is None:
+            return [(start, stop)]
+        taken = own.take(start, stop)
+        for part in taken:
+            self.held.take(*part)
         if not own:
-            del self._deliveries[event.delivery]
+            del self.deliveries[delivery]
+        return [] if taken == [(start, stop)] else list(union(taken).missing(start, stop))
+
+    def append(self, later: "_Subscription") -> None:
+        for part in later.freed:
+            self.finished.take(*part)
+        for part in later.finished:
+            self.finished.include(*part)
+        for delivery, own in later.deliveries.items():
+            for part in own:
+                self.hold(delivery, *part)
+
+    def plain(self) -> list[Any]:
+        sets = map(list, (self.held, self.finished, self.assumed_free, self.freed))
+        return [*sets, {key: list(own) for key, own in self.deliveries.items()}, self.assumed_held]
+
+    @classmethod
+    def from_plain(cls, values: list[Any]) -> "_Subscription":
+        held, finished, free, freed = map(union, values[:4])
+        deliveries = {key: union(own) for key, own in values[4].items()}
+        return cls(held, finished, free, freed, deliveries, list(map(LogEvent._make, values[5])))
 
 
-def _check_transaction(events: list[LogEvent], outcome: GroupOutcome) -> None:
-    outcome.checked["transactions"] += 1
+@dataclass
+class EventSummary:
+    """The replay of the entries after `after`, up to `last`. Its size follows the live messages."""
+
+    group: int
+    after: int = 0
+    last: int = 0
+    first_digest: bytes = b""
+    last_digest: bytes = b""
+    """Empty if the replay failed."""
+    tally: Tally = field(default_factory=Tally)
+    activity: Activity = field(default_factory=Activity)
+    opening: list[LogEvent] = field(default_factory=list)
+    """The deliveries in the snapshot. They count only if no interval precedes this one."""
+    subscriptions: dict[_Key, _Subscription] = field(default_factory=dict)
+    before_reset: dict[_Key, _Subscription] = field(default_factory=dict)
+    """The subscriptions as they were when they first ended, or their partition first arrived."""
+    resets: set[_Key] = field(default_factory=set)
+    """Without a name, it stands for all subscriptions of the partition."""
+
+    def check(self, events: Iterable[LogEvent]) -> None:
+        """Check events that are in log order."""
+        for (_, transaction), run in groupby(events, attrgetter("index", "transaction")):
+            together = list(run)
+            if transaction is not None:
+                _check_transaction(together, self)
+            for event in together:
+                self.activity.add(event)
+                key = event.queue, event.partition, event.subscription
+                if event.event in {"unsubscribed", ARRIVED}:
+                    self._reset(key)
+                elif event.subscription is not None:
+                    self._apply(key, event)
+
+    def _model(self, key: _Key) -> _Subscription:
+        return self.subscriptions.get(key) or self.subscriptions.setdefault(key, _Subscription())
+
+    def was_reset(self, key: _Key) -> bool:
+        return key in self.resets or (*key[:2], None) in self.resets
+
+    def _reset(self, key: _Key) -> None:
+        for old in (
+            [key] if key[2] else [each for each in self.subscriptions if each[:2] == key[:2]]
+        ):
+            if (model := self.subscriptions.pop(old, None)) and not self.was_reset(old):
+                self.before_reset[old] = model
+        self.resets.add(key)
+
+    def _apply(self, key: _Key, event: LogEvent) -> None:
+        model, kind, start, stop = self._model(key), event.event, event.offset, event.stop
+        if kind == "delivered":
+            self.tally.checked["deliveries"] += event.count
+            for conflict in model.conflicts(start, stop):
+                self.violation("deliveries", event, *conflict)
+            for part in model.freed.missing(start, stop):
+                model.assumed_free.include(*part)
+        if kind in {"delivered", HELD}:
+            model.hold(event.delivery, start, stop)
+        elif kind in _ENDS_DELIVERY:
+            self.tally.checked["settled"] += event.count
+            self._settle(key, model, event)
+        elif kind == "redriven":
+            model.finished.take(start, stop)
+            model.freed.include(start, stop)
+        if kind in _FINISHES:
+            model.finished.include(start, stop)
+
+    def _settle(self, key: _Key, model: _Subscription, event: LogEvent) -> None:
+        for start, stop in model.settle(event.delivery, event.offset, event.stop):
+            if self.after and not self.was_reset(key):
+                model.assumed_held.append(event._replace(offset=start, count=stop - start))
+                model.freed.include(start, stop)
+            else:
+                text = f"were {event.event}, but delivery {event.delivery} did not hold them"
+                self.violation("settled", event, start, stop, text)
+
+    def violation(self, audit: str, event: LogEvent, start: int, stop: int, text: str) -> None:
+        key = event.queue, event.partition, event.subscription
+        self._report(audit, key, start, f"entry {event.index}: {stop - start} messages {text}")
+
+    def _report(self, audit: str, key: _Key, offset: int, detail: str) -> None:
+        detail += f" (subscription {key[2]})" if key[2] else ""
+        self.tally.add(Finding(audit, False, None, self.group, *key[:2], offset, detail))
+
+    def tell_all(self, detail: str, *, is_note: bool = False) -> None:
+        self.tally.extend(
+            Finding.about(n, None, self.group, detail, is_note=is_note) for n in NAMES
+        )
+
+    def is_followed_by(self, later: "EventSummary") -> bool:
+        return bool(self.last_digest and later.first_digest) and later.after == self.last
+
+    def append(self, later: "EventSummary") -> None:
+        """Check the boundary with a later interval, and include that. `self.after` must be 0."""
+        if self.is_followed_by(later):
+            self._compare_states(later)
+        else:
+            self.subscriptions.clear()
+            self.activity.publishes.clear()
+            self.check(later.opening)
+        self.tally.merge(later.tally)
+        self.activity.merge(later.activity)
+        lasting = {key: own for key, own in later.subscriptions.items() if not later.was_reset(key)}
+        for key, own in (lasting | later.before_reset).items():
+            self._check_assumptions(key, own, f"entries {later.after + 1} to {later.last}")
+        for key in list(filter(later.was_reset, self.subscriptions)):
+            del self.subscriptions[key]
+        for key, own in later.subscriptions.items():
+            self._model(key).append(own)
+        self.last, self.last_digest = later.last, later.last_digest
+
+    def _compare_states(self, later: "EventSummary") -> None:
+        self.tally.count("machine", 0, digests_compared=1)
+        if self.last_digest != later.first_digest:
+            detail = (
+                f"the state machines differ at entry {self.last}, or before: a replay has "
+                f"{self.last_digest.hex()}, the snapshot has {later.first_digest.hex()}"
+            )
+            self.tally.add(Finding.about("machine", None, self.group, detail))
+
+    def _check_assumptions(self, key: _Key, later: _Subscription, where: str) -> None:
+        model = self._model(key)
+        for part in later.assumed_free:
+            for start, stop, text in model.conflicts(*part):
+                self._report("deliveries", key, start, f"{where}: {stop - start} messages {text}")
+        for event in later.assumed_held:
+            self._settle(key, model, event)
+
+    def plain(self) -> dict[str, Any]:
+        return vars(self) | {
+            "tally": self.tally.plain(),
+            "activity": self.activity.plain(),
+            "subscriptions": {key: each.plain() for key, each in self.subscriptions.items()},
+            "before_reset": {key: each.plain() for key, each in self.before_reset.items()},
+        }
+
+    @classmethod
+    def from_plain(cls, values: dict[str, Any]) -> "EventSummary":
+        decoded: dict[str, Any] = {
+            name: {key: _Subscription.from_plain(each) for key, each in values[name].items()}
+            for name in ("subscriptions", "before_reset")
+        }
+        decoded["tally"] = Tally.from_plain(values["tally"])
+        decoded["activity"] = Activity.from_plain(values["activity"])
+        decoded["opening"] = list(map(LogEvent._make, values["opening"]))
+        return cls(**values | decoded)
+
+
+def replay_interval(group: int, begin: Begin) -> EventSummary:
+    """`begin` gives the state at the interval's start, and the steps that advance it."""
+    summary = EventSummary(group)
+    try:
+        replay, steps = begin()
+        summary.after = summary.last = replay.index
+        summary.activity.since = replay.log_time
+        summary.first_digest = replay.machine.digest()
+        summary.opening = list(open_deliveries(replay))
+        try:
+            summary.check(changes(replay.machine, steps))
+        finally:
+            summary.last = replay.index
+        summary.last_digest = replay.machine.digest()
+        summary.activity.finish(replay.log_time, dict(_first_waiting(replay.machine)))
+    except Corrupted as error:
+        summary.tell_all(f"the log cannot be replayed: {error}")
+        summary.activity.finish(0, {})
+    return summary
+
+
+def _first_waiting(machine: QueueMachine) -> Iterator[tuple[tuple[int, int], int]]:
+    for queue, partition, _ in machine.partitions():
+        found = machine.standings(queue, partition, Offset(0), EVERYTHING).values()
+        if starts := [s.start for each in found for s in each if s.state in {READY, DELAYED}]:
+            yield (queue, partition), min(starts)
+
+
+def _check_transaction(events: list[LogEvent], summary: EventSummary) -> None:
+    summary.tally.checked["transactions"] += 1
     ranges = defaultdict[tuple[str, int, int, str | None], RangeSet](RangeSet)
     for event in events:
         ranges[event.event, event.queue, event.partition, event.subscription].include(
@@ -145,11 +284,4 @@ def _check_transaction(events: list[LogEvent], outcome: GroupOutcome) -> None:
             for event in (each for each in events if each.event == kind):
                 other = ranges[counterpart, event.queue, event.partition, event.subscription]
                 for part in other.missing(event.offset, event.stop):
-                    outcome.violation("transactions", event, *part, text)
-
-
-def _remove(ranges: RangeSet, start: int, stop: int) -> list[tuple[int, int]]:
-    parts = list(ranges.covered(start, stop))
-    for part in parts:
-        ranges.remove(*part)
-    return parts
+                    summary.violation("transactions", event, *part, text)

@@ -41,6 +41,10 @@ class MachineResult(NamedTuple):
     findings: list[Finding]
     checked: int
     compared: int
+    covered: int = 0
+    """The committed entries, each counted once, that at least two replicas replayed."""
+    unchecked: int = 0
+    """All other committed entries, including compacted ones."""
 
 
 def machine(
@@ -56,6 +60,7 @@ def machine(
     """
     work: dict[str, list[dict[str, object]]] = {}
     checked = 0
+    commons: dict[int, int] = {}
     found: list[Finding] = []
     groups = by_group(one for one in planned if one.group != METADATA_GROUP)
     compacted = {
@@ -73,6 +78,10 @@ def machine(
                 detail = NOTHING_IN_COMMON.format(stop, common)
                 found.append(_finding(None, group, detail, is_note=True))
             continue
+        commons[group] = common
+        if stop < (end := min((member.marked_through for member, _ in possible), default=0)):
+            detail = f"covers entries {common + 1} to {stop} of {end}: the limit is {entries_max} per group"
+            found.append(_finding(None, group, detail, is_note=True))
         for member, begins in possible:
             # An earlier start checks more: the replay must arrive at the other replicas' snapshots.
             begins = [at for at in begins if at <= common]
@@ -87,7 +96,10 @@ def machine(
             }
             work.setdefault(member.node, []).append(item)
             checked += stop - own_start
-    return _compared(_replayed(work, tasks), checked, found)
+    compared = _compared(_replayed(work, tasks), found)
+    covered = sum(max(0, last - commons[group]) for group, last in dict(compared).items())
+    total = sum(max(one.marked_through for one in members) for members in groups.values())
+    return MachineResult(found, checked, len(compared), covered, total - covered)
 
 
 NOTHING_IN_COMMON: Final = (
@@ -155,8 +167,9 @@ def _replay(seed: int, items: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _compared(
-    output: dict[str, list[dict[str, Any]]], checked: int, found: list[Finding]
-) -> MachineResult:
+    output: dict[str, list[dict[str, Any]]], found: list[Finding]
+) -> list[tuple[int, int]]:
+    """The groups and indexes at which digests were compared, ascending."""
     digests: dict[tuple[int, int], dict[str, str]] = {}
     for node, lines in output.items():
         for line in lines:
@@ -167,13 +180,11 @@ def _compared(
                 place = (line["group"], line["index"])
                 digests.setdefault(place, {})[node] = line["digest"]
     diverged: set[int] = set()
-    compared = 0
     for (group, index), by_node in sorted(digests.items()):
-        compared += len(by_node) > 1
         if len(set(by_node.values())) > 1 and group not in diverged:
             # From here on all later ones differ too.
             diverged.add(group)
             states = ", ".join(f"{node} has {digest}" for node, digest in sorted(by_node.items()))
             detail = f"the state machines differ at entry {index}, or before: {states}"
             found.append(_finding(None, group, detail))
-    return MachineResult(found, checked, compared)
+    return sorted(place for place, by_node in digests.items() if len(by_node) > 1)

@@ -15,103 +15,81 @@ Each arrival of a partition is checked by itself. An import leaves out compacted
 gaps; the audit `moves` checks that nobody needed them.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
-
-from pyspark.sql import DataFrame, Window
-from pyspark.sql import functions as F  # noqa: N812
 
 from raftq.ids import GENERATION_OFFSETS
 from raftq.past.moves import EVERYTHING
-from raftq.spark.audits.query_result import QueryResult, findings, joined, summary
+from raftq.spark.audits.history import CompactionBound
+from raftq.spark.audits.tally import Tally
+from raftq.spark.report import Finding
 
 NAME: Final = "offsets"
 
-_PARTITION: Final = ("node", "group", "queue", "partition")
+Series = tuple[int, int, int, bool]
+"""A queue, a partition, its arrival, and whether the batches were imported."""
+Span = tuple[int, int, int]
+"""Consecutive batches: the entry index and the offset of the first, and where the last ends."""
+Spans = dict[Series, Span]
+Ends = dict[tuple[int, int], int]
+"""The offset after the highest, by queue and partition."""
 
 
-def offsets(
-    replicas: DataFrame,
-    batches: DataFrame,
-    ledger: DataFrame | None,
-    bounds: DataFrame | None = None,
-    passing: Sequence[int] = (),
-) -> QueryResult:
-    """`batches` needs the columns node, group, index, queue, partition, base_offset, count, arrival and
-    imported. `bounds` has a `history.CompactionBound` for each partition of a compacted group.
-    `passing` lists the groups whose releases pass messages.
-    """
-    known = batches.where("base_offset is not null")
-    in_order = Window.partitionBy(*_PARTITION, "arrival", "imported").orderBy(
-        "index", "base_offset"
+def extend(group: int, spans: Spans, series: Series, span: Span, tally: Tally) -> None:
+    """Append a batch, or the span of a later interval."""
+    if (before := spans.get(series)) is None:
+        spans[series] = span
+        return
+    if span[1] < before[2] or (span[1] > before[2] and not series[3]):
+        tally.add(_unexpected(group, series, span, before[2]))
+    spans[series] = before[0], before[1], span[2]
+
+
+def _unexpected(group: int, series: Series, span: Span, expected: int) -> Finding:
+    index, offset, _ = span
+    detail = (
+        f"offsets {expected} to {offset - 1} are missing"
+        if offset > expected
+        else f"entry {index} gives offset {offset} again; {expected} was next"
     )
-    end_before = F.lag(F.col("base_offset") + F.col("count")).over(in_order)
-    gaps = (
-        _with_first(known.withColumn("end_before", end_before), replicas, bounds, passing)
-        .withColumn("expected", F.coalesce("end_before", "first"))
-        .where(
-            "base_offset != expected and (end_before is not null or base_offset > first or exact)"
-        )
-        .where("not imported or base_offset < end_before")
-        .withColumnRenamed("base_offset", "offset")
-    )
-    detail = F.when(
-        F.col("offset") > F.col("expected"),
-        F.format_string("offsets %d to %d are missing", F.col("expected"), F.col("offset") - 1),
-    ).otherwise(
-        F.format_string(
-            "entry %d gives offset %d again; %d was next",
-            F.col("index"),
-            F.col("offset"),
-            F.col("expected"),
-        )
-    )
-    found = findings(gaps, NAME, detail)
-    if ledger is not None:
-        found = joined(found, _short_ends(known, ledger, bounds))
-    partitions = F.countDistinct("queue", "partition")
-    return QueryResult(found, summary(known, F.count("*"), partitions=partitions))
+    return Finding(NAME, False, None, group, *series[:2], offset, detail)
 
 
-def _with_first(
-    batches: DataFrame, replicas: DataFrame, bounds: DataFrame | None, passing: Sequence[int]
-) -> DataFrame:
-    """Adds `first`, the expected first offset or null. Unless `exact` is set, it is an upper bound."""
-    bases = F.broadcast(replicas.select("node", "group", "base_index"))
-    based = batches.join(bases, ["node", "group"], "left")
-    is_whole = (F.col("base_index") == 0) & (F.col("arrival") == 0)
-    start = F.col("base_offset") - F.col("base_offset") % GENERATION_OFFSETS
-    if bounds is None:
-        first, exact = F.when(is_whole, start), is_whole
-    else:
-        columns = ("group", "queue", "partition", "released_index", "released")
-        known = bounds.select(*columns).where(F.col("released") < EVERYTHING)
-        based = based.join(F.broadcast(known), list(_PARTITION[1:]), "left")
-        is_released = F.col("base_index").between(1, F.col("released_index"))
-        first = F.when(is_whole, start).when(is_released, F.col("released"))
-        is_at_release = F.col("base_index") == F.col("released_index")
-        exact = is_whole | (is_at_release & ~F.col("group").isin(*passing))
-    return based.withColumn("first", first).withColumn("exact", exact)
+def check_starts(
+    group: int,
+    spans: Spans,
+    base: int,
+    bounds: Iterable[CompactionBound] = (),
+    *,
+    is_passing: bool = False,
+) -> Iterator[Finding]:
+    """The first offsets of a log that starts after entry `base`."""
+    known = {each[:3]: each for each in bounds if each.released < EVERYTHING}
+    for series, span in spans.items():
+        queue, partition, arrival, is_imported = series
+        offset, bound = span[1], known.get((group, queue, partition))
+        if not base and not arrival:
+            first, is_exact = offset - offset % GENERATION_OFFSETS, True
+        elif bound and 1 <= base <= bound.released_index:
+            first, is_exact = bound.released, base == bound.released_index and not is_passing
+        else:
+            continue
+        if not is_imported and (offset > first or (is_exact and offset < first)):
+            yield _unexpected(group, series, span, first)
 
 
-def _short_ends(batches: DataFrame, ledger: DataFrame, bounds: DataFrame | None) -> DataFrame:
-    end = F.max(F.col("base_offset") + F.col("count"))
-    of_log = batches.groupBy("queue", "partition").agg(end.alias("log_end"))
-    if bounds is not None:
-        # A partition that was truncated completely has no batch in the log.
-        released = bounds.select("queue", "partition", F.col("released").alias("log_end"))
-        of_log = (
-            joined(of_log, released)
-            .groupBy("queue", "partition")
-            .agg(F.max("log_end").alias("log_end"))
-        )
-    of_ledger = ledger.groupBy("queue", "partition").agg(end.alias("ledger_end"))
-    short = of_ledger.join(of_log, ["queue", "partition"], "left").where(
-        "ledger_end > coalesce(log_end, 0)"
-    )
-    detail = F.format_string(
-        "acknowledged up to offset %d, but the log ends before %d",
-        F.col("ledger_end") - 1,
-        F.coalesce("log_end", F.lit(0)),
-    )
-    return findings(short.withColumn("offset", F.coalesce("log_end", F.lit(0))), NAME, detail)
+def raise_ends(ends: Ends, others: Iterable[tuple[tuple[int, int], int]]) -> None:
+    for key, end in others:
+        ends[key] = max(end, ends.get(key, 0))
+
+
+def check_ends(
+    stored: Ends, acknowledged: Mapping[tuple[int, int], int], bounds: Iterable[CompactionBound]
+) -> Iterator[Finding]:
+    ends = dict(stored)
+    # A partition that was truncated completely has no batch in the log.
+    raise_ends(ends, ((each[1:3], each.released) for each in bounds))
+    for key, wanted in sorted(acknowledged.items()):
+        if wanted > (end := ends.get(key, 0)):
+            detail = f"acknowledged up to offset {wanted - 1}, but the log ends before {end}"
+            yield Finding(NAME, False, None, None, *key, end, detail)

@@ -7,60 +7,72 @@ all messages without a key count as one key. Compacted batches cannot be checked
 `without_body` counts their messages.
 """
 
+from collections.abc import Collection, Iterable, Iterator
+from itertools import repeat
+from struct import iter_unpack
 from typing import Final
 
-from pyspark.sql import DataFrame, Window
-from pyspark.sql import functions as F  # noqa: N812
-
-from raftq.spark.audits.query_result import QueryResult, findings, numbered_summary
+from raftq import batch
+from raftq.spark.audits.integrity import Reader, decode
+from raftq.spark.audits.tally import Tally
+from raftq.spark.report import Finding
+from raftq.spark.tables import signed
 
 NAME: Final = "order"
-
-_PRODUCER: Final = ("node", "group", "queue", "partition", "arrival", "producer")
 
 _EPOCHS: Final = 1 << 32
 _STALE_EPOCHS: Final = 1 << 24
 """Epochs wrap. One that is at most this far behind the previous one is older; any other is newer."""
 
-
-def suspicions(batches: DataFrame) -> DataFrame:
-    """The producers, by node, group, partition and arrival, that have a batch out of order.
-
-    `batches` needs the columns in `_PRODUCER`, and epoch, sequence and base_offset.
-    """
-    numbered = batches.where("producer != 0 and base_offset is not null")
-    return _out_of_order(numbered, _PRODUCER, "base_offset").select(*_PRODUCER).distinct()
+Producer = tuple[int, int, int, int]
+"""A queue, a partition, its arrival, and a producer."""
+Numbers = tuple[int, int, int, int, bool]
+"""The epoch and sequence number of a first and a last batch, and whether any was out of order."""
 
 
-def order(batches: DataFrame, suspects: DataFrame, messages: DataFrame | None) -> QueryResult:
-    """`batches` needs the columns producer, base_offset, count and body_released. `messages` needs those
-    in `_PRODUCER`, and epoch, sequence, offset and key_hash; it may be None if there are no suspects.
-    """
-    total = numbered_summary(batches)
-    if messages is None:
-        nothing = findings(suspects.where("false"), NAME, F.lit(""))
-        return QueryResult(nothing, total)
-    suspected = messages.join(F.broadcast(suspects), list(_PRODUCER), "left_semi")
-    keyed = suspected.withColumn("key_hash", F.coalesce("key_hash", F.lit(0)))
-    wrong = _out_of_order(keyed, (*_PRODUCER, "key_hash"), "offset")
-    detail = F.format_string(
-        "sequence %d of producer %d, epoch %d, is stored after %d, epoch %d, of the same key",
-        F.col("sequence"),
-        F.col("producer"),
-        F.col("epoch"),
-        F.col("latest.sequence"),
-        F.col("latest.epoch"),
-    )
-    return QueryResult(findings(wrong, NAME, detail), total)
+def _step(before: int, epoch: int) -> int:
+    return (epoch - before + _STALE_EPOCHS) % _EPOCHS - _STALE_EPOCHS
 
 
-def _out_of_order(rows: DataFrame, keys: tuple[str, ...], position: str) -> DataFrame:
-    """The rows whose sequence number is below that of an earlier row with the same `keys`."""
-    in_order = Window.partitionBy(*keys).orderBy(position)
-    change = F.col("epoch") - F.lag("epoch", 1, 0).over(in_order)
-    step = F.pmod(change + _STALE_EPOCHS, F.lit(_EPOCHS)) - _STALE_EPOCHS
-    unwrapped = F.sum("step").over(in_order.rowsBetween(Window.unboundedPreceding, 0))
-    number = F.struct("unwrapped", "epoch", "sequence")
-    latest = F.max(number).over(in_order.rowsBetween(Window.unboundedPreceding, -1))
-    numbered = rows.withColumn("step", step).withColumn("unwrapped", unwrapped)
-    return numbered.withColumn("latest", latest).where(number < F.col("latest"))
+def extend(known: dict[Producer, Numbers], producer: Producer, later: Numbers) -> None:
+    """Append a batch, or the numbers of a later interval."""
+    if before := known.get(producer):
+        goes_back = (_step(before[2], later[0]), later[1]) < (0, before[3])
+        later = before[0], before[1], later[2], later[3], before[4] or later[4] or goes_back
+    known[producer] = later
+
+
+def check_messages(group: int, readers: Iterable[Reader], suspects: Collection[Producer]) -> Tally:
+    """Check each message of the suspects. `readers` give the intervals that have any, in log order."""
+    tally = Tally()
+    epochs: dict[Producer, int] = {}
+    latest: dict[tuple[Producer, int], tuple[int, int]] = {}
+    batches = (each for read in readers for row in read() for each in decode(group, row, Tally()))
+    for stamp, data, header, _, is_valid in batches:
+        if header is None or not is_valid:
+            continue
+        producer = stamp.queue, stamp.partition, stamp.arrival, signed(header.producer)
+        if producer not in suspects:
+            continue
+        before = epochs.get(producer, 0)
+        unwrapped = epochs[producer] = before + _step(before, header.epoch)
+        for position, key in enumerate(_keys(data, header)):
+            number = unwrapped, header.sequence + position
+            highest = latest[producer, key] = max(number, latest.get((producer, key), number))
+            if number < highest:
+                detail = (
+                    f"sequence {number[1]} of producer {producer[3]}, epoch {header.epoch}, is "
+                    f"stored after {highest[1]}, epoch {highest[0] % _EPOCHS}, of the same key"
+                )
+                offset = stamp.base_offset + position
+                tally.add(Finding(NAME, False, None, group, *producer[:2], offset, detail))
+    return tally
+
+
+def _keys(data: memoryview, header: batch.Header) -> Iterator[int]:
+    hashes = batch.column(data, header, "key_hash")
+    lengths = batch.column(data, header, "key_length")
+    if hashes is None or lengths is None:
+        return repeat(0, header.count)
+    pairs = zip(iter_unpack("<Q", hashes), iter_unpack("<I", lengths), strict=True)
+    return (key if length else 0 for (key,), (length,) in pairs)

@@ -13,149 +13,118 @@ both have an entry; replacing a body with its digest does not change the chain v
 which a truncated log starts is compared with the other replicas too.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
-from pyspark.sql import DataFrame
-from pyspark.sql import functions as F  # noqa: N812
-
-from raftq.spark.audits.query_result import QueryResult, findings, joined, summary
+from raftq.spark.audits.tally import Tally
+from raftq.spark.logs.plan import Planned
+from raftq.spark.report import Finding
 
 NAME: Final = "replicas"
 
+_finding = partial(Finding.about, NAME)
 
-def replicas(
-    replica_table: DataFrame, entries: DataFrame, unknown_majorities: Sequence[int] = ()
-) -> QueryResult:
-    """`entries` needs the columns node, group, index, kind, commands, chain, chain_ok and marked."""
-    marked = entries.where("marked and chain is not null")
-    held = marked.groupBy("group", "index").agg(
-        F.min("chain").alias("lowest"),
-        F.max("chain").alias("highest"),
-        F.max("chain_ok").alias("is_right_somewhere"),
-        F.min("chain_ok").alias("is_right_everywhere"),
-        F.count("*").alias("copies"),
-    )
-    # Differences are rare, so only they are listed node by node.
-    differs = "lowest != highest or (is_right_somewhere and not is_right_everywhere)"
-    different = marked.join(F.broadcast(held.where(differs)), ["group", "index"])
-    return QueryResult(
-        joined(
-            _diverged(different.where("lowest != highest")),
-            _other_bytes(different.where("lowest = highest and not chain_ok")),
-            _other_starts(replica_table, marked),
-            _behind(replica_table),
-            _recovered(entries),
-            _on_a_minority(replica_table.where(~F.col("group").isin(*unknown_majorities))),
-        ),
-        summary(held, F.count("*"), copies=F.sum("copies")),
-    )
+Hashes = dict[int, tuple[bytes, bool | None, object]]
+"""By index: an entry's chain value, whether recomputing it gave the same, and which bodies are gone."""
 
 
-def _diverged(different: DataFrame) -> DataFrame:
-    has = F.concat_ws(" has ", "node", F.hex("chain"))
-    first = (
-        different.groupBy("group", "index")
-        .agg(F.array_join(F.sort_array(F.collect_list(has)), ", ").alias("held"))
-        .groupBy("group")
-        .agg(
-            F.min("index").alias("index"),
-            F.count("*").alias("entries"),
-            F.min_by("held", "index").alias("held"),
+@dataclass
+class Comparison:
+    """How the committed entries of a group's replicas compare, in one interval or several."""
+
+    entries: int = 0
+    copies: int = 0
+    differences: dict[str | None, tuple[int, int, str]] = field(default_factory=dict)
+    """The first index, the number of entries, and who has what there. A node is listed for other
+    bytes under the same chain value, and None for different chain values."""
+    chains: dict[int, dict[str, bytes]] = field(default_factory=dict)
+    """Each node's chain value at the indexes after which some replica starts."""
+
+    def differ(self, node: str | None, index: int, count: int, held: str) -> None:
+        first, before, text = self.differences.get(node, (index, 0, held))
+        self.differences[node] = first, before + count, text
+
+    def append(self, later: "Comparison") -> None:
+        self.entries += later.entries
+        self.copies += later.copies
+        self.chains |= later.chains
+        for node, difference in later.differences.items():
+            self.differ(node, *difference)
+
+
+def compare(hashes: Mapping[str, Hashes], bases: Iterable[int]) -> Comparison:
+    """`hashes` has each node's committed entries of one interval."""
+    indexes = set[int]().union(*hashes.values())
+    found = Comparison(len(indexes), sum(map(len, hashes.values())))
+    for base in indexes.intersection(bases):
+        found.chains[base] = {node: own[base][0] for node, own in hashes.items() if base in own}
+    if len(set(map(id, hashes.values()))) == 1:
+        return found
+    for index in sorted(indexes):
+        copies = {node: own[index] for node, own in hashes.items() if index in own}
+        if len({each[0] for each in copies.values()}) > 1:
+            held = sorted(f"{node} has {each[0].hex().upper()}" for node, each in copies.items())
+            found.differ(None, index, 1, ", ".join(held))
+        elif any(each[1] for each in copies.values()):
+            for node in (node for node, each in copies.items() if each[1] is False):
+                found.differ(node, index, 1, "")
+    return found
+
+
+def conclude(
+    members: Sequence[Planned], found: Comparison, recoveries: Iterable[int], *, has_all: bool
+) -> Tally:
+    """`found` covers the whole log. `has_all` says that `members` are all replicas of the group."""
+    tally, group = Tally(), members[0].group
+    tally.count(NAME, found.entries, copies=found.copies)
+    for node, (index, count, held) in found.differences.items():
+        detail = (
+            f"the replicas differ from entry {index} on, in {count} entries: {held}"
+            if node is None
+            else f"{count} entries, the first at {index}, have other bytes than on the other replicas"
         )
-    )
-    detail = F.format_string(
-        "the replicas differ from entry %d on, in %d entries: %s",
-        F.col("index"),
-        F.col("entries"),
-        F.col("held"),
-    )
-    return findings(first, NAME, detail)
-
-
-def _other_bytes(different: DataFrame) -> DataFrame:
-    first = different.groupBy("node", "group").agg(
-        F.min("index").alias("index"), F.count("*").alias("entries")
-    )
-    detail = F.format_string(
-        "%d entries, the first at %d, have other bytes than on the other replicas",
-        F.col("entries"),
-        F.col("index"),
-    )
-    return findings(first, NAME, detail)
-
-
-def _other_starts(replica_table: DataFrame, marked: DataFrame) -> DataFrame:
-    """The truncated logs that start from a different chain value than other replicas have at that index."""
-    bases = replica_table.where("base_index > 0").select(
-        "node", "group", "base_index", "base_chain"
-    )
-    others = marked.select(
-        F.col("group"),
-        F.col("index").alias("base_index"),
-        F.col("chain"),
-        F.col("node").alias("other"),
-    )
-    different = (
-        others.join(F.broadcast(bases), ["group", "base_index"])
-        .where("chain != base_chain")
-        .groupBy("node", "group", "base_index")
-        .agg(F.array_join(F.sort_array(F.collect_list("other")), ", ").alias("others"))
-    )
-    detail = F.format_string(
-        "starts after entry %d with a different chain value than %s has there",
-        F.col("base_index"),
-        F.col("others"),
-    )
-    return findings(different, NAME, detail)
-
-
-def _with_mark(replica_table: DataFrame) -> DataFrame:
-    mark = replica_table.groupBy("group").agg(F.max("marked_through").alias("mark"))
-    return replica_table.join(F.broadcast(mark), "group")
-
-
-def _behind(replica_table: DataFrame) -> DataFrame:
-    short = _with_mark(replica_table).where("marked_through < mark")
-    detail = F.format_string(
-        "is behind: holds what was committed up to entry %d of %d%s",
-        F.col("marked_through"),
-        F.col("mark"),
-        F.when(F.col("running"), " (or was scanned earlier)").otherwise(""),
-    )
-    return findings(short, NAME, detail, is_note=True)
-
-
-def _recovered(entries: DataFrame) -> DataFrame:
-    decided = entries.where("kind = 'membership' and commands > 1").select("group", "index")
-    detail = F.format_string(
-        "the group lost its majority after entry %d, and was recovered by force from one replica "
-        "(raftq cluster recover; raftq log inspect --entries has details)",
-        F.col("index") - 1,
-    )
-    return findings(decided.distinct(), NAME, detail, is_note=True)
-
-
-def _on_a_minority(replica_table: DataFrame) -> DataFrame:
-    by_group = (
-        _with_mark(replica_table)
-        .groupBy("group")
-        .agg(
-            F.max("mark").alias("mark"),
-            F.max("running").alias("running"),
-            F.sort_array(F.collect_list("marked_through"), asc=False).alias("ends"),
+        tally.add(_finding(node, group, detail))
+    for index in sorted(recoveries):
+        detail = (
+            f"the group lost its majority after entry {index - 1}, and was recovered by force from "
+            "one replica (raftq cluster recover; raftq log inspect --entries has details)"
         )
-        .withColumn("majority", F.floor(F.size("ends") / 2) + 1)
-        .withColumn("held", F.element_at("ends", F.col("majority").cast("int")))
-        # Of two replicas or four, one more may exist that was not given.
-        .where("held < mark and size(ends) % 2 = 1")
-    )
-    detail = F.format_string(
-        "entries %d to %d are committed, but fewer than %d of %d replicas hold them",
-        F.col("held") + 1,
-        F.col("mark"),
-        F.col("majority"),
-        F.size("ends"),
-    )
-    # Running nodes are scanned at different times, so their ends cannot be compared.
-    return findings(by_group.where("not running"), NAME, detail)
+        tally.add(_finding(None, group, detail, is_note=True))
+    tally.extend(_other_starts(members, found))
+    tally.extend(_short_ends(members, has_all=has_all))
+    return tally
+
+
+def _other_starts(members: Sequence[Planned], found: Comparison) -> Iterator[Finding]:
+    for one in members:
+        base = one.replica.base
+        chains = found.chains.get(base.index, {})
+        if others := sorted(node for node, chain in chains.items() if chain != base.chain):
+            detail = (
+                f"starts after entry {base.index} with a different chain value than "
+                f"{', '.join(others)} has there"
+            )
+            yield _finding(one.node, one.group, detail)
+
+
+def _short_ends(members: Sequence[Planned], *, has_all: bool) -> Iterator[Finding]:
+    ends = sorted((one.marked_through for one in members), reverse=True)
+    mark, majority = ends[0], len(ends) // 2 + 1
+    for one in members:
+        if one.marked_through < mark:
+            detail = (
+                f"is behind: holds what was committed up to entry {one.marked_through} of {mark}"
+            )
+            detail += " (or was scanned earlier)" if one.running else ""
+            yield _finding(one.node, one.group, detail, is_note=True)
+    # Of two replicas or four, one more may exist that was not given. Running nodes are scanned at
+    # different times.
+    is_comparable = has_all and len(ends) % 2 and not any(one.running for one in members)
+    if is_comparable and (held := ends[majority - 1]) < mark:
+        detail = (
+            f"entries {held + 1} to {mark} are committed, but fewer than {majority} of {len(ends)} "
+            "replicas hold them"
+        )
+        yield _finding(None, members[0].group, detail)

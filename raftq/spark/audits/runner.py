@@ -1,313 +1,231 @@
-"""Builds the tables that the audits share, runs the audits, and summarizes what each found."""
+"""Audits the replicas of a cluster: runs the tasks of all intervals, and joins their summaries."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing
 from functools import partial
-from typing import Final, NamedTuple
-
-import pyarrow as pa
-from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql import functions as F  # noqa: N812
+from typing import Any, Final, NamedTuple
 
 from raftq.ids import METADATA_GROUP
 from raftq.past.kept_checks import differences
-from raftq.spark.audits import (
-    acknowledged,
-    duplicates,
-    integrity,
-    lifecycle,
-    offsets,
-    order,
-    replicas,
-)
+from raftq.queue.structures.ranges import RangeSet, union
+from raftq.spark.audits import integrity, lifecycle, offsets, replicas
+from raftq.spark.audits.acknowledged import LogExtent, acknowledged
 from raftq.spark.audits.activity import Activity
-from raftq.spark.audits.history import CompactionHistory, read_history
+from raftq.spark.audits.buckets import send_ledgers
+from raftq.spark.audits.cuts import Compared, ReplicaInterval, check_copies, cut_group, read_chunks
+from raftq.spark.audits.history import CompactionBound, CompactionHistory, read_history
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.moves import moves
-from raftq.spark.audits.query_result import QueryResult
 from raftq.spark.audits.released import released
 from raftq.spark.audits.scanned_logs import Logs
-from raftq.spark.files.columns import replica_columns
-from raftq.spark.files.reader import TableScan
-from raftq.spark.logs.copies import Choice, GroupCopies, choose, find_copies
-from raftq.spark.logs.plan import PORTION_ENTRIES, Planned, by_group, portions
-from raftq.spark.report import AUDITS, FINDINGS_MAX, AuditSummary, Finding
-from raftq.spark.tables import ENTRIES, MESSAGES, REPLICAS, arrow_schema, schema_of, with_copies
-from raftq.spark.tasks import Tasks, task_errors, task_frame
+from raftq.spark.audits.stored import StoredSummary
+from raftq.spark.audits.tally import Tally, skipped
+from raftq.spark.ledger import Ledgers
+from raftq.spark.logs.copies import Choice, choose, find_copies
+from raftq.spark.logs.plan import Planned, by_group
+from raftq.spark.report import AuditSummary, Finding
+from raftq.spark.shuffle import Output, Shuffle
+from raftq.spark.tasks import Tasks
 
-HEADERS: Final = (
-    *("node", "group", "index", "kind", "commands", "bodies_released"),
-    *("chain", "chain_ok", "marked", "error", "batches"),
-)
-"""The columns of `entries` that audits need. Batches are nested, so the logs are read once."""
-
-_LIMITED: Final = frozenset({"offsets", "acknowledged", "duplicates", "order"})
+_LIMITED: Final = ("offsets", "acknowledged", "duplicates", "order")
 """Audits that get a note about compacted history; the others write their own."""
 
-_BOUNDS: Final = "group long, queue long, partition long, released_index long, released long"
-_LOADS: Final = "queue long, partition long, index long, chain binary"
-_UNKEPT: Final = "queue long, partition long, start long, stop long"
-_SHUFFLE: Final = "spark.sql.shuffle.partitions"
 
-_AT_ONCE: Final = 3
-"""Audits that run concurrently: Spark plans one while it computes another."""
+class AuditOptions(NamedTuple):
+    """What the user asked for."""
 
-
-class AuditTables(NamedTuple):
-    """The inputs of the audits that are queries."""
-
-    replicas: DataFrame
-    entries: DataFrame
-    batches: DataFrame
-    ledger: DataFrame | None
-    bounds: DataFrame | None
-    """Retention bounds of partitions in compacted groups; None when there are none."""
-    loads: DataFrame | None = None
-    """The entries in which moves loaded a partition's state; None when nothing has moved."""
-    unkept: DataFrame | None = None
-    """Needed messages that no kept file has; None when no release has passed messages."""
-
-
-@contextmanager
-def audit_runner(
-    spark: SparkSession,
-    tasks: Tasks,
-    logs: Logs,
-    ledger: pa.Table | None,
-    *,
-    machine_entries_max: int,
-    is_complete: bool,
-) -> Iterator["AuditRunner"]:
-    """Cache the log headers and size the session's shuffles for them, until the block ends."""
-    planned = logs.planned
-    named = (
-        [] if ledger is None else ledger.group_by(["queue", "partition"]).aggregate([]).to_pylist()
-    )
-    history = read_history(planned, [(row["queue"], row["partition"]) for row in named], tasks)
-    copies = find_copies(planned, logs.evidence.catalog, tasks, with_digests=True)
-    bounds = history.bounds_after({each.group: each.activations() for each in copies})
-    loads = [row for each in copies for row in each.loads()]
-    unkept = [row for each in history.groups for row in each.unkept or ()]
-    with task_errors(), ExitStack() as stack:
-        entries = _headers(spark, tasks, planned, choose(copies)).cache()
-        stack.callback(entries.unpersist)
-        # This first query fills the cache.
-        (size,) = entries.selectExpr("count(*) + sum(size(batches))").collect()[0]
-        partitions = 1 + ((size or 0) + (0 if ledger is None else len(ledger))) // PORTION_ENTRIES
-        stack.callback(spark.conf.set, _SHUFFLE, str(spark.conf.get(_SHUFFLE)))
-        spark.conf.set(_SHUFFLE, partitions)
-        listed = replica_columns(planned, arrow_schema(schema_of(REPLICAS)))
-        in_entry = ("node", "group", "`index`", "chain", "chain_ok", "marked", "inline(batches)")
-        tables = AuditTables(
-            replicas=spark.createDataFrame(pa.Table.from_batches([listed])).coalesce(1),
-            # The other rows only carry kept batches.
-            entries=entries.where("chain is not null or error is not null").drop("batches"),
-            batches=entries.selectExpr(*in_entry),
-            ledger=None if ledger is None else spark.createDataFrame(ledger).coalesce(partitions),
-            bounds=spark.createDataFrame(bounds, _BOUNDS).coalesce(1) if history.groups else None,
-            loads=spark.createDataFrame(loads, _LOADS).coalesce(1) if copies else None,
-            unkept=spark.createDataFrame(unkept, _UNKEPT).coalesce(1) if history.passing else None,
-        )
-        pool = ThreadPoolExecutor(_AT_ONCE)
-        stack.callback(pool.shutdown, cancel_futures=True)
-        yield AuditRunner(
-            spark, tasks, pool, logs, history, copies, tables, machine_entries_max, is_complete
-        )
-
-
-def _headers(
-    spark: SparkSession, tasks: Tasks, planned: Sequence[Planned], choice: Choice
-) -> DataFrame:
-    schema = with_copies(schema_of(ENTRIES, HEADERS))
-    scan = TableScan(ENTRIES, arrow_schema(schema), choice=choice)
-    work = [partial(scan.read, portion) for portion in portions(planned)]
-    if tasks.spark is not None:
-        return task_frame(spark, work, schema)
-    batches = [batch for read in work for batch in read()]
-    table = pa.Table.from_batches(batches) if batches else scan.schema.empty_table()
-    return spark.createDataFrame(table).coalesce(max(len(work), 1))
-
-
-@dataclass(frozen=True, slots=True)
-class AuditRunner:
-    """Runs audits on one set of logs."""
-
-    spark: SparkSession
-    tasks: Tasks
-    pool: ThreadPoolExecutor
-    logs: Logs
-    history: CompactionHistory
-    copies: list[GroupCopies]
-    tables: AuditTables
-    machine_entries_max: int
+    chosen: Collection[str]
+    ledgers: Ledgers | None
     ledger_is_complete: bool
-    activity: Activity = field(default_factory=Activity)
-    """Filled by the audits on events."""
+    machine_entries_max: int
 
-    def count_messages(self) -> tuple[int, int]:
-        """Messages in the longest replica of each group, and on all replicas."""
-        chosen = F.sum(F.when(F.col("chosen"), F.col("count")))
-        by_node = self.tables.batches.groupBy("node", "group").agg(chosen, F.sum("count")).collect()
-        longest: dict[int, int] = {}
-        for _, group, count, _ in by_node:
-            longest[group] = max(longest.get(group, 0), count or 0)
-        return sum(longest.values()), sum(count or 0 for *_, count in by_node)
 
-    def start(self, names: Sequence[str]) -> dict[str, Callable[[], AuditSummary]]:
-        """Start the audits, and return for each a function that waits for its summary."""
-        on_events = [name for name in names if name in lifecycle.NAMES]
-        replay = self.pool.submit(self._replay) if on_events else None
-        return {
-            name: partial(_summary_from, replay, name)
-            if replay and name in on_events
-            else self.pool.submit(self._timed, name).result
-            for name in names
+class AuditRunner:
+    """Runs audits on one set of logs. `tasks` runs the intervals, and `group_tasks` the rest."""
+
+    def __init__(self, logs: Logs, options: AuditOptions, tasks: Tasks, group_tasks: Tasks) -> None:
+        self._logs, self._options = logs, options
+        self._tasks, self._group_tasks = tasks, group_tasks
+        self._groups = by_group(logs.planned)
+        self._moved = find_copies(
+            logs.planned, logs.evidence.catalog, group_tasks, with_digests="moves" in options.chosen
+        )
+        self._tally = Tally()
+        self._stored: list[StoredSummary] = []
+        self._order_checks: list[tuple[str, Callable[[], Tally]]] = []
+        self._bounds: list[CompactionBound] = []
+        self.history = CompactionHistory((), (), 0)
+        self.activity = Activity()
+        self.messages = 0
+        """In the longest replica of each group."""
+        self.copies = 0
+
+    def run(self, begins: Callable[[str], None]) -> Iterator[AuditSummary]:
+        """The time of the pass that the audits share counts for the first."""
+        begun = time.monotonic()
+        with closing(Shuffle(self._tasks)) as shuffle:
+            self._check_intervals(shuffle)
+            for name in self._options.chosen:
+                begins(name)
+                if name == "machine" and not self._options.machine_entries_max:
+                    yield skipped(name, "left out by request")
+                elif name == "acknowledged" and self._options.ledgers is None:
+                    yield skipped(name, "no ledger was given")
+                else:
+                    self._finish(name, shuffle)
+                    yield self._tally.summary(name, time.monotonic() - begun)
+                    begun = time.monotonic()
+
+    def _check_intervals(self, shuffle: Shuffle) -> None:
+        chosen, ledgers, *_ = self._options
+        replays = any(name in chosen for name in lifecycle.NAMES)
+        cuts = self._group_tasks.run(
+            [
+                partial(cut_group, members, with_replays=replays and group != METADATA_GROUP)
+                for group, members in self._groups.items()
+            ]
+        )
+        planned = dict(zip(self._groups, cuts, strict=True))
+        sends = ledgers is not None and "acknowledged" in chosen
+        check = partial(_check, choose(self._moved), sends, bool(self._moved))
+        # Replays are the longest tasks, so they start first.
+        work: list[Callable[[Output], Any]] = [
+            partial(_replay, group, begin)
+            for group, own in planned.items()
+            for begin in own.replays
+        ]
+        work += [partial(check, task) for own in cuts for task in own.stored]
+        results = iter(send_ledgers(shuffle, ledgers, work))
+        named = list(ledgers.survey.offsets) if ledgers else []
+        self.history = read_history(self._logs.planned, named, self._group_tasks)
+        self._bounds = self.history.bounds_after({m.group: m.activations() for m in self._moved})
+        for group, own in planned.items():
+            self._join_replays(group, [next(results) for _ in own.replays])
+        for group, own in planned.items():
+            parts = [pair for task in own.stored for pair in zip(task, next(results), strict=True)]
+            self._join_stored(group, parts)
+
+    def _join_replays(self, group: int, parts: Sequence[lifecycle.EventSummary]) -> None:
+        joined = lifecycle.EventSummary(group)
+        if parts and parts[0].after:
+            note = f"checked from entry {parts[0].after + 1} on; earlier history was compacted"
+            joined.tell_all(note, is_note=True)
+        for part in parts:
+            joined.append(part)
+        self._tally.merge(joined.tally)
+        self.activity.add_totals(joined.activity)
+
+    def _join_stored(self, group: int, parts: Sequence[tuple[ReplicaInterval, Compared]]) -> None:
+        members, comparison = self._groups[group], replicas.Comparison()
+        logs = [self._join_replica(one, parts) for one in members]
+        for _, found in parts:
+            comparison.append(found.comparison)
+        recoveries = {index for each in logs for index in each.recoveries}
+        has_all = group not in self._logs.evidence.unknown_majorities
+        self._tally.merge(replicas.conclude(members, comparison, recoveries, has_all=has_all))
+        self.messages += max(each.messages for each in logs)
+        self.copies += sum(each.copies for each in logs)
+        self._stored += logs
+
+    def _join_replica(
+        self, one: Planned, parts: Sequence[tuple[ReplicaInterval, Compared]]
+    ) -> StoredSummary:
+        joined = StoredSummary(one.group)
+        own = [
+            (partial(read_chunks, interval.chunks[one.node]), found.copies[one.node])
+            for interval, found in parts
+            if one.node in found.copies
+        ]
+        for _, summary in own:
+            joined.append(summary)
+        base, is_passing = one.replica.base.index, one.group in self.history.passing
+        joined.tally.extend(
+            offsets.check_starts(one.group, joined.spans, base, self._bounds, is_passing=is_passing)
+        )
+        self._tally.extend(integrity.check_replica(one, union(joined.held)))
+        self._tally.merge(joined.tally, one.node)
+        if check := joined.order_check(own):
+            self._order_checks.append((one.node, check))
+        return joined
+
+    def _finish(self, name: str, shuffle: Shuffle) -> None:
+        steps: dict[str, Callable[[], None]] = {
+            "offsets": self._check_ends,
+            "replicas": self._compare_kept,
+            "acknowledged": partial(self._check_ledgers, shuffle),
+            "order": self._check_order,
+            "released": lambda: self._include("released", *released(self.history)),
+            "moves": self._check_moves,
+            "machine": self._check_machines,
         }
+        if name in steps:
+            steps[name]()
+        if name in _LIMITED:
+            self._tally.extend(self.history.limits(name))
 
-    def _replay(self) -> tuple[list[lifecycle.GroupOutcome], float]:
-        begun = time.monotonic()
-        groups = by_group(one for one in self.logs.planned if one.group != METADATA_GROUP)
-        outcomes = self.tasks.run(
-            [partial(lifecycle.audit_group, each) for each in groups.values()]
-        )
-        for outcome in outcomes:
-            self.activity.merge(outcome.activity)
-        return outcomes, time.monotonic() - begun
+    def _include(
+        self, name: str, found: list[Finding], checked: int, figures: dict[str, int]
+    ) -> None:
+        self._tally.extend(found)
+        self._tally.count(name, checked, **figures)
 
-    def _timed(self, name: str) -> AuditSummary:
-        begun = time.monotonic()
-        summary = self._run_audit(name)
-        return replace(summary, seconds=time.monotonic() - begun)
+    def _check_ends(self) -> None:
+        ends: offsets.Ends = {}
+        offsets.raise_ends(ends, (item for each in self._stored for item in each.ends.items()))
+        self._tally.count(offsets.NAME, 0, partitions=len(ends))
+        if ledgers := self._options.ledgers:
+            acked = {key: stop for key, (_, stop) in ledgers.survey.offsets.items()}
+            self._tally.extend(offsets.check_ends(ends, acked, self._bounds))
 
-    def _run_audit(self, name: str) -> AuditSummary:
-        if name == "released":
-            return _listed(name, *released(self.history))
-        if name == "moves":
-            planned, evidence = self.logs
-            unknown = evidence.unknown_majorities
-            result = moves(planned, self.copies, evidence.catalog, self.tasks, incomplete=unknown)
-            return _listed(name, *result)
-        if name == "machine":
-            if not self.machine_entries_max:
-                return skipped(name, "left out by request")
-            found, checked, compared = machine(
-                self.logs.planned, entries_max=self.machine_entries_max, tasks=self.tasks
-            )
-            return _listed(name, found, checked, {"digests_compared": compared})
-        if name == "acknowledged" and self.tables.ledger is None:
-            return skipped(name, "no ledger was given")
-        summary = _collected(name, self._query(name))
-        limits = self.history.limits(name) if name in _LIMITED else []
-        different = self._compare_kept() if name == "replicas" else []
-        return replace(
-            summary,
-            findings=(*different, *summary.findings, *limits)[:FINDINGS_MAX],
-            violations=summary.violations + len(different),
-            notes=summary.notes + len(limits),
-        )
-
-    def _compare_kept(self) -> list[Finding]:
+    def _compare_kept(self) -> None:
         groups = {
             group: {one.node: (one.directory, one.replica, one.kept) for one in members}
-            for group, members in by_group(self.logs.planned).items()
+            for group, members in self._groups.items()
             if any(one.kept.ranges for one in members)
         }
-        results = self.tasks.run([partial(differences, each) for each in groups.values()])
-        return [
-            Finding(replicas.NAME, False, None, group, *each)
-            for group, found in zip(groups, results, strict=True)
-            for each in found
-        ]
+        results = self._group_tasks.run([partial(differences, each) for each in groups.values()])
+        for group, found in zip(groups, results, strict=True):
+            self._tally.extend(Finding(replicas.NAME, False, None, group, *each) for each in found)
 
-    def _query(self, name: str) -> QueryResult:
-        replica_table, entries, batches, ledger, bounds, loads, unkept = self.tables
-        if name == "integrity":
-            return integrity.integrity(replica_table, entries, batches)
-        if name == "offsets":
-            in_log = batches.where("chain is not null")
-            return offsets.offsets(replica_table, in_log, ledger, bounds, self.history.passing)
-        if name == "replicas":
-            return replicas.replicas(replica_table, entries, self.logs.evidence.unknown_majorities)
-        if name == "duplicates":
-            return duplicates.duplicates(batches)
-        if name == "order":
-            return self._order()
-        assert name == "acknowledged"
-        assert ledger is not None
-        compaction = None if bounds is None else acknowledged.Compaction(bounds, entries, unkept)
-        return acknowledged.acknowledged(
-            batches, ledger, compaction, loads=loads, is_complete=self.ledger_is_complete
+    def _check_ledgers(self, shuffle: Shuffle) -> None:
+        _, ledgers, is_complete, _ = self._options
+        assert ledgers is not None
+        unkept = defaultdict[tuple[int, int], RangeSet](RangeSet)
+        for row in (row for each in self.history.groups for row in each.unkept or ()):
+            unkept[row[:2]].include(*row[2:])
+        extent = LogExtent.of(self._stored, self._bounds, unkept)
+        self._tally.merge(acknowledged(shuffle, extent, ledgers.survey, is_complete=is_complete))
+
+    def _check_order(self) -> None:
+        results = self._tasks.run([check for _, check in self._order_checks])
+        for (node, _), found in zip(self._order_checks, results, strict=True):
+            self._tally.merge(found, node)
+
+    def _check_moves(self) -> None:
+        planned, evidence = self._logs
+        unknown = evidence.unknown_majorities
+        found = moves(planned, self._moved, evidence.catalog, self._group_tasks, incomplete=unknown)
+        self._include("moves", *found)
+
+    def _check_machines(self) -> None:
+        found, checked, compared, covered, unchecked = machine(
+            self._logs.planned,
+            entries_max=self._options.machine_entries_max,
+            tasks=self._tasks,
         )
-
-    def _order(self) -> QueryResult:
-        """Messages are read only from queues whose batches are out of order."""
-        batches = self.tables.batches
-        suspects = order.suspicions(batches)
-        queues = frozenset(row.queue for row in suspects.select("queue").distinct().collect())
-        messages = None
-        if queues:
-            columns = ["node", "group", "queue", "partition", "producer", "epoch", "sequence"]
-            schema = schema_of(MESSAGES, [*columns, "arrival", "offset", "key_hash"])
-            scan = TableScan(MESSAGES, arrow_schema(schema), queues=queues, all_copies=True)
-            work = [partial(scan.read, portion) for portion in portions(self.logs.planned)]
-            messages = task_frame(self.spark, work, schema)
-        return order.order(batches, suspects, messages)
+        figures = {"digests_compared": compared, "covered": covered, "unchecked": unchecked}
+        self._include("machine", found, checked, figures)
 
 
-def _summary_from(
-    replay: Future[tuple[list[lifecycle.GroupOutcome], float]], name: str
-) -> AuditSummary:
-    outcomes, seconds = replay.result()
-    found = [finding for each in outcomes for finding in each.findings if finding.audit == name]
-    summary = _listed(name, found, sum(each.checked[name] for each in outcomes), {})
-    return replace(
-        summary, violations=sum(each.violations[name] for each in outcomes), seconds=seconds
-    )
+def _replay(group: int, begin: lifecycle.Begin, _: Output) -> lifecycle.EventSummary:
+    return lifecycle.replay_interval(group, begin)
 
 
-def _listed(name: str, found: list[Finding], checked: int, figures: dict[str, int]) -> AuditSummary:
-    """The summary of an audit whose findings are all in `found`."""
-    notes = sum(finding.is_note for finding in found)
-    return replace(
-        skipped(name, ""),
-        checked=checked,
-        violations=len(found) - notes,
-        notes=notes,
-        figures=figures,
-        findings=tuple(sorted(found, key=_severity)[:FINDINGS_MAX]),
-    )
-
-
-def _collected(name: str, result: QueryResult) -> AuditSummary:
-    """Collect an audit's findings and counts. That takes a second query only if there are very many."""
-    first = result.findings.limit(FINDINGS_MAX + 1)
-    *rows, total = first.unionByName(result.summary, allowMissingColumns=True).collect()
-    found = [Finding(*row[: len(Finding._fields)]) for row in rows]
-    summary = _listed(name, found[:FINDINGS_MAX], total.checked, total.figures)
-    if len(found) <= FINDINGS_MAX:
-        return summary
-    counts = {row[0]: row[1] for row in result.findings.groupBy("is_note").count().collect()}
-    return replace(summary, notes=counts.get(True, 0), violations=counts.get(False, 0))
-
-
-def _severity(finding: Finding) -> tuple[bool, str, int]:
-    return finding.is_note, finding.node or "", finding.offset or 0
-
-
-def skipped(name: str, reason: str) -> AuditSummary:
-    """The summary of an audit that did not run."""
-    return AuditSummary(
-        name=name,
-        question=AUDITS[name].text,
-        checked=0,
-        unit=AUDITS[name].unit,
-        violations=0,
-        notes=0,
-        seconds=0.0,
-        figures={},
-        findings=(),
-        skipped=reason,
-    )
+def _check(
+    choice: Choice, sends: bool, has_moves: bool, task: Sequence[ReplicaInterval], output: Output
+) -> list[Compared]:
+    return [
+        check_copies(each, choice, output if sends else None, has_moves=has_moves) for each in task
+    ]

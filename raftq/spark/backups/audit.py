@@ -95,14 +95,11 @@ class BackupAudit:
 
     def _read_receipts(self, ledgers: "Ledgers") -> None:
         found: dict[Key, dict[LedgerReceipt, None]] = {}
-        names = ["queue", "partition", "base_offset", "count", "digest", "producer"]
-        for rows in ledgers.rows.select(names).to_batches():
-            columns = (each.to_pylist() for each in rows.columns)
-            for queue, partition, offset, count, digest, producer in zip(*columns, strict=True):
-                if count:
-                    receipt = LedgerReceipt(offset, offset + count, digest)
-                    found.setdefault((queue, partition), {})[receipt] = None
-                self._producers.setdefault(queue, set()).add(producer % (1 << 64))
+        for row in ledgers.rows():
+            if row.count:
+                receipt = LedgerReceipt(row.offset, row.offset + row.count, row.digest)
+                found.setdefault(row[:2], {})[receipt] = None
+            self._producers.setdefault(row.queue, set()).add(row.producer % (1 << 64))
         self._receipts = {key: sorted(each, key=lambda r: r[:2]) for key, each in found.items()}
 
     def run(self, tasks: Tasks) -> AuditReport:

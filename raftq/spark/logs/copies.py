@@ -19,7 +19,7 @@ from raftq.errors import RaftqError
 from raftq.ids import METADATA_GROUP
 from raftq.past.catalog import Catalog
 from raftq.past.moves import MoveStep, steps_in
-from raftq.queue.commands.move import ABORT, ACTIVATE, BATCHES, FOLLOW, LOAD, VERIFY
+from raftq.queue.commands.move import ABORT, ACTIVATE, BATCHES, FOLLOW
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.logs.plan import Planned, by_group, portions
 from raftq.spark.logs.rows import EntryRow, entry_rows, publishes
@@ -67,14 +67,6 @@ class GroupCopies(NamedTuple):
 
     def covers(self, queue: int, partition: int) -> bool:
         return self.moved is None or (queue, partition) in self.moved
-
-    def loads(self) -> list[tuple[int, int, int, bytes]]:
-        """(queue, partition, index, chain) of the entries that receipts of retries may name."""
-        return [
-            (command.queue, command.partition, index, chain)
-            for command, index, chain in self.steps
-            if command.action in (LOAD, VERIFY)
-        ]
 
     def activations(self) -> dict[tuple[int, int], int]:
         """The index of each partition's last ACTIVATE."""

@@ -13,9 +13,9 @@ from raftq.past.events import KINDS, LogEvent, events_of_steps
 from raftq.past.record import BEGINNING, Start
 from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.machine import QueueMachine
-from raftq.spark.logs.plan import Planned, distinct_chunks, most_recent
+from raftq.spark.logs.plan import Planned, SegmentChunk, distinct_chunks, most_recent, within
 from raftq.spark.logs.rows import entry_rows
-from raftq.storage.reader import FoundEntry
+from raftq.storage.reader import Entry
 
 _ROWS_AT_ONCE: Final = 20_000
 
@@ -36,22 +36,35 @@ def group_replay(
 
     Raises: Corrupted, also while iterating.
     """
-    source, start = _earliest_start(members)
+    source, start = earliest_start(members)
+    last = max(one.replica.last_index for one in members)
+    chunks = within(list(distinct_chunks(members)), start.index, last)
+    return replay_from(source, start, chunks, max(one.marked_through for one in members))
+
+
+def replay_from(
+    source: Planned, start: Start, chunks: Iterable[SegmentChunk], through: int
+) -> tuple[Replay[QueueMachine], Iterator[AppliedCommand]]:
+    """Like `group_replay`, from a snapshot of `source`. The chunks must reach the index `through`."""
     replay = directories.begin(source.directory, source.replica, QueueMachine(), start)
-
-    def steps() -> Iterator[AppliedCommand]:
-        try:
-            for found in _entries(members, start.index):
-                yield from replay.steps(found.entry)
-        except AssertionError as error:
-            raise Corrupted(f"entry {replay.index + 1} cannot be applied: {error}") from error
-        if replay.index < max(one.marked_through for one in members):
-            raise Corrupted(f"entry {replay.index + 1} is missing or damaged")
-
-    return replay, steps()
+    return replay, steps_of(replay, _entries(chunks), through)
 
 
-def _earliest_start(members: Sequence[Planned]) -> tuple[Planned, Start]:
+def steps_of(
+    replay: Replay[QueueMachine], entries: Iterable[Entry], through: int = 0
+) -> Iterator[AppliedCommand]:
+    """Raises: Corrupted."""
+    try:
+        for entry in entries:
+            yield from replay.steps(entry)
+    except AssertionError as error:
+        raise Corrupted(f"entry {replay.index + 1} cannot be applied: {error}") from error
+    if replay.index < through:
+        raise Corrupted(f"entry {replay.index + 1} is missing or damaged")
+
+
+def earliest_start(members: Sequence[Planned]) -> tuple[Planned, Start]:
+    """Raises: Corrupted."""
     best = most_recent(members)
     starts = [
         (one, start)
@@ -69,13 +82,12 @@ def _earliest_start(members: Sequence[Planned]) -> tuple[Planned, Start]:
     return min(starts, key=lambda each: each[1].index)
 
 
-def _entries(members: Sequence[Planned], after: int) -> Iterator[FoundEntry]:
-    for chunk in distinct_chunks(members):
-        for row in entry_rows(chunk) if chunk.live.last_index > after else ():
-            if row.index > after:
-                if row.found is None or row.chain_ok is False:
-                    raise Corrupted(f"entry {row.index} on {chunk.node} is damaged")
-                yield row.found
+def _entries(chunks: Iterable[SegmentChunk]) -> Iterator[Entry]:
+    for chunk in chunks:
+        for row in entry_rows(chunk):
+            if row.found is None or row.chain_ok is False:
+                raise Corrupted(f"entry {row.index} on {chunk.node} is damaged")
+            yield row.found.entry
 
 
 @dataclass(frozen=True)

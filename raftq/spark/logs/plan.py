@@ -68,6 +68,14 @@ class SegmentChunk(NamedTuple):
     """The entry indexes to read; None for all."""
 
     @property
+    def indexes(self) -> range:
+        return (
+            range(self.live.first_index, self.live.last_index + 1)
+            if self.only is None
+            else self.only
+        )
+
+    @property
     def name(self) -> str:
         return self.live.name
 
@@ -256,6 +264,18 @@ def distinct_chunks(planned: Sequence[Planned]) -> Iterator[SegmentChunk]:
             if chosen is not None:
                 joined = list(run)
                 yield chosen._replace(only=range(joined[0][1], joined[-1][2]))
+
+
+def within(chunks: Sequence[SegmentChunk], after: int, last: int) -> list[SegmentChunk]:
+    """The parts of ascending chunks that hold the entries after the index `after`, up to `last`."""
+    first = bisect_left(chunks, after + 2, key=lambda each: each.indexes.stop)
+    stop = bisect_left(chunks, last + 1, key=lambda each: each.indexes.start)
+    return [
+        each._replace(
+            only=range(max(each.indexes.start, after + 1), min(each.indexes.stop, last + 1))
+        )
+        for each in chunks[first:stop]
+    ]
 
 
 def distinct_kept(planned: Sequence[Planned]) -> Iterator[KeptChunk]:

@@ -8,7 +8,7 @@ replaced its body, and is never parsed as a batch.
 
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import groupby
+from itertools import groupby, repeat
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -20,10 +20,13 @@ from raftq.errors import Corrupted, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, QueueId
 from raftq.past.location import open_file
 from raftq.spark.logs.plan import Chunk, KeptChunk, SegmentChunk
-from raftq.storage.reader import FoundEntry, commands, entries_in, replaced
+from raftq.storage.reader import Entry, FoundEntry, commands, entries_in, is_whole, replaced
 from raftq.storage.reading import StoredBatch
 
 KINDS: Final = {0: "noop", 1: "commands", 2: "membership"}
+
+Publish = tuple[Stamp, memoryview, bool]
+"""A stamp, its body, and whether that is only the digest."""
 
 
 class EntryRow(NamedTuple):
@@ -104,12 +107,12 @@ def _kept_rows(chunk: KeptChunk) -> Iterator[EntryRow]:
 
 
 def _segment_rows(chunk: SegmentChunk) -> Iterator[EntryRow]:
-    live = chunk.live
+    live, wanted = chunk.live, chunk.indexes
     before = live.first_index - 1
     follows = live.previous_chain is not None
     with closing(open_file(chunk.directory, live.name)) as file:
-        entries = entries_in(file, live)
-        while True:
+        entries = entries_in(file, live, wanted.start - 1)
+        while chunk.only is None or before + 1 < wanted.stop:
             try:
                 found = next(entries, None)
             except Corrupted as error:
@@ -151,8 +154,8 @@ def batch_rows(
     ]
 
 
-def publishes(row: EntryRow) -> list[tuple[Stamp, memoryview, bool]]:
-    """Each stamp of an entry, its body, and whether that is only the digest. Raises: RaftqError."""
+def publishes(row: EntryRow) -> list[Publish]:
+    """Raises: RaftqError."""
     if isinstance(row.chunk, KeptChunk):
         queue, partition, arrival = row.chunk.kept.piece.key
         # A kept file does not say which batches are copies. Only those of an open import surely are.
@@ -161,13 +164,15 @@ def publishes(row: EntryRow) -> list[tuple[Stamp, memoryview, bool]]:
             (Stamp(queue, partition, offset, count, flags, log_time), memoryview(data), False)
             for offset, count, _, log_time, data in row.kept
         ]
-    if (found := row.found) is None:
-        return []
+    return [] if row.found is None else entry_publishes(row.found.entry)
+
+
+def entry_publishes(entry: Entry) -> list[Publish]:
+    """Raises: RaftqError."""
+    compacted = repeat(False) if is_whole(entry) else replaced(entry)
     return [
         (batch.read_stamp(header), memoryview(body), is_compacted)
-        for (header, body), is_compacted in zip(
-            commands(found.entry), replaced(found.entry), strict=True
-        )
+        for (header, body), is_compacted in zip(commands(entry), compacted, strict=False)
         # A membership or a metadata command can look like a stamp, but has no body.
         if (is_compacted or len(body))
         and len(header) == batch.STAMP_BYTES
@@ -231,13 +236,20 @@ NO_STAMP = Stamp(QueueId(-1), Partition(-1), Offset(-1), 0, 0)
 def _verified(
     row: EntryRow, stamp: Stamp, data: memoryview | None, *, check: bool, contents: bool
 ) -> BatchRow:
-    checksum_ok: bool | None = None
     if data is None:
         return BatchRow(row, stamp, memoryview(b""), None, None, None, body_released=True)
+    return BatchRow(row, stamp, *verify_batch(stamp, data, check=check, contents=contents))
+
+
+def verify_batch(
+    stamp: Stamp, data: memoryview, *, check: bool, contents: bool
+) -> tuple[memoryview, Header | None, bool | None, str | None]:
+    """The fields `data`, `header`, `checksum_ok` and `error` of a `BatchRow`."""
+    checksum_ok: bool | None = None
     try:
         header = batch.read_header(data)
     except RaftqError as error:
-        return BatchRow(row, stamp, data, None, False if check else None, str(error))
+        return data, None, False if check else None, str(error)
     problem = None
     stamped = stamp.queue, stamp.partition, stamp.count
     if (header.queue, header.partition, header.count) != stamped:
@@ -256,6 +268,6 @@ def _verified(
         try:
             plain, header = batch.unpacked(data, header)
         except ProtocolError as error:
-            return BatchRow(row, stamp, data, None, checksum_ok, problem or str(error))
+            return data, None, checksum_ok, problem or str(error)
         data = memoryview(plain)
-    return BatchRow(row, stamp, data, header, checksum_ok, problem)
+    return data, header, checksum_ok, problem

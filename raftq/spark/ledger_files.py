@@ -1,0 +1,106 @@
+"""Opens a ledger, in a file or in S3, so that any process can read any part of it."""
+
+import io
+import shutil
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import IO, Any, Final, NamedTuple
+
+from raftq.env.s3_store import S3Store
+from raftq.env.stores import is_s3, open_s3
+from raftq.limits import MIB
+from raftq.parsing import detect_encoding, parse_path
+
+_SAMPLE_BYTES: Final = 256
+_HEADER_BYTES: Final = 4096
+
+
+class LedgerFile(NamedTuple):
+    """The first `size` bytes of a ledger. Rows that a client appends later are not read."""
+
+    name: str
+    place: Path | tuple[S3Store, str]
+    size: int
+    tail: bytes = b""
+    """Its last bytes, which tell it from another file at the same path."""
+
+    @property
+    def is_parquet(self) -> bool:
+        return self.name.lower().endswith(".parquet")
+
+    def open(self) -> io.BufferedReader:
+        """Raises: OSError."""
+        if not isinstance(self.place, Path):
+            return io.BufferedReader(_Object(*self.place, self.size), MIB)
+        if self.tail and _tail(self.place, self.size) != self.tail:
+            raise OSError("it was replaced during the audit")
+        return self.place.open("rb")
+
+
+def _tail(path: Path, size: int) -> bytes:
+    with path.open("rb") as file:
+        return file.read(size - file.seek(max(size - _SAMPLE_BYTES, 0)))
+
+
+def _local(name: str, path: Path) -> LedgerFile:
+    size = path.stat().st_size
+    return LedgerFile(name, path.resolve(), size, _tail(path, size))
+
+
+def find_files(given: str | Path, copies: list[IO[str]]) -> list[LedgerFile]:
+    """The file, or the parts of a Parquet directory. Raises: OSError, and what a store raises.
+
+    A pipe, or text that cannot be split at newline bytes, is copied to a temporary file in `copies`.
+    """
+    if is_s3(given):
+        found = _in_s3(str(given))
+    elif (path := parse_path(given)).is_file():
+        found = _local(str(path), path)
+    elif path.suffix.lower() == ".parquet" and (parts := sorted(path.rglob("[!._]*.parquet"))):
+        return [_local(str(each), each) for each in parts]
+    else:
+        found = LedgerFile(str(path), path, 0)
+    with found.open() as file:
+        start = file.peek(_HEADER_BYTES)
+        encoding = detect_encoding(start) or "utf-8"
+        if found.is_parquet or (found.size and encoding.startswith("utf-8") and b"\n" in start):
+            return [found]
+        copy = NamedTemporaryFile("w", encoding="utf-8")  # noqa: SIM115 - the caller closes it.
+        copies.append(copy)
+        with io.TextIOWrapper(file, encoding, "replace") as text:
+            shutil.copyfileobj(text, copy)
+        copy.flush()
+        return [_local(found.name, Path(copy.name))]
+
+
+def _in_s3(url: str) -> LedgerFile:
+    path, mark, options = url.partition("?")
+    folder, _, name = path.rpartition("/")
+    store = open_s3(folder + mark + options)
+    for each, size in store.walk():
+        if each == name:
+            return LedgerFile(f"{store}/{name}", (store, name), size)
+    raise FileNotFoundError("there is no such object")
+
+
+class _Object(io.RawIOBase):
+    def __init__(self, store: S3Store, name: str, size: int) -> None:
+        self._store, self._name, self._size = store, name, size
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (0, self._position, self._size)[whence]
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        start, stop = self._position, min(self._position + len(buffer), self._size)
+        data = self._store.read_range(self._name, start, stop) if start < stop else b""
+        buffer[: len(data)] = data
+        self._position += len(data)
+        return len(data)

@@ -1,0 +1,147 @@
+"""Summaries of intervals give the same verdict wherever the boundaries are, also after being stored."""
+
+from itertools import pairwise
+from typing import NamedTuple
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+from spark_audits import audited
+from spark_compacted import BODIES, PRODUCER, Leader, Replica
+from spark_replicas import QUEUE, Author, write_ledger
+
+from raftq.errors import Corrupted
+from raftq.past.record import BEGINNING, Start
+from raftq.queue import commands
+from raftq.raft.entry import Command
+from raftq.spark.audits import buckets, cuts
+from raftq.spark.audits.intervals import Summary, audit_intervals, check_interval
+from raftq.spark.ledger import read_ledgers
+from raftq.spark.logs.plan import plan
+from raftq.spark.report import AUDITS
+from raftq.spark.tasks import IN_PROCESS
+
+COUNT = len(BODIES)
+
+
+class Part(NamedTuple):
+    leader: Leader
+    after: int
+    last: int
+    group: int = 1
+
+    @property
+    def start(self):
+        entry = self.leader.entries[self.after - 1]
+        return Start(entry.index, entry.log_time, entry.chain) if self.after else BEGINNING
+
+    def snapshot(self):
+        return self.leader.snapshots[self.after]
+
+    def entries(self):
+        return iter(self.leader.entries[self.after : self.last])
+
+
+class Jobs(Leader):
+    """Entries 4 to 6 are the publish, delivery and ack of the first job, and so on."""
+
+    def __init__(self, count):
+        super().__init__(partitions=1)
+        self.add(Command(commands.encode_open_session()))
+        self.session, self.rows = self.replies[0].session, []
+        for number in range(count):
+            entry, start = self.send(), number * COUNT
+            place = {"queue": QUEUE, "partition": 0, "base_offset": start, "count": COUNT}
+            self.rows.append(place | {"index": entry.index, "chain": entry.chain.hex()})
+            self.deliver(2 * number + 1)
+            item = QUEUE, 0, "default", number + 1, start, start + COUNT
+            request = self.session, 0, 2 * number + 2, 2 * number + 1
+            self.add(Command(commands.encode_ack(request, [item])))
+
+    def deliver(self, number):
+        taker = commands.Taker(self.session, 0, number, number, QUEUE, "default", COUNT)
+        self.add(Command(commands.encode_deliver([taker])))
+
+    def parts(self, *boundaries):
+        return [Part(self, *each) for each in pairwise((0, *boundaries, len(self.entries)))]
+
+
+def join(parts, ledger=None):
+    checked = [(each, Summary.decode(check_interval(each).encode())) for each in parts]
+    ledgers = ledger and read_ledgers([ledger])
+    joined = audit_intervals(checked[::-1], IN_PROCESS, list(AUDITS), ledgers, is_complete=True)
+    return {each.name: each for each in joined.audits}, joined.activity.rows({})
+
+
+def failed(audits):
+    return {name for name, each in audits.items() if each.violations}
+
+
+def test_boundaries_change_no_figure(tmp_path, monkeypatch):
+    jobs = Jobs(3)
+    ledger = write_ledger(tmp_path / "ledger", jobs.rows)
+    whole, activity = join(jobs.parts(), ledger)
+    monkeypatch.setattr(buckets, "BUCKET_OFFSETS", 4)
+    divided, divided_activity = join(jobs.parts(*range(1, 12)), ledger)
+    assert failed(whole) == failed(divided) == set()
+    assert divided.pop("machine").figures == {"digests_compared": 11, "covered": 11, "unchecked": 1}
+    for name, each in divided.items():
+        assert (each.checked, each.figures) == (whole[name].checked, whole[name].figures)
+    assert whole["settled"].checked == whole["acknowledged"].checked == 3 * COUNT
+    assert activity[0]["time_in_queue_ms"]
+    assert divided_activity == activity
+
+
+def test_a_summary_does_not_grow_with_its_interval_and_shows_damage():
+    short, long = (check_interval(*Jobs(count).parts()).encode() for count in (10, 100))
+    assert len(long) < 1.1 * len(short)
+    assert Summary.decode(long[:-1]) is None
+
+
+@pytest.mark.parametrize(
+    ("batch", "audits"),
+    [
+        ({"producer": PRODUCER, "sequence": 0, "keys": [b"k"]}, {"duplicates", "order"}),
+        ({"offset": 99}, {"offsets"}),
+    ],
+)
+def test_a_wrong_batch_after_a_boundary_is_found(batch, audits, monkeypatch):
+    jobs = Jobs(2)
+    monkeypatch.setattr(Jobs, "add", Author.add)
+    jobs.publish({"bodies": [b"x"], **batch})
+    assert failed(join(jobs.parts(9))[0]) >= audits
+
+
+def test_a_snapshot_that_forgot_an_ack_hides_no_second_delivery():
+    jobs = Jobs(1)
+    jobs.deliver(3)
+    jobs.snapshots[6] = jobs.snapshots[4]
+    assert failed(join(jobs.parts(6))[0]) == {"deliveries", "machine"}
+
+
+def test_a_row_is_missing_only_if_its_entry_is_held(tmp_path):
+    jobs = Jobs(4)
+    jobs.rows[2]["chain"] = "00" * 16
+    first, _, third, _ = jobs.parts(5, 8, 12)
+    audits, _ = join([first, third], write_ledger(tmp_path / "ledger", jobs.rows))
+    assert failed(audits) == {"acknowledged"}
+    figures = audits["acknowledged"].figures
+    assert [figures[name] / COUNT for name in ("present", "missing", "unchecked")] == [1, 1, 2]
+
+
+def test_an_unreadable_interval_gets_no_summary(monkeypatch):
+    def entries(_):
+        raise Corrupted("torn")
+
+    monkeypatch.setattr(Part, "entries", entries)
+    with pytest.raises(Corrupted, match="torn"):
+        check_interval(*Jobs(1).parts())
+
+
+def test_a_replica_is_replayed_from_several_snapshots(tmp_path, monkeypatch):
+    Replica(tmp_path, Jobs(17)).end()
+    monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", 5)
+    assert len(cuts.cut_group(plan([tmp_path]), with_replays=True).replays) > 1
+    found = audited(tmp_path, "settled")
+    assert (found.checked, found.findings) == (17 * COUNT, ())
