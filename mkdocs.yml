@@ -55,6 +55,7 @@ nav:
       - Why is my queue not moving?: operating/why-is-my-queue-not-moving.md
       - Handle failures: operating/losses.md
       - Back up and restore: operating/backup.md
+      - Archive the logs: operating/archive.md
       - A standby site: operating/standby.md
       - Upgrade a cluster: operating/upgrade.md
       - Grow and shrink a cluster: operating/scaling.md

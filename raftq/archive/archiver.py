@@ -59,6 +59,8 @@ class Archiver:
         if options.keep_for is not None and not 0 < options.keep_for < math.inf:
             raise InvalidArgument("--keep-for must be a positive duration, such as 90d")
         self.stats = ArchiveStats(clock.wall)
+        self.stopping = asyncio.Event()
+        """Set it to end a run with `follow` after one more round."""
         self._connect = connect
         self._store = store
         self._options = options
@@ -68,7 +70,7 @@ class Archiver:
         self._has_begun = False
 
     async def run(self) -> None:
-        """With `follow`, it never returns, and retries all that can pass. Raises: RaftqError, OSError."""
+        """With `follow`, it retries all that can pass. Raises: RaftqError, OSError."""
         while True:
             try:
                 return await self._connected()
@@ -109,11 +111,13 @@ class Archiver:
                 stats=self.stats,
                 warn=self._warn,
             )
-            while options.follow:
+            while options.follow and not self.stopping.is_set():
                 for group, error in (await rounds.run()).items():
                     self._warn(f"group {group}: {error}; trying again")
                 self._has_begun = True
-                await asyncio.sleep(ROUND_SECONDS)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(ROUND_SECONDS):
+                        await self.stopping.wait()
             for group, error in (await rounds.run()).items():
                 raise type(error)(f"group {group} was not archived to its end: {error}") from error
 

@@ -12,7 +12,6 @@ from raftq.errors import Corrupted, UnsupportedVersion
 from raftq.ids import GroupId, Index, Micros, QueueId
 from raftq.metadata.history import KnownQueue
 from raftq.metadata.records import Group
-from raftq.past.catalog import Catalog
 from raftq.past.record import Start
 
 VERSION: Final = 1
@@ -127,13 +126,9 @@ class SavedCatalog(Struct):
     groups: dict[int, Group] = {}
     queues: dict[QueueId, KnownQueue] = {}
 
-    def for_audits(self) -> Catalog:
-        queues = self.queues.items()
-        return Catalog(
-            self.groups,
-            {number: each.queue for number, each in queues},
-            {number: each.history.moves for number, each in queues if each.history.moves},
-        )
+    @property
+    def names(self) -> dict[int, str]:
+        return {number: each.queue.name for number, each in self.queues.items()}
 
 
 def folder(group: int) -> str:

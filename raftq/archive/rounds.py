@@ -165,17 +165,20 @@ class Rounds:
     async def _commit(self) -> None:
         async with self._committing:
             head, obsolete = self._head, list[str]()
+            entries, size = self._stats.entries, self._stats.bytes
             for group, writer in self._writers.items():
                 if writer.head is not None:
                     head.groups[group] = writer.head
                     head.pending.pop(group, None)
                 obsolete += writer.obsolete
-                writer.obsolete = []
+                entries, size = entries + writer.new_entries, size + writer.new_bytes
+                writer.obsolete, writer.new_entries, writer.new_bytes = [], 0, 0
             await offload(self._save, self._metadata.catalog)
             for group in head.followed:
                 if group in head.groups:
                     self._lease.after[group] = head.groups[group].current.end.index
             self._stats.groups, self._stats.until = len(head.groups), head.until
+            self._stats.entries, self._stats.bytes = entries, size
             await self._delete(obsolete)
 
     def _save(self, catalog: SavedCatalog) -> None:

@@ -55,6 +55,8 @@ class GroupWriter:
         self.sizes = sizes
         self.obsolete: list[str] = []
         """Files to delete once `head` is committed."""
+        self.new_entries = self.new_bytes = 0
+        """Copied since the last commit."""
         self._stats = stats
         self._warn = warn
         self._repository = repository
@@ -143,8 +145,8 @@ class GroupWriter:
             first_time=current.first_time or entries[0].log_time,
         )
         self.head = GroupHead(saved.first, saved.since or current.since, last.log_time, current)
-        self._stats.entries += len(entries)
-        self._stats.bytes += len(added)
+        self.new_entries += len(entries)
+        self.new_bytes += len(added)
 
     async def _roll(self) -> None:
         """Begin the next interval. Its state comes from a node's snapshot if the current one has any."""

@@ -4,6 +4,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from raftq.past.coverage import Coverage, Verdict
+from raftq.past.record import utc
+from raftq.spark.timeline import Timeline
 
 FINDINGS_MAX: Final = 100
 """Findings listed per audit; all are counted."""
@@ -116,11 +118,23 @@ class AuditReport:
     """Event counts, redeliveries and time in queue, for each queue and hour."""
     backup: str | None = None
     """The id of the backup that was audited in place of logs."""
+    archive: Timeline | None = None
+    """What was covered, if a log archive was audited."""
+
+    @property
+    def proven(self) -> list[tuple[int, int]]:
+        """The log times in which all groups of a log archive passed every audit; none after a violation."""
+        is_proof = not self.violations and len(self.audits) == len(AUDITS)
+        return self.archive.unbroken() if self.archive and is_proof else []
+
+    def proven_lines(self) -> list[str]:
+        return [f"proven from {utc(since)} to {utc(until)}" for since, until in self.proven]
 
     @property
     def is_whole(self) -> bool:
         """Nothing was compacted or is missing, so the verdict covers the whole history."""
-        return not self.history and not self.coverage.missing
+        is_truncated = self.archive.is_truncated if self.archive else self.history
+        return not is_truncated and not self.coverage.missing
 
     @property
     def verdict(self) -> Verdict:
@@ -138,6 +152,12 @@ class AuditReport:
         extent = ""
         if self.verdict == "passed" and not self.is_whole:
             extent = " (partial)" if self.coverage.missing else " as far as history is held"
+        if self.archive is not None:
+            return (
+                f"{self.verdict}{extent}: {self.messages:,} messages in {self.groups} groups of a log "
+                f"archive; read {self.archive.audited:,} of {self.archive.intervals:,} intervals, "
+                f"in {self.seconds:.1f} s"
+            )
         if self.backup is not None:
             return (
                 f"{self.verdict}{extent}: {self.messages:,} messages in backup {self.backup}, "
@@ -166,6 +186,7 @@ class AuditReport:
             "violations": self.violations,
             "directories": list(self.directories),
             **({} if self.backup is None else {"backup": self.backup}),
+            **({} if self.archive is None else {"archive": self.archive.to_map(self.proven)}),
             "nodes": list(self.nodes),
             "groups": self.groups,
             "messages": self.messages,

@@ -25,6 +25,7 @@ from raftq.spark.tasks import IN_PROCESS, Tasks
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
+    from raftq.spark.archives.audit import ArchiveAudit
     from raftq.spark.backups.audit import BackupAudit
     from raftq.spark.ledger import Ledgers
 
@@ -36,6 +37,7 @@ MACHINE_ENTRIES_MAX: Final = 100_000
 _SMALL_BYTES: Final = 4096 * MIB
 _SMALL_ENTRIES: Final = 200_000
 """Up to both sizes, start-up time matters more than throughput."""
+_SMALL_ARCHIVE_BYTES: Final = 8 * MIB
 _SMALL_BACKUP_BYTES: Final = 1024 * MIB
 
 Paths = str | Path | Iterable[str | Path]
@@ -69,11 +71,13 @@ def audit(
     allow_partial: bool = False,
     backup: str | None = None,
     ledger_is_before_cut: bool = False,
+    full: bool = False,
+    passphrase: str | Sequence[str] | None = None,
 ) -> AuditReport:
-    """Start Spark, audit a cluster or a backup, and stop Spark.
+    """Start Spark, audit a cluster, a log archive or a backup, and stop Spark.
 
     Args:
-        directories: The data directories of all nodes, their parent, or the DEST of a backup.
+        directories: The data directories of all nodes, their parent, or the DEST of a log archive or a backup.
         url: A running cluster to fetch the logs from, in place of `directories`.
         tls_ca: The CA file for a `raftqs://` URL; by default RAFTQ_TLS_CA.
         ledger: One or more ledgers of acknowledged publishes.
@@ -85,6 +89,8 @@ def audit(
         allow_partial: Pass although nodes, replicas or segments are missing.
         backup: The id of the backup in that DEST; by default the newest.
         ledger_is_before_cut: The ledgers are older than the backup, so it must have all their rows.
+        full: Read all of a log archive again, ignoring saved results.
+        passphrase: That of a log archive, or several to try; without it, encrypted files are checked by checksum.
 
     Raises: InvalidArgument, SparkUnavailableError, SparkQueryError, OSError; with `url`, what a
     client raises; Busy when a node stops or compacts a file during the audit.
@@ -95,6 +101,12 @@ def audit(
             "the audit 'acknowledged' needs a ledger; a client writes one with ledger=PATH"
         )
     directories, claims = _listed(directories), (ledger, ledger_is_complete, ledger_is_before_cut)
+    if archive := _prepare_archive(directories, url, backup, only, full, passphrase, *claims):
+        if archive.size < _SMALL_ARCHIVE_BYTES and is_local(master):
+            return archive.run(IN_PROCESS, progress, allow_partial=allow_partial)
+        progress("starting Spark", 0, 2)
+        with session(app_name="raftq audit", master=master, memory=memory, short_job=True) as spark:
+            return archive.run(Tasks(spark), progress, allow_partial=allow_partial)
     if saved := _prepare_backup(directories, url, backup, only, *claims):
         if saved.size < _SMALL_BACKUP_BYTES and is_local(master):
             return _run_backup(saved, IN_PROCESS, progress, allow_partial=allow_partial)
@@ -133,9 +145,13 @@ def audit_with(
     allow_partial: bool = False,
     backup: str | None = None,
     ledger_is_before_cut: bool = False,
+    full: bool = False,
+    passphrase: str | Sequence[str] | None = None,
 ) -> AuditReport:
     """Like `audit`, in the session `spark`. `logs` is a scan that this process has made already."""
     directories, claims = _listed(directories), (ledger, ledger_is_complete, ledger_is_before_cut)
+    if archive := _prepare_archive(directories, url, backup, only, full, passphrase, *claims):
+        return archive.run(Tasks(spark), progress, allow_partial=allow_partial)
     if saved := _prepare_backup(directories, url, backup, only, *claims):
         return _run_backup(saved, Tasks(spark), progress, allow_partial=allow_partial)
     request = _prepare(directories, url, tls_ca, ledger, only)
@@ -175,6 +191,40 @@ def _chosen(only: Sequence[str] | None) -> tuple[str, ...]:
             f"there is no audit {', '.join(unknown)}; choose from {', '.join(AUDITS)}"
         )
     return tuple(name for name in AUDITS if name in names)
+
+
+def _prepare_archive(
+    directories: Paths,
+    url: str | None,
+    backup: str | None,
+    only: Sequence[str] | None,
+    full: bool,
+    passphrase: str | Sequence[str] | None,
+    ledger: Paths | None,
+    is_complete: bool,
+    is_before_cut: bool,
+) -> "ArchiveAudit | None":
+    """None unless the arguments name a log archive."""
+    try:
+        from raftq.archive.repository import find_archive  # noqa: PLC0415
+        from raftq.spark.archives.audit import ArchiveAudit  # noqa: PLC0415 - optional dependencies.
+        from raftq.spark.files.options import source_path  # noqa: PLC0415
+        from raftq.spark.ledger import read_ledgers  # noqa: PLC0415
+    except ImportError as error:
+        raise missing_package(error) from error
+    if url or backup is not None or is_before_cut:
+        return None
+    if (found := find_archive(list(map(source_path, _listed(directories))))) is None:
+        return None
+    ledgers = None if ledger is None else read_ledgers(_listed(ledger))
+    return ArchiveAudit(
+        found,
+        _chosen(only),
+        ledgers,
+        is_complete=is_complete,
+        is_full=full,
+        passphrases=_listed(passphrase or ()),
+    )
 
 
 def _prepare_backup(

@@ -236,6 +236,16 @@ def test_a_reader_survives_the_replacement_of_the_last_chunk(world, store):
         assert len(list(ArchiveRepository(store).entries(before))) == before.entries
 
 
+def test_a_stop_copies_what_is_left(world, store):
+    with following(world, store) as job:
+        work(world, 1, partitions=1)
+        job.stopping.set()
+        world.run(0.5)
+        assert store.names("locks") == []
+    check_whole(world, store)
+    assert job.stats.entries == sum(intervals(store, group)[-1].end.index for group in (0, 1))
+
+
 def test_a_damaged_archive_is_continued(world, store):
     work(world, 2, partitions=1)
     archive(world, store)

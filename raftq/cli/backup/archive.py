@@ -12,8 +12,8 @@ import typer
 from raftq.archive.archiver import Archiver
 from raftq.archive.metrics import ArchiveCollector
 from raftq.archive.rounds import Options
-from raftq.cli.backup.commands import Destination, PassphraseOption
-from raftq.cli.backup.passphrases import new_passphrase
+from raftq.cli.backup.commands import Destination
+from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase
 from raftq.cli.framework.connect import advised
 from raftq.cli.framework.metrics_port import MetricsOption, serving_metrics
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions
@@ -30,6 +30,7 @@ from raftq.federation.receiving import race
 from raftq.limits import MIB, SECOND
 from raftq.past.cluster import Cluster
 
+_LAST_ROUND_SECONDS: Final = 5
 _SHUTDOWN_SECONDS: Final = 10
 
 
@@ -89,7 +90,9 @@ def archive(
 
 
 async def _run(job: Archiver, metrics: str | None, *, follow: bool) -> None:
-    stopping = asyncio.Event()
+    async def give_up() -> None:
+        await job.stopping.wait()
+        await asyncio.sleep(_LAST_ROUND_SECONDS)
 
     async def report() -> None:
         with ProgressBar() as progress:
@@ -100,5 +103,5 @@ async def _run(job: Archiver, metrics: str | None, *, follow: bool) -> None:
 
     numbers = (signal.SIGTERM,) if follow else ()
     async with serving_metrics(metrics, ArchiveCollector(job.stats)) if metrics else nullcontext():
-        with stop_on_signal(stopping.set, seconds=_SHUTDOWN_SECONDS, numbers=numbers):
-            await race([job.run, report, stopping.wait])
+        with stop_on_signal(job.stopping.set, seconds=_SHUTDOWN_SECONDS, numbers=numbers):
+            await race([job.run, report, give_up])

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -12,12 +11,12 @@ from raftq.backup import create as creating
 from raftq.backup import prune as pruning
 from raftq.backup import restore as restoring
 from raftq.backup import verify as verifying
-from raftq.backup.credentials import PASSPHRASE_VARIABLE, read_users
+from raftq.backup.credentials import read_users
 from raftq.backup.manifest import Manifest, check_complete, lacking
 from raftq.backup.repository import Repository
 from raftq.backup.transfers import THREADS
 from raftq.backup.unfinished import interrupted_backup
-from raftq.cli.backup.passphrases import new_passphrase, possible_passphrases
+from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase, possible_passphrases
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import (
@@ -37,7 +36,6 @@ from raftq.env.signals import exit_on_sigterm
 from raftq.env.stores import open_store
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.limits import MIB, SECOND
-from raftq.parsing import parse_path
 
 app = App(help="Back up a running cluster, and restore queues into one.")
 
@@ -56,16 +54,6 @@ BackupOption = Annotated[
 StrictOption = Annotated[
     bool,
     typer.Option("--strict", help="Fail if any queue is incomplete, not only if all of them are."),
-]
-PassphraseOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--passphrase-file",
-        metavar="FILE",
-        parser=parse_path,
-        envvar=f"{PASSPHRASE_VARIABLE}_FILE",
-        help=f"A file with the passphrase of the users' credentials; default: {PASSPHRASE_VARIABLE}.",
-    ),
 ]
 
 

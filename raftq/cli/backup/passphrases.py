@@ -3,6 +3,7 @@
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import Annotated
 
 import typer
 
@@ -10,6 +11,18 @@ from raftq.backup.credentials import PASSPHRASE_VARIABLE
 from raftq.cli.framework.output import print_warning
 from raftq.env.secret_files import decode_lines, decode_secret, read_file
 from raftq.errors import InvalidArgument
+from raftq.parsing import parse_path
+
+PassphraseOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--passphrase-file",
+        metavar="FILE",
+        parser=parse_path,
+        envvar=f"{PASSPHRASE_VARIABLE}_FILE",
+        help=f"A file with the passphrase of the users' credentials; default: {PASSPHRASE_VARIABLE}.",
+    ),
+]
 
 
 def new_passphrase(file: Path | None, *, as_json: bool = False) -> str | None:

@@ -1,4 +1,4 @@
-"""`raftq audit`: check a cluster's logs, or a backup, with Spark."""
+"""`raftq audit`: check a cluster's logs, a log archive or a backup with Spark."""
 
 import os
 from collections.abc import Callable
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftq.cli.backup.passphrases import PassphraseOption, possible_passphrases
 from raftq.cli.framework.options import FILE, JsonOption, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
@@ -24,7 +25,7 @@ INCOMPLETE = (
     "evidence is missing, so data may be lost; include every node, or pass --allow-partial to "
     "check only what is there"
 )
-_INCOMPLETE_BACKUP = "not everything could be checked; pass --allow-partial to accept that"
+_INCOMPLETE_COPY = "not everything could be checked; pass --allow-partial to accept that"
 
 AllowPartialOption = Annotated[
     bool,
@@ -37,7 +38,7 @@ DirectoriesArgument = Annotated[
     typer.Argument(
         metavar="[DIR]...",
         parser=given_source,
-        help="The data directories of all nodes, their parent, or the DEST of a backup.",
+        help="The data directories of all nodes, their parent, or the DEST of a log archive or a backup.",
     ),
 ]
 UrlOption = Annotated[
@@ -49,8 +50,12 @@ UrlOption = Annotated[
     ),
 ]
 LedgerOption = Annotated[
-    list[Path] | None,
-    typer.Option(**FILE, help="A client's record of acknowledged publishes; may be repeated."),
+    list[str] | None,
+    typer.Option(
+        metavar="FILE",
+        parser=lambda text: text if "://" in text else FILE["parser"](text),
+        help="A client's record of acknowledged publishes, or its s3:// URL; may be repeated.",
+    ),
 ]
 CompleteOption = Annotated[
     bool,
@@ -85,10 +90,16 @@ def audit(
     html: Annotated[
         Path | None, typer.Option(**FILE, help="Also write a report with plots.")
     ] = None,
+    full: Annotated[
+        bool,
+        typer.Option("--full", help="Read all of a log archive again, ignoring saved results."),
+    ] = False,
+    passphrase_file: PassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Check a cluster's logs: checksums, replicas, acknowledgements, deliveries, transactions.
 
+    Given a log archive, it proves its whole span, and reads only what no earlier audit has read.
     Given a backup, it checks its files, offsets and acknowledged messages, and needs no cluster.
     Needs the extra `spark`, which includes Java. Exits with status 1 on a violation (`failed`) or
     when evidence is missing (`incomplete`).
@@ -97,10 +108,12 @@ def audit(
     raftq audit raftq-data
     raftq audit --url raftq://127.0.0.1:7400 --ledger ledger.jsonl --html audit.html
     raftq audit raftq-data/n1 raftq-data/n2 --allow-partial --only replicas --json
+    raftq audit /archives/raftq --full
     raftq audit /backups/raftq --ledger ledger.jsonl
     ```
     """
     # Spark is optional, and slow to import.
+    from raftq.archive.repository import find_archive  # noqa: PLC0415
     from raftq.spark.java import SparkUnavailableError  # noqa: PLC0415
     from raftq.spark.run import audit as run  # noqa: PLC0415
     from raftq.spark.session import SparkQueryError  # noqa: PLC0415
@@ -109,6 +122,7 @@ def audit(
         url = url or os.environ.get("RAFTQ_URL")
     if bool(directories) == bool(url):
         raise typer.BadParameter("give either data directories (DIR) or --url")
+    is_archive = find_archive(directories or ()) is not None
     write_html = _html_writer(html) if html else None
     try:
         with ProgressBar() as progress:
@@ -119,6 +133,8 @@ def audit(
                 ledger_is_complete=complete,
                 backup=backup,
                 ledger_is_before_cut=before_cut,
+                full=full,
+                passphrase=possible_passphrases(passphrase_file) if is_archive else None,
                 master=master,
                 only=only or None,
                 allow_partial=allow_partial,
@@ -134,7 +150,9 @@ def audit(
     if write_html:
         write_html(report)
     if report.verdict == "incomplete":
-        print_error("AuditIncomplete", _INCOMPLETE_BACKUP if report.backup else INCOMPLETE)
+        print_error(
+            "AuditIncomplete", _INCOMPLETE_COPY if report.backup or report.archive else INCOMPLETE
+        )
     elif report.verdict == "failed":
         print_error("AuditFailed", f"{report.violations} violations were found")
     if report.verdict != "passed":
@@ -163,7 +181,9 @@ def _show(report: "AuditReport") -> None:
                 each.skipped or f"{each.checked:,} {each.unit}",
                 NOTHING if each.skipped else each.violations,
                 each.notes or NOTHING,
-                NOTHING if each.skipped or report.backup else f"{each.seconds:.1f}",
+                NOTHING
+                if each.skipped or report.backup or report.archive
+                else f"{each.seconds:.1f}",
                 each.question,
             )
             for each in report.audits
@@ -176,5 +196,6 @@ def _show(report: "AuditReport") -> None:
         if more := len(report.activity) - len(newest):
             print_text(f"and {more} more rows: see --json or --html")
         print_text("")
-    for line in (*report.finding_lines(), report.summary_line()):
+    timeline = report.archive.lines() if report.archive else []
+    for line in (*timeline, *report.finding_lines(), *report.proven_lines(), report.summary_line()):
         print_text(line)

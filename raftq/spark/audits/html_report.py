@@ -12,11 +12,13 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
+from raftq.past.record import utc
 from raftq.spark.report import ACTIVITY_COLUMNS, AuditReport, activity_cells, queue_label
 
 _QUEUES_PLOTTED: Final = 8
 _ROWS_MAX: Final = 2_000
 _HOUR: Final = timedelta(hours=1)
+_COLORS: Final = {"audited": "#1a7f37", "gap": "#eac54f", "lost": "#8250df", "failed": "#cf222e"}
 
 _STYLE: Final = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #1f2328; max-width: 70em; margin: 2em auto; padding: 0 1em }
@@ -24,6 +26,9 @@ table { border-collapse: collapse; width: 100% }
 th, td { text-align: left; padding: .3em .7em; border-bottom: 1px solid #d1d9e0; vertical-align: top }
 .number { text-align: right; white-space: nowrap }
 img { max-width: 100% } li { overflow-wrap: anywhere }
+.timeline { display: grid; grid-template-columns: auto 1fr; gap: .3em 1em }
+.track { position: relative; background: #f6f8fa } .track i { position: absolute; height: 100%; min-width: 3px }
+.axis { display: flex; flex-wrap: wrap; justify-content: space-between }
 .passed { color: #1a7f37 } .failed, .findings { color: #cf222e } .incomplete { color: #9a6700 }
 """
 
@@ -48,6 +53,7 @@ def render_html(report: AuditReport) -> str:
         f'<h1>raftq audit: <span class="{report.verdict}">{report.verdict}</span></h1>',
         f"<p>{escape(report.summary_line())}<br>Source: {escape(', '.join(report.directories))}</p>",
         _list("Findings", [line for line in lines if not line.startswith("note ")]),
+        *_timeline(report),
         "<h2>Audits</h2>",
         _table(("audit", "result", "checked", "violations", "question"), audits, range(3, 4)),
         *(() if report.backup else ("<h2>Activity</h2>", *_activity(report.activity))),
@@ -55,6 +61,31 @@ def render_html(report: AuditReport) -> str:
         "</body></html>\n",
     ]
     return "\n".join(parts)
+
+
+def _timeline(report: AuditReport) -> list[str]:
+    if report.archive is None or not report.archive.spans:
+        return []
+    rows = [
+        f'<div>group {group}</div><div class="track">'
+        + "".join(
+            f'<i style="left:{start:.3%};width:{stop - start:.3%};background:{_COLORS[span.state]}" '
+            f'title="{span.state}: {utc(span.since)} to {utc(span.until)}"></i>'
+            for span, start, stop in spans
+        )
+        + "</div>"
+        for group, spans in report.archive.placed().items()
+    ]
+    first, last = map(utc, report.archive.bounds)
+    legend = " ".join(
+        f'<b style="color:{color}">&#9632;</b> {state}' for state, color in _COLORS.items()
+    )
+    return [
+        f"<h2>Timeline</h2><p>{'<br>'.join(report.proven_lines()) or 'Nothing is proven.'}</p>",
+        '<div class="timeline">',
+        *rows,
+        f'<div></div><div class="axis"><span>{first}</span><span>{legend}</span><span>{last}</span></div></div>',
+    ]
 
 
 def _list(title: str, lines: Sequence[str]) -> str:

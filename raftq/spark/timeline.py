@@ -1,0 +1,91 @@
+"""What the audit of a log archive covers, in log time."""
+
+from collections.abc import Iterable
+from typing import Any, Final, Literal, NamedTuple
+
+from raftq.past.record import utc
+
+MARKS: Final = {"audited": "=", "gap": ".", "lost": "~", "failed": "X"}
+"""Where spans share a column, the later state is shown."""
+_COLUMNS: Final = 60
+
+
+class Span(NamedTuple):
+    """A part of a group's log. A "lost" one is archived, but the cluster went on without it."""
+
+    group: int
+    state: Literal["audited", "gap", "lost", "failed"]
+    since: int
+    until: int
+
+
+def merged(spans: Iterable[Span]) -> tuple[Span, ...]:
+    """Joins neighbours of one group and state."""
+    found: list[Span] = []
+    for each in spans:
+        if found and found[-1][:2] == each[:2]:
+            found[-1] = found[-1]._replace(until=each.until)
+        else:
+            found.append(each)
+    return tuple(found)
+
+
+class Timeline(NamedTuple):
+    """All groups are archived from `since` to `until`, except for their gaps."""
+
+    spans: tuple[Span, ...]
+    since: int
+    until: int
+    intervals: int
+    audited: int
+    """The intervals that this run checked; the others had a saved result."""
+    is_truncated: bool
+    """Whether a log began before the archive."""
+
+    def unbroken(self) -> list[tuple[int, int]]:
+        """The times in which every group was audited."""
+        found, since = [], self.since
+        for start, stop in sorted(each[2:] for each in self.spans if each.state != "audited"):
+            found.append((since, min(start, self.until)))
+            since = max(since, stop)
+        return [(start, stop) for start, stop in (*found, (since, self.until)) if 0 < start < stop]
+
+    @property
+    def bounds(self) -> tuple[int, int]:
+        """Of all spans, of which there must be one."""
+        return min(each.since for each in self.spans), max(each.until for each in self.spans)
+
+    def placed(self) -> dict[int, list[tuple[Span, float, float]]]:
+        """Each group's spans in drawing order, with their ends as fractions of `bounds`."""
+        first, last = self.bounds
+        length = max(last - first, 1)
+        rows: dict[int, list[tuple[Span, float, float]]] = {each.group: [] for each in self.spans}
+        for each in sorted(self.spans, key=lambda span: list(MARKS).index(span.state)):
+            rows[each.group].append(
+                (each, (each.since - first) / length, (each.until - first) / length)
+            )
+        return rows
+
+    def lines(self) -> list[str]:
+        if not self.spans:
+            return []
+        first, last = map(utc, self.bounds)
+        lines = [f"{'timeline':10} {first}{last:>{_COLUMNS - len(first)}}"]
+        for group, spans in self.placed().items():
+            cells = [" "] * _COLUMNS
+            for span, *ends in spans:
+                start, stop = (min(int(each * _COLUMNS), _COLUMNS - 1) for each in ends)
+                cells[start : stop + 1] = MARKS[span.state] * (stop + 1 - start)
+            lines.append(f"group {group:<4} {''.join(cells)}")
+        return [*lines, " " * 11 + "   ".join(f"{mark} {state}" for state, mark in MARKS.items())]
+
+    def to_map(self, proven: Iterable[tuple[int, int]]) -> dict[str, Any]:
+        return {
+            "intervals": self.intervals,
+            "audited": self.audited,
+            "proven": [{"since": utc(since), "until": utc(until)} for since, until in proven],
+            "timeline": [
+                each._asdict() | {"since": utc(each.since), "until": utc(each.until)}
+                for each in self.spans
+            ],
+        }

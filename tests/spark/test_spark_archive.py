@@ -1,0 +1,116 @@
+"""Faults planted across the boundary of a log archive's intervals."""
+
+import asyncio
+from unittest.mock import AsyncMock
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+from spark_compacted import Leader
+from spark_replicas import LOG_TIME, QUEUE, Author
+
+from raftq.archive.format import CATALOG, HEAD, Head, SavedCatalog
+from raftq.archive.repository import ArchiveRepository
+from raftq.archive.stats import ArchiveStats
+from raftq.archive.writer import GroupWriter, Sizes
+from raftq.env.directory_store import DirectoryStore
+from raftq.past.record import BEGINNING, ReplayableRange
+from raftq.queue import commands
+from raftq.queue.consuming import deliver
+from raftq.queue.machine import QueueMachine
+from raftq.queue.structures.spans import Span
+from raftq.raft.entry import Command
+from raftq.spark.run import audit, audit_with
+
+PRODUCER = {"producer": 9, "epoch": 0}
+
+
+class Archived:
+    """A log with two messages in flight, archived and audited. `extend` adds an interval."""
+
+    def __init__(self, path):
+        self.path, self.head = path, Head(["1"], [], followed=[1])
+        self.leader = leader = Leader(partitions=1)
+        leader.add(Command(commands.encode_open_session()))
+        self.session = leader.replies[0].session
+        self.extend(leader.command([b"a", b"b", b"c"], sequence=0, **PRODUCER), self.delivery(1))
+        assert audit(path).verdict == "passed"
+
+    def delivery(self, number):
+        taker = commands.Taker(self.session, 0, number, 1, QUEUE, "default", 2)
+        return Command(commands.encode_deliver([taker]))
+
+    def extend(self, *added):
+        for each in added:
+            Author.add(self.leader, each)
+        repository = ArchiveRepository(DirectoryStore(self.path))
+        writer = GroupWriter(
+            repository,
+            1,
+            self,
+            QueueMachine,
+            self.head.groups.get(1),
+            sizes=Sizes(),
+            commit=AsyncMock(),
+            stats=ArchiveStats(int),
+            warn=pytest.fail,
+        )
+        asyncio.run(writer.copy(asyncio.run(self.extent()), 0))
+        self.head.groups[1], self.head.listed_at = writer.head, writer.head.until
+        repository.save(CATALOG, SavedCatalog())
+        repository.save(HEAD, self.head)
+
+    async def extent(self):
+        last = self.leader.last
+        return ReplayableRange(1, (BEGINNING,), LOG_TIME, last.index, last.log_time)
+
+    async def entries(self, start, stop):
+        for entry in self.leader.entries[start.index : stop]:
+            yield entry
+
+    def failed(self):
+        """The audits that fail, from the first interval's saved result as from a full read."""
+        reports = [audit(self.path), audit(self.path), audit(self.path, full=True)]
+        assert [each.archive.audited for each in reports] == [1, 0, 2]
+        [names] = {frozenset(one.name for one in each.audits if not one.passed) for each in reports}
+        assert bool(reports[0].proven) != bool(names)
+        return names
+
+
+@pytest.fixture
+def log(tmp_path):
+    return Archived(tmp_path)
+
+
+def test_a_correct_continuation_passes(log):
+    log.extend(log.leader.command([b"d"], sequence=3, **PRODUCER), log.delivery(2))
+    assert log.failed() == set()
+
+
+def test_a_loss_is_found(log):
+    log.extend(log.leader.command([b"e"], offset=4, sequence=4, **PRODUCER))
+    assert "offsets" in log.failed()
+
+
+def test_a_duplicate_is_found(log):
+    log.extend(log.leader.command([b"c"], sequence=2, **PRODUCER))
+    assert "duplicates" in log.failed()
+
+
+def test_a_double_delivery_is_found(log, monkeypatch):
+    log.extend(log.delivery(2))
+    take = deliver.take_messages
+
+    def take_again(*arguments, **options):
+        taken = take(*arguments, **options)
+        return taken if taken[0][0].start == 0 else ([Span(0, 2, 1, 0, ())], 0, 0)
+
+    monkeypatch.setattr(deliver, "take_messages", take_again)
+    assert "deliveries" in log.failed()
+
+
+def test_executors_check_the_intervals(log, spark):
+    log.extend(log.delivery(2))
+    report = audit_with(spark, log.path, full=True)
+    assert (report.verdict, report.messages, report.archive.audited) == ("passed", 3, 2)
