@@ -312,6 +312,7 @@ class PartitionStatus(PartitionRoute):
     """One partition. `not_forwarded` says, by subscription, why dead letters are not forwarded.
 
     `moving` is present while a move has taken the partition out of service.
+    `history_since` is the earliest log time from which its leader can replay the group's log.
     """
 
     leader: str
@@ -322,6 +323,7 @@ class PartitionStatus(PartitionRoute):
     not_forwarded: dict[str, str]
     moving: NotRequired[bool]
     log: NotRequired[LogStatus]
+    history_since: NotRequired[int]
 
 
 class Describe(QueueRequest, total=False):
