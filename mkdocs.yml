@@ -136,4 +136,5 @@ nav:
       - 0031 Whole subscriptions: decisions/0031-whole-subscriptions.md
       - 0032 Tunnels: decisions/0032-tunnels.md
       - 0033 Kept files: decisions/0033-kept-files.md
+      - 0034 Audits by interval: decisions/0034-audits-by-interval.md
       - Differences from the Raft paper: decisions/raft-divergence.md

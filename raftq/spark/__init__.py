@@ -1,6 +1,6 @@
 """Spark for raftq: an embedded local Spark, the data source "raftq", audits and replay.
 
-    run.py       `audit`; report.py is its result, and ledger.py loads its client ledgers
+    run.py       `audit`; report.py is its result, and ledger.py reads ledger_files.py in splits
     source.py    the data source; tables.py has its schemas, and options.py parses its options
     usage.py     adds up usage records
     audits/      audits data directories
@@ -8,7 +8,7 @@
     pipeline/    the live source, the sink, export and replay
     backups/     reads and audits a backup
     logs/        reads Raft logs from data directories
-    tasks.py     runs functions on executors
+    tasks.py     runs functions on executors; shuffle.py groups their output by key
     session.py   starts and stops a Spark session in this process; java.py finds a Java for it
     versions.py  what differs between versions of pyspark
 

@@ -14,7 +14,7 @@ from raftq.client.ledger import LedgerReader
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.limits import MIB
 from raftq.past.coverage import Coverage
-from raftq.spark.ledger_files import LedgerFile, find_files
+from raftq.spark.ledger_files import LedgerFile, find_files, pinned
 
 SPLIT_BYTES: Final = 16 * MIB
 SPLIT_ROWS: Final = 1 << 17
@@ -124,7 +124,7 @@ class Split(NamedTuple):
         survey.torn_lines = [number - self.lines_before for number in reader.torn_lines]
 
     def _lines(self, file: IO[bytes], survey: Survey) -> Iterator[tuple[int, str]]:
-        position = file.seek(self.start - 1) + len(file.readline()) if self.start else 0
+        position = file.seek(self.start - 1) + len(file.readline()) if self.start else file.seek(0)
         while line := file.readline(max(self.file.size - position, 0)):
             is_own = position < self.stop
             survey.lines += is_own
@@ -150,23 +150,27 @@ class Ledgers:
         self.survey = Survey()
         self._surveys: dict[str, Survey] = {}
         self._included = 0
-        self._copies: list[IO[str]] = []
-        weakref.finalize(self, _close, self._copies)
+        self._open: list[IO[Any]] = []
+        self._pinned: dict[str, LedgerFile] = {}
+        weakref.finalize(self, _close, self._open)
 
     def add(self, path: str | Path) -> None:
         """Reads only as far as the first row. Raises: InvalidArgument."""
         with _reading(path):
-            for file in find_files(path, self._copies):
+            for file in find_files(path, self._open):
                 if file.name not in self._surveys:
                     splits = _splits(file)
                     next(splits[0].rows(Survey()), None)
                     self.splits += splits
+                    self._pinned[file.name] = pinned(file, self._open)
                     self._surveys[file.name] = Survey()
 
     def numbered(self, split: Split) -> Split:
-        """The next split, such that its errors count lines and rows from the start of its file."""
+        """The next split, for this process. Its errors count lines and rows from the file's start."""
         before = self._surveys[split.file.name]
-        return split._replace(lines_before=before.lines, rows_before=before.rows)
+        return Split(
+            self._pinned[split.file.name], split.start, split.stop, before.lines, before.rows
+        )
 
     def include(self, split: Split, survey: Survey) -> None:
         """Record that the next split has been read."""
@@ -208,7 +212,7 @@ class Ledgers:
         return Coverage(tuple(missing), tuple(conflicts), tuple(notes))
 
 
-def _close(files: Iterable[IO[str]]) -> None:
+def _close(files: Iterable[IO[Any]]) -> None:
     for file in files:
         file.close()
 

@@ -13,6 +13,7 @@ from raftq.parsing import detect_encoding, parse_path
 
 _SAMPLE_BYTES: Final = 256
 _HEADER_BYTES: Final = 4096
+_OPEN_FILES_MAX: Final = 128
 
 
 class LedgerFile(NamedTuple):
@@ -71,6 +72,15 @@ def find_files(given: str | Path, copies: list[IO[str]]) -> list[LedgerFile]:
             shutil.copyfileobj(text, copy)
         copy.flush()
         return [_local(found.name, Path(copy.name))]
+
+
+def pinned(file: LedgerFile, opened: list[IO[Any]]) -> LedgerFile:
+    """The file, such that this process can still read it after a rotation. It stays in `opened`."""
+    if not isinstance(file.place, Path) or len(opened) >= _OPEN_FILES_MAX:
+        return file
+    opened.append(file.open())
+    path = Path(f"/dev/fd/{opened[-1].fileno()}")
+    return file._replace(place=path) if path.exists() else file
 
 
 def _in_s3(url: str) -> LedgerFile:

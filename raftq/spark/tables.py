@@ -206,12 +206,6 @@ def schema_of(table: str, columns: Sequence[str] | None = None) -> StructType:
     return StructType([StructField(name, types[name]) for name in columns])
 
 
-def with_copies(schema: StructType) -> StructType:
-    """A schema of `entries` whose nested batches also say which copy they are, for the audits."""
-    wider = StructField("batches", _structs(_IN_ENTRY | _COPY))
-    return StructType([wider if field.name == wider.name else field for field in schema])
-
-
 def arrow_schema(schema: StructType) -> pa.Schema:
     """The exact Arrow schema that Spark expects of record batches."""
     return to_arrow_schema(schema, **ARROW_IN_UTC)

@@ -154,6 +154,8 @@ def test_the_whole_audit_fails_with_the_place_of_what_is_wrong(spark, tmp_path, 
         logs=scanned(data),
         ledger=ledger,
         only=["acknowledged", "order"],
+        # Now only the driver has the ledger, as on a cluster without shared files.
+        progress=lambda *_: ledger.unlink(missing_ok=True),
     )
     assert report.verdict == "failed"
     acknowledged, order = report.audits

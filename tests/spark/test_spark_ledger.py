@@ -1,13 +1,17 @@
 """A ledger is read whole, and what is none is refused."""
 
+import pickle
+
 import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
+from pyarrow import parquet
 from spark_replicas import build_author, ledger_rows, write_ledger
 
 from raftq.client.ledger import header_line
+from raftq.env.stores import open_s3
 from raftq.errors import InvalidArgument
 from raftq.spark import ledger
 from raftq.spark.ledger import read_ledgers
@@ -31,6 +35,7 @@ def test_lines_are_numbered_across_splits_and_later_rows_are_left_out(tmp_path, 
     ledgers = read_ledgers([path])
     with path.open("a") as file:
         file.write(text)
+    path.rename(tmp_path / "rotated")
     assert [row.offset for row in ledgers.rows()] == [0, 3, 0, 3]
     assert [note[:10] for note in ledgers.coverage(()).notes] == ["line 4 of "]
 
@@ -44,7 +49,6 @@ def test_a_ledger_is_read_with_unsigned_numbers_and_without_a_cut_line(tmp_path)
     assert [row.offset for row in table] == [0, 3]
     assert [row.producer for row in table] == [-2, -2]
     assert table[0].chain == bytes.fromhex(rows[0]["chain"])
-    from pyarrow import parquet
 
     columns = {name: [row[name] for row in rows] for name in rows[0]}
     columns["producer"] = pa.array(columns["producer"], pa.uint64())
@@ -83,3 +87,16 @@ def test_a_ledger_of_another_cluster_is_named(tmp_path):
     ledgers = read_ledgers([tmp_path / "ledger"])
     assert ledgers.coverage((8, 7)).conflicts == (), "its id before a recovery"
     assert "mixed clusters" in ledgers.coverage((8,)).conflicts[0]
+
+
+def test_another_process_can_read_the_splits_of_a_ledger_in_s3(tmp_path, s3, monkeypatch):
+    monkeypatch.setattr(ledger, "SPLIT_BYTES", 400)
+    rows = [row | {"producer": 5} for row in ledger_rows(build_author(), 3)]
+    expected = read_ledger(write_ledger(tmp_path / "a.jsonl", rows))
+    parquet.write_table(pa.Table.from_pylist(rows), tmp_path / "a.parquet", row_group_size=2)
+    for name in "a.jsonl", "a.parquet":
+        open_s3(s3).write(name, (tmp_path / name).read_bytes())
+        splits = pickle.loads(pickle.dumps(read_ledgers([f"{s3}/{name}"]).splits))
+        assert [row for each in splits for row in each.rows(ledger.Survey())] == expected
+    with pytest.raises(InvalidArgument, match="no such object"):
+        read_ledgers([f"{s3}/absent"])

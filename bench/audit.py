@@ -1,0 +1,137 @@
+"""The CPU time and peak memory of `raftq audit`, over all its processes. Linux only.
+
+    python -m bench.audit DIRECTORY [--jobs N] [--per-entry N] [--checkout PATH] [AUDIT OPTIONS]
+
+Unless DIRECTORY exists, it gets three replicas of one group and a ledger, written with the tests' helpers.
+Each job is one message of 100 B with its own publish, delivery, ack and ledger row. --checkout measures
+the raftq in another directory. Other options go to the audit, such as --master 'local[1]'.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Any, TextIO
+
+from raftq.client.ledger import digest_of, header_line
+from raftq.limits import SEGMENT_BYTES_MAX, SNAPSHOT_EVERY_ENTRIES
+from raftq.past.replay import Replay
+from raftq.raft.entry import COMMANDS, Command, Entry, build
+from raftq.raft.ready import SnapshotMeta
+
+ROOT = Path(__file__).resolve().parent.parent
+BODY = bytes(100)
+SAMPLE_SECONDS = 0.25
+
+
+def job_entries(
+    helpers: Any, leader: Any, jobs: int, width: int, ledger: TextIO
+) -> Iterator[Entry]:
+    commands, queue = helpers.commands, helpers.QUEUE
+    session, last = leader.replies[0].session, leader.last
+
+    def following(found: list[Command]) -> Entry:
+        nonlocal last
+        place = {"index": last.index + 1, "term": last.term, "log_time": last.log_time + 1000}
+        last = entry = build(previous_chain=last.chain, kind=COMMANDS, commands=found, **place)
+        return entry
+
+    row = {"queue": queue, "partition": 0, "count": 1, "producer": 5, "digest": digest_of([BODY])}
+    for first in range(0, jobs, width):
+        numbers = range(first, first + width)
+        yield following([leader.command([BODY], producer=5, sequence=n) for n in numbers])
+        row |= {"group": 1, "index": last.index, "chain": last.chain.hex()}
+        ledger.writelines(
+            json.dumps(row | {"base_offset": n, "sequence": n}) + "\n" for n in numbers
+        )
+        requests = ((session, 0, n, n) for n in range(2 * first + 1, 2 * numbers.stop + 1))
+        takers = [commands.Taker(*next(requests), queue, "default", 1) for _ in numbers]
+        yield following([Command(commands.encode_deliver([each])) for each in takers])
+        acks = [(queue, 0, "default", n + 1, n, n + 1) for n in numbers]
+        yield following([Command(commands.encode_ack(next(requests), [each])) for each in acks])
+
+
+def write(directory: Path, jobs: int, width: int) -> None:
+    sys.path.append(str(ROOT / "tests/spark"))
+    helpers = import_module("spark_compacted")
+    leader = helpers.Leader(partitions=1)
+    last = leader.add(Command(helpers.commands.encode_open_session()))
+    replay = Replay(leader.machine, last.index, last.log_time)
+    writers = [helpers.Writer(directory / f"n{n}", segment_bytes=SEGMENT_BYTES_MAX) for n in "123"]
+    for writer in writers:
+        writer.write(leader.entries)
+    with (directory / "ledger").open("w") as ledger:
+        ledger.write(header_line(""))
+        for entry in job_entries(helpers, leader, jobs, width, ledger):
+            replay.apply(entry)
+            for writer in writers:
+                writer.write([entry], commit=last)
+                if not entry.index % SNAPSHOT_EVERY_ENTRIES:
+                    place = entry.index, entry.term, entry.chain, entry.log_time
+                    file = writer.log.begin_snapshot(SnapshotMeta(*place, helpers.MEMBERS), list)
+                    for piece in leader.machine.snapshot():
+                        file.write(piece)
+                    file.finish()
+                    writer.disk.complete()
+            last = entry
+    for writer in writers:
+        writer.close(last)
+
+
+def sample(session: int) -> Iterator[tuple[str, str, float, int]]:
+    """The id, kind, CPU seconds and resident bytes of each process in a session."""
+    for pid in filter(str.isdecimal, (each.name for each in Path("/proc").iterdir())):
+        with suppress(OSError):
+            if os.getsid(int(pid)) == session:
+                name, _, rest = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")
+                fields = rest.split()
+                kind = "driver" if int(pid) == session else "jvm" if "java" in name else "workers"
+                seconds = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+                yield pid, kind, seconds, int(fields[21]) * os.sysconf("SC_PAGE_SIZE")
+
+
+def measure(directory: Path, checkout: Path, options: list[str]) -> dict[str, Any]:
+    command = [sys.executable, "-m", "raftq", "audit", str(directory), "--json", "--allow-partial"]
+    command += ["--ledger", str(directory / "ledger"), *options]
+    kinds = "driver", "jvm", "workers"
+    used, peaks = {}, dict.fromkeys(kinds, 0)
+    with tempfile.TemporaryFile() as output:
+        child = subprocess.Popen(command, cwd=checkout, stdout=output, start_new_session=True)
+        while child.poll() is None:
+            found = list(sample(child.pid))
+            used |= {pid: (kind, seconds) for pid, kind, seconds, _ in found}
+            for kind in kinds:
+                peaks[kind] = max(peaks[kind], sum(f[3] for f in found if f[1] == kind) >> 20)
+            time.sleep(SAMPLE_SECONDS)
+        output.seek(0)
+        report = json.load(output)
+    return {
+        **{name: report[name] for name in ("verdict", "messages", "seconds")},
+        "cpu_seconds": {k: round(sum(s for of, s in used.values() if of == k), 1) for k in kinds},
+        "peak_mib": peaks,
+        "checked": {each["name"]: each["checked"] for each in report["audits"]},
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("--jobs", type=int, default=100_000)
+    parser.add_argument("--per-entry", type=int, default=1, help="jobs that share their entries")
+    parser.add_argument("--checkout", type=Path, default=ROOT)
+    arguments, options = parser.parse_known_args()
+    directory = arguments.directory.resolve()
+    if not directory.exists():
+        write(directory, arguments.jobs, arguments.per_entry)
+    print(json.dumps(measure(directory, arguments.checkout, options)))
+
+
+if __name__ == "__main__":
+    main()
