@@ -532,7 +532,7 @@ def test_a_time_before_the_moves_that_are_kept_is_out_of_range(tmp_path):
 
 def test_an_export_continues_under_the_id_that_its_error_names(transfer, tmp_path):
     def run(recording):
-        _prepare(tmp_path, recording)
+        _prepare(tmp_path, recording, (), {})
         return asyncio.run(_export(tmp_path, recording))[0]
 
     old, new = (log_files.open_directories([transfer], [name]) for name in ("q", "copy"))

@@ -113,20 +113,10 @@ def export(
             failures |= failed
             for (name, partition), end in positions.items():
                 manifest.queues[name].offsets[partition] = (first.get((name, partition), end), end)
-        deleted = [name for name, error in failures.items() if isinstance(error, QueueNotFound)]
-        for name in deleted:
-            if (
-                name in manifest.queues
-                and not manifest.queues[name].offsets
-                and not _has_files(root, name)
-            ):
-                del manifest.queues[name]
-            if not queues:
-                warnings.append(
-                    f"queue {name!r} disappeared during the export: {failures.pop(name)}"
-                )
+        exported = len(recording.queues.keys() - failures.keys())
+        warnings += _forget_deleted(root, manifest, queues, failures)
         archive.write_manifest(root, manifest)
-    _raise_first(failures, len(recording.queues.keys() - failures.keys() - set(deleted)))
+    _raise_first(failures, exported)
     rows = [_summary(name, after, before) for name in recording.queues]
     return ExportReport(
         source=recording.name,
@@ -137,6 +127,24 @@ def export(
         queues=rows,
         warnings=warnings,
     )
+
+
+def _forget_deleted(
+    root: Location, manifest: archive.ExportManifest, queues: Sequence[str], failures: Failures
+) -> list[str]:
+    """Drop deleted queues that left nothing. Unless they are named, their failures become warnings."""
+    warnings = []
+    deleted = [name for name, error in failures.items() if isinstance(error, QueueNotFound)]
+    for name in deleted:
+        if (
+            name in manifest.queues
+            and not manifest.queues[name].offsets
+            and not _has_files(root, name)
+        ):
+            del manifest.queues[name]
+        if not queues:
+            warnings.append(f"queue {name!r} disappeared during the export: {failures.pop(name)}")
+    return warnings
 
 
 def _raise_first(failures: Failures, exported: int) -> None:
