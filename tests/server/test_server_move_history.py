@@ -42,7 +42,7 @@ from raftq.queue.state.dead_letters import DeadLetters
 from raftq.spark.audits import moves as moves_audit
 from raftq.spark.audits.scanned_logs import read_logs
 from raftq.spark.logs.copies import find_copies
-from raftq.spark.pipeline.export import _export, _prepare
+from raftq.spark.pipeline.export import _export, _prepare, _raise_first
 from raftq.spark.pipeline.recordings import archive, log_files
 from raftq.spark.run import audit_with
 from raftq.spark.tasks import IN_PROCESS
@@ -532,8 +532,10 @@ def test_a_time_before_the_moves_that_are_kept_is_out_of_range(tmp_path):
 
 def test_an_export_continues_under_the_id_that_its_error_names(transfer, tmp_path):
     def run(recording):
-        _prepare(tmp_path, recording, (), {})
-        return asyncio.run(_export(tmp_path, recording))[0]
+        failures = {}
+        _prepare(tmp_path, recording, (), failures)
+        _raise_first(failures, 0)
+        return asyncio.run(_export(tmp_path, failures, recording))[0]
 
     old, new = (log_files.open_directories([transfer], [name]) for name in ("q", "copy"))
     assert run(old) == {("q", 0): 6}
