@@ -149,6 +149,10 @@ def audit(
         _show(report)
     if write_html:
         write_html(report)
+    _exit_unless_passed(report)
+
+
+def _exit_unless_passed(report: "AuditReport") -> None:
     if report.verdict == "incomplete":
         print_error(
             "AuditIncomplete", _INCOMPLETE_COPY if report.backup or report.archive else INCOMPLETE
