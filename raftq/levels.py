@@ -163,6 +163,9 @@ KEPT_FILES: Final = Rule(5, "keeping old messages beside the log")
 CLEANUP: Final = Rule(5, "cleaning up after deleted queues")
 """A group drops what deleted queues and subscriptions have left, and producer epochs wrap around."""
 
+KEY_INDEX: Final = Rule(5, "index_keys")
+"""A partition can keep the version of each key, and a key's messages can be read without a scan."""
+
 REGISTRY_NAMES: Final = Rule(5, "listing federated queues by name")
 """A node can ask for a page of the registry in the order of names."""
 

@@ -290,6 +290,8 @@ SQS FIFO queue cannot change its delay or semantics."""
 MAX_ADOPTED_MESSAGES = 200_000
 """Messages in flight, waiting for a retry or requeued, above which a queue that is ordered by key cannot
 switch to `fair` or a limit per key."""
+MAX_INDEXED_KEYS = 10_000_000
+"""Keys ever written to one partition with `index_keys`. Further ones get InvalidArgument."""
 MAX_LISTED_KEYS = 100
 """The highest `limit` of `largest_keys`."""
 MAX_SWEEPS = 16

@@ -262,6 +262,10 @@ _TABLE: Final = (
     Option("delivery_burst_per_key", "Delivery burst per key", _FAIRNESS, _count(limits.MAX_DELIVERY_BURST),
            help="Deliveries that the rate per key allows at once.",
            needs=levels.FAIR_QUEUES, mirror="never", replay=False, unset="One second's worth"),
+    Option("index_keys", "Index keys", _STORAGE, _FLAG,
+           help="Keep a version of each key and an index of its messages, for reads by key and "
+                "conditional appends. Partitions cannot be added later.",
+           needs=levels.KEY_INDEX, mirror="at creation", replay=True, fixed="encoding"),
 )
 # fmt: on
 

@@ -143,6 +143,7 @@ class QueueOptions(TypedDict, total=False):
     delivery_rate_per_key: Rate | None
     delivery_burst: int | None
     delivery_burst_per_key: int | None
+    index_keys: bool
     labels: dict[str, str]
 
 

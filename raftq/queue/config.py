@@ -112,6 +112,7 @@ class QueueConfig:
     delivery_rate_per_key: int | str = DEFAULTS["delivery_rate_per_key"]
     delivery_burst: int = DEFAULTS["delivery_burst"]
     delivery_burst_per_key: int = DEFAULTS["delivery_burst_per_key"]
+    index_keys: bool = DEFAULTS["index_keys"]
     labels: dict[str, str] = field(default_factory=dict)
 
     @classmethod
@@ -302,6 +303,11 @@ def _check_growth(before: QueueConfig, after: QueueConfig) -> None:
         raise InvalidArgument(
             f"partitions cannot be raised with ordering={before.ordering!r}: keys would move to "
             "other partitions, which breaks the order per key; create another queue"
+        )
+    if before.index_keys:
+        raise InvalidArgument(
+            "partitions cannot be raised with index_keys: keys would move to other partitions, "
+            "away from their messages and versions; create another queue"
         )
     if after.dedup_window_us:
         raise InvalidArgument(

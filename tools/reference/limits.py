@@ -68,6 +68,7 @@ SECTIONS: dict[str, dict[str, int | str]] = {
         "`delivery_rate`, `delivery_rate_per_key`, per second; the lowest is one a day": limits.MAX_DELIVERY_RATE,
         "`delivery_burst`, `delivery_burst_per_key`": limits.MAX_DELIVERY_BURST,
         "messages in flight or to be retried, when a queue ordered by key becomes `fair` or gets a limit per key": limits.MAX_ADOPTED_MESSAGES,
+        "keys ever written to a partition with `index_keys`": limits.MAX_INDEXED_KEYS,
         "`limit` of `largest_keys`": limits.MAX_LISTED_KEYS,
         "`backoff`": _time(limits.BACKOFF_MICROS_MAX),
         "`dedup_window`": _time(limits.DEDUP_MICROS_MAX),

@@ -92,6 +92,8 @@ def configure(state: State, meta: Meta, command: Configure) -> Result[Configured
         return Applied(
             UnsupportedVersion("semantics='sqs' needs feature level 3; upgrade every node")
         )
+    if config.index_keys and not state.has(levels.KEY_INDEX):
+        return Applied(UnsupportedVersion(f"{levels.KEY_INDEX.requirement}; upgrade every node"))
     if not state.has(levels.FAIR_QUEUES) and any(
         name in DELIVERY_OPTIONS for name in config.to_map()
     ):

@@ -3,7 +3,7 @@
     "rqps" | version u8 | a snapshot item with its chunks (`snapshots.chunks`) | xxh3 of all before, u64
 
 The item has the partition and its guest sessions as snapshots store them. The version is 2 if the partition
-is folded, which only a group with `levels.KEPT_FILES` can load, and otherwise 1.
+is folded or has `index_keys`, which only a group at feature level 5 can load, and otherwise 1.
 """
 
 from collections.abc import Generator, Iterable, Iterator
@@ -21,21 +21,21 @@ from raftq.queue.state.transit import Export
 
 _MAGIC: Final = b"rqps"
 _VERSION: Final = 1
-_FOLDED_VERSION: Final = 2
+_LEVEL_5_VERSION: Final = 2
 _KIND: Final = 1
 _CHECKSUM_BYTES: Final = 8
 
 
-def is_folded(parts: Iterable[bytes]) -> bool:
+def needs_level_5(parts: Iterable[bytes]) -> bool:
     head = bytes(islice(chain.from_iterable(parts), len(_MAGIC) + 1))
-    return head == _MAGIC + bytes((_FOLDED_VERSION,))
+    return head == _MAGIC + bytes((_LEVEL_5_VERSION,))
 
 
 def encode(export: Export) -> Iterator[bytes]:
     """A piece per step. An empty piece is only a pause."""
     item = Captured(_KIND, encoding.export_values(export), levels.CHUNKED_SNAPSHOTS.level)
     whole = xxh3_64()
-    version = _FOLDED_VERSION if export.partition.is_folded else _VERSION
+    version = _LEVEL_5_VERSION if export.partition.needs_level_5 else _VERSION
     for piece in chain((_MAGIC + bytes((version,)),), item.stream()):
         whole.update(piece)
         yield piece
@@ -58,7 +58,7 @@ def decode(parts: Iterable[bytes]) -> Generator[None, None, Export]:
     try:
         if reader.read(len(_MAGIC)) != _MAGIC:
             raise Corrupted("the data is not the state of a partition")
-        if (version := reader.read(1)[0]) not in (_VERSION, _FOLDED_VERSION):
+        if (version := reader.read(1)[0]) not in (_VERSION, _LEVEL_5_VERSION):
             raise UnsupportedVersion(f"a partition's state has version {version}; upgrade raftq")
         values = yield from read_item(reader, *FRAME.unpack(reader.read(FRAME.size)))
         checksum = reader.read(_CHECKSUM_BYTES)

@@ -161,8 +161,9 @@ def verify(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
 
 
 def lacks_level(state: State, partition: Partition) -> UnsupportedVersion | None:
-    if partition.is_folded and not state.has(levels.KEPT_FILES):
-        return UnsupportedVersion(f"{levels.KEPT_FILES.requirement}; upgrade the target cluster")
+    rule = levels.KEY_INDEX if partition.config.index_keys else levels.KEPT_FILES
+    if partition.needs_level_5 and not state.has(rule):
+        return UnsupportedVersion(f"{rule.requirement}; upgrade the target cluster")
     return None
 
 

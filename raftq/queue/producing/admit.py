@@ -35,12 +35,13 @@ from raftq.batch import (
     read_header,
     read_stamp,
 )
-from raftq.errors import Busy, QueueFull, RaftqError
+from raftq.errors import Busy, InvalidArgument, QueueFull, RaftqError
 from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.limits import (
     DELAY_MICROS_MAX,
     MAX_BATCH_BYTES,
     MAX_FAILED_SPANS,
+    MAX_INDEXED_KEYS,
     MAX_PRODUCERS,
     MAX_TIMED_SPANS,
     PRODUCER_WINDOW,
@@ -78,6 +79,7 @@ from raftq.queue.producing.publish import check_batch, message_sizes
 from raftq.queue.producing.state_budget import StateBudget
 from raftq.queue.replies import Published, no_partition
 from raftq.queue.state.group import State
+from raftq.queue.state.key_versions import KeyVersions
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import (
     AssignedBatch,
@@ -344,7 +346,9 @@ class QueueAdmission:
             verdict = self._check_producer(batch, body, partition, tail)
             if verdict is not None:
                 return verdict
-        failed = _too_many_spans(partition)
+        failed: Verdict | None = _too_many_spans(partition)
+        if not failed and partition.versions is not None:
+            failed = self._check_key_limit(batch, body, partition.versions, index)
         if not failed and not self._state_budget.has_room(key, batch.count, index):
             failed = self._state_budget.refuse_send(partition, self._log_time, acks=acks)
         if failed:
@@ -444,6 +448,25 @@ class QueueAdmission:
                 batches.append(entered)
         self._in_flight.append((index, key, tail, count, size, number, entered, is_new))
         return encode_stamp(batch.queue, batch.partition, base_offset, count, partition.arrival)
+
+    def _check_key_limit(
+        self, batch: Header, body: Buffer, versions: KeyVersions, index: Index
+    ) -> Verdict | None:
+        """Any message in flight may add a key, so near the limit new keys wait for those."""
+        tail = self._tails.get((batch.queue, batch.partition))
+        room, in_flight = MAX_INDEXED_KEYS - len(versions), tail.messages if tail else 0
+        if in_flight + batch.count <= room:
+            return None
+        new = versions.count_new(column(body, batch, "key_hash") or ())
+        if not new or in_flight + new <= room:
+            return None
+        if new <= room and self._in_flight[0][0] < index:
+            return Later(self._in_flight[0][0])
+        return InvalidArgument(
+            f"queue {batch.queue}, partition {batch.partition} has {len(versions)} keys, and {new} "
+            f"more would exceed the limit of {MAX_INDEXED_KEYS} with index_keys; send new keys to "
+            "another queue, with more partitions"
+        )
 
     def _check_unknown_producer(self, batch: Header, partition: Partition) -> RaftqError | None:
         """None when the batch is the first of a new unnamed producer."""

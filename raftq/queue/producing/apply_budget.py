@@ -34,6 +34,8 @@ _DELIVERED_RANGE_MICROS: Final = 8
 _DELIVERED_PRIORITY_MICROS: Final = 1
 _LISTED_MICROS: Final = 1
 """Per published message and subscription of a fair queue."""
+_VERSION_MICROS: Final = 2
+"""Per published message of a queue with `index_keys`."""
 _OPTION_MICROS: Final = 6
 """Per published message, for each of a due time, an expiry, a dedup id and a timestamp to sort by."""
 
@@ -75,6 +77,8 @@ def publish_micros(state: State, batch: Header) -> int:
     listing = (
         _LISTED_MICROS * len(partition.subscriptions) if partition and partition.is_fair else 0
     )
+    if partition and partition.versions is not None and batch.count > 1:
+        listing += _VERSION_MICROS
     return batch.count * (columns.bit_count() * _OPTION_MICROS + listing)
 
 

@@ -127,6 +127,9 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
             state, partition, header, body, base_offset, now
         )
         effects = (*effects, *dead_lettered)
+    if partition.versions is not None and (hashes := column(body, header, "key_hash")):
+        partition.versions.publish(hashes, base_offset, dict(repeated))
+        state.apply_cost += count // 4
     if config.overflow != REJECT and eviction.is_over(partition):
         effects = (*effects, *overflow.make_room(state, partition, now, excess))
     return Applied(Published(base_offset, count, False, repeated), effects)

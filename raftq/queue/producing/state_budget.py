@@ -40,7 +40,7 @@ def state_bytes(partition: Partition) -> int:
 
 
 def _lasting_bytes(partition: Partition) -> int:
-    size = partition.traits.size
+    size = partition.traits.size + (partition.versions.stored_bytes if partition.versions else 0)
     ranges = len(partition.sizes) + len(partition.void) + len(partition.folded)
     ranges += sum(map(len, partition.origins.annulled.values()))
     for each in partition.subscriptions.values():

@@ -139,6 +139,7 @@ def cost(partition: Partition) -> int:
     rows = len(partition.scheduled) + len(partition.lifetimes) + len(partition.arrivals)
     spans = sum(each.ready_queue.encoding_cost for each in partition.subscriptions.values())
     size = partition.traits.size + _ROW_BYTES * (len(partition.dedup) + len(partition.sizes))
+    size += partition.versions.stored_bytes if partition.versions else 0
     return spans + len(partition.producers) + rows // ROWS_PER_SPAN + size // _BYTES_PER_SPAN
 
 

@@ -88,6 +88,10 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
     "lease_keys": attribute("lease_keys", default=[]),
     "retention": attribute("retention_us"),
     "missing_target": attribute("missing_target", default=""),
+    "versions": SnapshotField(
+        lambda partition: partition.versions and partition.versions.encoded(),
+        lambda partition, stored: partition.versions.restore(stored),
+    ),
     "origins": SnapshotField(
         lambda partition: partition.origins.encoded(),
         lambda partition, values: partition.origins.restore(values),

@@ -30,6 +30,7 @@ from raftq.queue.ordering.ready_queue import FifoQueue, ReadyQueue
 from raftq.queue.ordering.traits import Traits
 from raftq.queue.state import empties
 from raftq.queue.state.dedup import DedupIndex
+from raftq.queue.state.key_versions import KeyVersions
 from raftq.queue.state.origins import NO_ORIGINS, Origins
 from raftq.queue.state.producers import Evicted, Producers
 from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
@@ -96,6 +97,7 @@ class Partition:
         "traits",
         "unevictable",
         "version",
+        "versions",
         "void",
     )
 
@@ -155,6 +157,7 @@ class Partition:
         self.unevictable = empties.RANGES if shares and not self.skips_retries else RangeSet()
         """Some of the messages that wait for a retry or no longer count, which overflow can skip; derived, without a `touch`."""
         self.dedup = empties.DEDUP if shares else DedupIndex()
+        self.versions = KeyVersions() if config.index_keys else None
         self.cursors: dict[str, int] = {}
         """The offsets of readers' cursors, by name."""
         self.holds: dict[str, tuple[int, str]] = {}
@@ -242,7 +245,16 @@ class Partition:
     def takes_plain(self) -> bool:
         """Whether publishes without delivery options can use the bulk path, `publish_plain`."""
         config = self.config
-        return self.is_plain and not config.max_bytes and config.overflow == REJECT
+        return (
+            self.is_plain
+            and not (config.max_bytes or config.index_keys)
+            and config.overflow == REJECT
+        )
+
+    @property
+    def needs_level_5(self) -> bool:
+        """Whether only a group with `levels.KEPT_FILES` and `levels.KEY_INDEX` can import it."""
+        return self.is_folded or self.config.index_keys
 
     @property
     def next_offset(self) -> int:

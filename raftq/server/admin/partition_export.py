@@ -101,7 +101,7 @@ class PartitionExport:
         data = pieces.encode(found, fields["start"]) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
         reply = ops.ExportedBatches(data=data, stop=stop, end=end, log_time=group.raft.log_time())
-        if partition.is_folded and command.is_external:
+        if partition.needs_level_5 and command.is_external:
             reply["level"] = levels.KEPT_FILES.level
         return reply
 

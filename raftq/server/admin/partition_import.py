@@ -138,7 +138,7 @@ class PartitionImport:
 
 async def activate_for(call: ServerCall, command: move.Move, state: list[bytes]) -> None:
     """Raise the group's level if this state needs it. If the cluster cannot, the group refuses the state."""
-    if state_stream.is_folded(state) and (header := call.machine.enable_passing_command()):
+    if state_stream.needs_level_5(state) and (header := call.machine.enable_passing_command()):
         if levels.KEPT_FILES.at(call.context.host.identity.level):
             await call.propose(header)
         elif not command.is_external:

@@ -39,6 +39,7 @@ from raftq.metadata import (
 )
 from raftq.observability.logs import logger
 from raftq.queue import commands
+from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.config import QueueConfig
 from raftq.queue.replies import DropWaits
 from raftq.server.context import NodeContext, machine_of
@@ -306,6 +307,10 @@ class Reconciler:
                     queue=work.queue, partition=work.partition, version=work.version
                 )
                 config = QueueConfig.from_map(work.config)
+                if config.index_keys and not levels.KEY_INDEX.at(machine_of(group).level):
+                    # The metadata has this level, and admission holds later commands behind it.
+                    header = encode_activate_level(levels.KEY_INDEX.level)
+                    self._propose(group, ("key index", group.group), header, lambda _: None)
                 header = commands.encode_configure(
                     *partition, work.version, config, sealed=isinstance(work, Seal)
                 )

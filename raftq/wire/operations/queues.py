@@ -81,6 +81,7 @@ class StoredConfig(TypedDict, total=False):
     delivery_rate_per_key: int | str
     delivery_burst: int
     delivery_burst_per_key: int
+    index_keys: bool
 
 
 PartitionRoute = TypedDict(

@@ -1,0 +1,97 @@
+"""The versions of a partition's keys: for each key hash, the offset of its last message.
+
+Rows are never removed, so a version outlives its message. They are sorted by hash, in pages that a
+snapshot shares until they change. A stored row is the hash and the offset, each a u64.
+"""
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from typing import Final
+
+from raftq.queue.structures.chunks import Chunks, Steps
+from raftq.queue.structures.deferred import Deferred
+
+_PAGE_ROWS: Final = 2_048
+_ROW_BYTES: Final = 16
+
+_Page = tuple["array[int]", "array[int]", int]
+"""Hashes, offsets, and the number of snapshots that had begun when it was made."""
+
+
+def _rows(page: _Page) -> bytes:
+    hashes, offsets, _ = page
+    rows = hashes * 2
+    rows[::2], rows[1::2] = hashes, offsets
+    return rows.tobytes()
+
+
+class KeyVersions:
+    """The table of one partition with `index_keys`."""
+
+    __slots__ = ("_bounds", "_length", "_pages", "_snapshots")
+
+    def __init__(self) -> None:
+        self._pages: list[_Page] = [(array("Q"), array("Q"), 0)]
+        self._bounds: list[int] = []
+        """The first hash of each page but the first."""
+        self._length = self._snapshots = 0
+
+    def __len__(self) -> int:
+        return self._length
+
+    @property
+    def stored_bytes(self) -> int:
+        return self._length * _ROW_BYTES
+
+    def get(self, key_hash: int) -> int | None:
+        """None if no message has had this hash."""
+        hashes, offsets, _ = self._pages[bisect_right(self._bounds, key_hash)]
+        at = bisect_left(hashes, key_hash)
+        return offsets[at] if at < len(hashes) and hashes[at] == key_hash else None
+
+    def count_new(self, key_hashes: Iterable[int]) -> int:
+        return sum([self.get(each) is None for each in dict.fromkeys(key_hashes) if each])
+
+    def publish(self, key_hashes: Iterable[int], base: int, duplicates: Iterable[int]) -> None:
+        """Record a batch at offset `base`, except the positions in `duplicates`. Hash 0 is no key."""
+        counted = list(key_hashes)
+        for position in duplicates:
+            counted[position] = 0
+        for key_hash, offset in {each: at for at, each in enumerate(counted, base) if each}.items():
+            self._put(key_hash, offset)
+
+    def _put(self, key_hash: int, offset: int) -> None:
+        number = bisect_right(self._bounds, key_hash)
+        hashes, offsets, made = self._pages[number]
+        if made != self._snapshots:
+            hashes, offsets, made = self._pages[number] = hashes[:], offsets[:], self._snapshots
+        at = bisect_left(hashes, key_hash)
+        if at < len(hashes) and hashes[at] == key_hash:
+            offsets[at] = offset
+            return
+        hashes.insert(at, key_hash)
+        offsets.insert(at, offset)
+        self._length += 1
+        if len(hashes) > _PAGE_ROWS:
+            half = len(hashes) // 2
+            self._bounds.insert(number, hashes[half])
+            self._pages[number : number + 1] = (
+                (hashes[:half], offsets[:half], made),
+                (hashes[half:], offsets[half:], made),
+            )
+
+    def encoded(self) -> Chunks:
+        """The table must not be empty."""
+        self._snapshots += 1
+        pages = self._pages.copy()
+        return Chunks(Deferred(len(pages), lambda: map(_rows, pages)))
+
+    def restore(self, stored: Chunks) -> Steps:
+        self._pages = []
+        for part in stored.parts:
+            rows = array("Q", part)
+            self._pages.append((rows[::2], rows[1::2], self._snapshots))
+            self._length += len(rows) // 2
+            yield
+        self._bounds = [hashes[0] for hashes, _, _ in self._pages[1:]]
