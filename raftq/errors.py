@@ -15,6 +15,8 @@ Rules:
 `docs/reference/errors.md` is generated from this file.
 """
 
+from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Any, ClassVar, Literal
 
 from raftq.redaction import redact
@@ -272,6 +274,23 @@ class ClusterMismatch(RaftqError):
     """This node or data directory belongs to another cluster, or to another list of members."""
 
     code = 53
+
+
+class Conflict(RaftqError):
+    """A condition of an append failed, and nothing was stored; read again and retry.
+
+    Attributes:
+        log: The name of the log.
+        partition: The number of the partition.
+        next_offset: The partition's next offset.
+        versions: The current version of each key in `expected_versions`.
+    """
+
+    code = 60
+    log: str = ""
+    partition: int = 0
+    next_offset: int = 0
+    versions: Mapping[bytes, int | None] = MappingProxyType({})
 
 
 def _tree(base: type[RaftqError]) -> list[type[RaftqError]]:

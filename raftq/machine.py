@@ -71,13 +71,15 @@ class Admitted(NamedTuple):
 
     header: bytes
     rest: tuple[bytes, ...] = ()
+    keeps_body: bool = True
+    """False if the body was only for admission."""
 
 
 class DuplicateOf(NamedTuple):
     """The command duplicates the one at `index`, and does not enter the log again.
 
     `reply` is the original's reply. Send it only once `index` is applied; if the original fails, so does
-    this.
+    this. A refusal that rests on the commands up to `index` is sent in the same way.
     """
 
     index: Index  # type: ignore[assignment]  # As above.

@@ -33,6 +33,8 @@ from raftq.client.producing.producer import DEFAULT_WINDOW, Producer
 from raftq.client.producing.receipts import Receipt, Receipts
 from raftq.client.reading.partition import Unpacking
 from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.transactions.append import prepare_append
+from raftq.client.transactions.appender import Appender
 from raftq.client.transactions.transaction import Transaction
 from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.queue_info import QueueInfo
@@ -108,6 +110,7 @@ class BaseClient(
 
     def _create_resources(self) -> None:
         self._sessions = Sessions(self._router)
+        self._appender = Appender(self._outside.clock)
         self._settling = Settling(self._sessions, self._outside, self.timeout, self._router.hurry)
         self._manage(Resources(self._router, self._sessions))
         self._producers = self._resources.shared_producers
@@ -258,6 +261,53 @@ class BaseClient(
             headers = [_fallback_headers(queue, each) for each in headers]
         kept: ManyOptions = {"timestamp": options.get("timestamp")}
         return await self.send_many(other, bodies, keys=keys, headers=headers, **kept)
+
+    async def append(
+        self,
+        log: str,
+        bodies: Sequence[bytes],
+        *,
+        keys: Sequence[bytes | None] | bytes | None = None,
+        headers: Sequence[Headers | None] | Headers | None = None,
+        partition: int | None = None,
+        expected_offset: int | None = None,
+        expected_versions: Mapping[bytes, int | None] | None = None,
+    ) -> Receipts:
+        """Store all messages at consecutive offsets of one partition, or none. Returns their receipts.
+
+        Args:
+            log: The name of the queue.
+            bodies: The message bodies.
+            keys: One key for all messages, or a list with one per message.
+            headers: One mapping for all messages, or a list with one per message.
+            partition: By default that of the keys, or 0 if there are none.
+            expected_offset: The offset that must be the partition's next.
+            expected_versions: The versions that keys must have, from `read_key` or a `Conflict`.
+                None stands for a key that was never written. The queue needs `index_keys`.
+
+        Raises:
+            InvalidArgument: An argument is invalid, or the keys are in several partitions.
+            QueueNotFound: The queue does not exist.
+            Conflict: A condition failed. The error has the current values.
+            MessageTooLarge: A body is too large for the queue, or all of them for a transaction.
+            UnsupportedVersion: A node is too old for conditions.
+        """
+        if tracing.is_enabled and tracing.is_outermost():
+            work = partial(
+                self.append, log, bodies, keys=keys, partition=partition,
+                expected_offset=expected_offset, expected_versions=expected_versions,
+            )  # fmt: skip
+            return await tracing.batch_span(log, self._router.server, headers, bodies).send(work)
+        given = (log, bodies, keys, headers, partition, expected_offset, expected_versions)
+        append = await prepare_append(self._router, self.timeout, *given)
+        try:
+            return await self._appender.append(append, self.transaction)
+        except QueueNotFound as error:
+            if error.outcome != "not_applied":
+                raise
+        # The queue may have been created again.
+        append = await prepare_append(self._router, self.timeout, *given)
+        return await self._appender.append(append, self.transaction)
 
     def _fallback_queue(self, queue: str, missing: QueueNotFound) -> str:
         """The queue that takes the messages for a missing `queue`.

@@ -73,6 +73,8 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
 
     send = blocking(AsyncFederatedClient.send)
     send_many = blocking(AsyncFederatedClient.send_many)
+    append = blocking(AsyncFederatedClient.append)
+    trim = blocking(AsyncFederatedClient.trim)
     ack = blocking(AsyncFederatedClient.ack)
     nack = blocking(AsyncFederatedClient.nack)
     extend = blocking(AsyncFederatedClient.extend)

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, Self, Unpack
+from typing import Any, Generic, NoReturn, Self, Unpack
 from zlib import crc32
 
 from raftq.batch import Headers
@@ -101,6 +101,14 @@ class BaseFederatedClient(
             return await tracing.batch_span(queue, None, headers, bodies).send(work)
         call = self._sender.prepare(queue, bodies, keys, headers, {**options})
         return await self._sender.finish(call)
+
+    async def append(self, log: str, *_: object, **_options: object) -> NoReturn:
+        """Raises InvalidArgument: offsets and versions do not span clusters."""
+        raise _needs_one_cluster("append to", log)
+
+    async def trim(self, log: str, *_: object, **_options: object) -> NoReturn:
+        """Raises InvalidArgument: offsets do not span clusters."""
+        raise _needs_one_cluster("trim", log)
 
     def producer(
         self,
@@ -381,3 +389,10 @@ class AsyncFederatedClient(BaseFederatedClient[FederatedMessage]):
         **options: Unpack[ClientOptions],
     ) -> None:
         super().__init__(url, FederatedMessage, cluster_options=cluster_options, **options)
+
+
+def _needs_one_cluster(action: str, log: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"a federated client cannot {action} {log!r}, because offsets do not span clusters; connect "
+        "a client to the member that has the log"
+    )

@@ -2,7 +2,7 @@
 
     COMMIT     group u32 | session u64 | attachment u32 | number u64 | wanted u64 | acks u32 | batches u32
                | acks x { queue u32 | items u32 | subscription_length u8 | subscription | items as in SETTLE }
-               | batches x length u32 | the batches
+               | batches x length u32 | the batches | any conditions (`batch/conditions.py`)
     COMMITTED  term u64 | index u64 | chain 16 bytes | batches u32
                | batches x { queue u32 | partition u32 | base_offset u64 | count u32 }
                | group u32, only if the entry is in another group than the one that the COMMIT named
@@ -17,6 +17,7 @@ from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class, only named like a module.
 from typing import Any, Final, NamedTuple
 
+from raftq.batch.conditions import MAX_EXPECTED, Condition, decode_conditions, encode_conditions
 from raftq.errors import MessageTooLarge, ProtocolError
 from raftq.ids import GroupId, Index, Offset, Partition, QueueId, SessionId, Term
 from raftq.limits import (
@@ -57,6 +58,7 @@ class Commit(NamedTuple):
     wanted: int
     acks: tuple[Acks, ...]
     batches: tuple[Buffer, ...]
+    conditions: tuple[Condition, ...] = ()
 
 
 class Placed(NamedTuple):
@@ -84,6 +86,12 @@ def too_large(request: Commit) -> str | None:
     items = sum([len(each.items) for each in request.acks])
     batches = len(request.batches)
     size = sum(map(len, request.batches)) + PART_BYTES * (batches + items + len(request.acks))
+    keys = 0
+    for condition in request.conditions:
+        size += condition.size
+        keys += len(condition.versions)
+    if max(keys, len(request.conditions)) > MAX_EXPECTED:
+        return f"a transaction expects at most {MAX_EXPECTED} versions, in as many appends"
     if (
         batches <= MAX_TRANSACTION_BATCHES
         and items <= MAX_ACK_RANGES
@@ -101,13 +109,14 @@ def encode_commit(request: Commit) -> list[Buffer]:
     problem = too_large(request)
     if problem is not None:
         raise MessageTooLarge(f"{problem}; split it into smaller transactions")
-    *by, acks, batches = request
+    *by, acks, batches, conditions = request
     parts = [_COMMIT.pack(*by, len(acks), len(batches))]
     for queue, subscription, items in acks:
         name = subscription.encode()
         parts += (_ACKS.pack(queue, len(items), len(name)), name, pack_items(items))
     parts += [len(batch).to_bytes(4, "little") for batch in batches]
-    return [b"".join(parts), *batches]
+    last = [encode_conditions(conditions)] if conditions else []
+    return [b"".join(parts), *batches, *last]
 
 
 def decode_commit(body: memoryview) -> Commit:
@@ -132,9 +141,12 @@ def decode_commit(body: memoryview) -> Commit:
     for length in Struct(f"<{count}I").unpack_from(body, position):
         batches.append(body[end : end + length])
         end += length
-    if end != len(body):
+    if end > len(body):
         raise ProtocolError("the batches of a COMMIT do not add up to its length")
-    request = Commit(group, session, attachment, number, wanted, tuple(acks), tuple(batches))
+    conditions = decode_conditions(body[end:])
+    request = Commit(
+        group, session, attachment, number, wanted, tuple(acks), tuple(batches), conditions
+    )
     problem = too_large(request)
     if problem is not None:
         raise ProtocolError(problem)

@@ -294,6 +294,33 @@ def purge(
     print_result(as_json, text, name=name, subscription=subscription, purged=purged)
 
 
+@app.command()
+def trim(
+    name: QueueArgument,
+    before: Annotated[int, typer.Option(min=0, help="The first offset to keep.")],
+    partition: Annotated[int, typer.Option(min=0, help="The partition to trim.")] = 0,
+    force: Annotated[
+        bool, typer.Option("--force", help="Pass cursors, subscriptions and mirrors too.")
+    ] = False,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Permanently delete the start of a log.
+
+    ```
+    raftq queue trim events --before 1000
+    ```
+    """
+    try:
+        with_client(
+            servers, lambda client: client.trim(name, before, partition=partition, force=force)
+        )
+    except QueueNotEmpty as error:
+        raise QueueNotEmpty(str(error).replace("force=True", "--force")) from error
+    text = f"trimmed partition {partition} of {name} before offset {before}"
+    print_result(as_json, text, name=name, partition=partition, before=before)
+
+
 def _show_subscription_status(outlook: Outlook) -> None:
     """Print a subscription's status in one line."""
     known = [f"{outlook.waiting_consumers} consumers wait"]

@@ -40,6 +40,7 @@ from raftq.client.results import (
     Redriven,
     SubscriptionCounts,
 )
+from raftq.client.transactions.append import check_number
 from raftq.client.transport.connection import ATTEMPT_SECONDS
 from raftq.client.transport.paging import fetch_pages, fetch_status
 from raftq.client.transport.retry import RetryDeadline
@@ -381,6 +382,31 @@ class Administration:
         check_queue_name(name)
         request = ops.PURGE_QUEUE(name=name, subscription=subscription)
         return (await self._call_until_done(request))["purged"]
+
+    async def trim(self, log: str, before: int, *, partition: int = 0, force: bool = False) -> None:
+        """Delete the start of a log. Offsets, key versions and dead letters stay as they are.
+
+        Args:
+            log: The name of a queue with `retain="log"`.
+            before: The first offset to keep.
+            partition: The number of the partition.
+            force: Also delete messages that a cursor, a subscription or a mirror has yet to reach.
+
+        Raises:
+            QueueNotEmpty: A cursor, a subscription or a mirror needs some of the messages.
+            OffsetOutOfRange: `before` is above the partition's next offset.
+            InvalidArgument: An argument is invalid, or the queue is not a log.
+            QueueNotFound: The queue does not exist.
+        """
+        check_queue_name(log)
+        check_number(before, "before")
+        check_number(partition, "partition")
+        try:
+            await self._call(ops.TRIM(name=log, partition=partition, before=before, force=force))
+        except ProtocolError as error:
+            if older_nodes.lacks_operation(error):
+                raise older_nodes.too_old("trimming needs raftq 0.5") from error
+            raise
 
     async def cancel(self, name: str, receipts: Receipt | Iterable[Receipt | Place]) -> int:
         """Cancel scheduled messages. Returns how many were still waiting.

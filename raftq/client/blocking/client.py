@@ -125,6 +125,8 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
 
     send = blocking(AsyncClient.send)
     send_many = blocking(AsyncClient.send_many)
+    append = blocking(AsyncClient.append)
+    trim = blocking(AsyncClient.trim)
     partition_of = blocking(AsyncClient.partition_of)
     cancel = blocking(AsyncClient.cancel)
     ack = blocking(AsyncClient.ack)

@@ -16,4 +16,5 @@ class BlockingTransaction(BlockingBlock[Transaction[BlockingMessage]]):
 
     receive = blocking_receive(Transaction.receive, BlockingMessage, requeue_missed)
     send = blocking(Transaction.send)
+    append = blocking(Transaction.append)
     ack = blocking(Transaction.ack)

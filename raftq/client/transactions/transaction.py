@@ -17,14 +17,15 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from types import TracebackType
 from typing import Generic, Self, Unpack, cast
 
 from raftq.batch import Headers
 from raftq.client import tracing
+from raftq.client.compat import older_nodes
 from raftq.client.consuming.receive import FindReceiver, Receiver, Receivers, check_receive
 from raftq.client.consuming.settle import (
     DirectSettler,
@@ -44,15 +45,18 @@ from raftq.client.ports import Outside
 from raftq.client.producing.many import as_bytes
 from raftq.client.producing.receipts import Receipts
 from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.transactions.append import Append, prepare_append
 from raftq.client.transactions.locations import Locations, Placements
 from raftq.client.transactions.transaction_buffer import TransactionBuffer, cross_group_error
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, EncodedRequest, Sessions
 from raftq.errors import (
+    Conflict,
     ConnectionFailed,
     CrossGroupTransaction,
     InvalidArgument,
+    ProtocolError,
     QueueFull,
     QueueNotFound,
     RaftqError,
@@ -74,16 +78,19 @@ class _GroupDiedError(Exception):
 
 
 class _CommitDeadline(RetryDeadline):
-    """Stops retrying when `can_move` says so, unless an attempt may have been applied."""
+    """Stops retrying when `can_move` says so or on `no_retry`, unless an attempt may have been applied."""
 
-    __slots__ = ("can_move",)
+    __slots__ = ("can_move", "no_retry")
 
     def __init__(self, outside: Outside, seconds: float, explain: Callable[[], str]) -> None:
         super().__init__(outside, seconds, explain)
         self.can_move: Callable[[], bool] = lambda: False
+        self.no_retry: tuple[type[RaftqError], ...] = ()
 
     def pause_us(self, error: WireError, *, repeatable: bool = True) -> int:
         pause = super().pause_us(error, repeatable=repeatable)
+        if not self.unknown and isinstance(error, self.no_retry):
+            raise error
         if not self.unknown and self.can_move():
             raise _GroupDiedError
         return pause
@@ -92,8 +99,8 @@ class _CommitDeadline(RetryDeadline):
 class Transaction(DirectSettler, Generic[AnyMessage]):
     """Acks and sends that commit atomically; see `AsyncClient.transaction`.
 
-    Leaving the block commits, and an exception aborts. If the commit raises `TransactionAborted`,
-    nothing was applied. All queues must be colocated (see `colocate_with`).
+    Leaving the block commits, and an exception aborts. If the commit raises `TransactionAborted`
+    or `Conflict`, nothing was applied. All queues must be colocated (see `colocate_with`).
     """
 
     def __init__(
@@ -114,7 +121,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         self._first: BaseMessage | None = None
         """The first message received or acknowledged. It determines the group."""
         self._locations = Locations(router, seconds)
-        self._receivers = Receivers[AnyMessage](router, find_receiver, self)
+        self._find_receiver = find_receiver
         self._received: dict[BaseMessage, None] = {}
         """Requeued at the end unless acknowledged."""
         self._acked: dict[BaseMessage, None] = {}
@@ -122,9 +129,14 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         self._spans: dict[int, tracing.SendSpan] = {}
         """By the position of their message. They end with the transaction."""
 
+    @cached_property
+    def _receivers(self) -> Receivers[AnyMessage]:
+        # Lazy, because it is a reference cycle, which would keep an append's bodies in memory.
+        return Receivers[AnyMessage](self._router, self._find_receiver, self)
+
     @property
     def receipts(self) -> Receipts:
-        """After the commit, one receipt for each message sent, in order."""
+        """After the commit, one receipt for each message sent or appended, in order."""
         return self._receipts
 
     async def __aenter__(self) -> Self:
@@ -257,6 +269,61 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         self._buffer.add(info, body, key, headers, options)
         self._locations.add(info.name, info.id)
 
+    async def append(
+        self,
+        log: str,
+        bodies: Sequence[bytes],
+        *,
+        keys: Sequence[bytes | None] | bytes | None = None,
+        headers: Sequence[Headers | None] | Headers | None = None,
+        partition: int | None = None,
+        expected_offset: int | None = None,
+        expected_versions: Mapping[bytes, int | None] | None = None,
+    ) -> None:
+        """Store messages at consecutive offsets of one partition when the transaction commits.
+
+        Conditions refer to the state before the transaction, and apply even without `bodies`. If one
+        fails, the commit raises `Conflict`.
+
+        Args:
+            log: The name of the queue.
+            bodies: The message bodies.
+            keys: One key for all messages, or a list with one per message.
+            headers: One mapping for all messages, or a list with one per message.
+            partition: By default that of the keys, or 0 if there are none.
+            expected_offset: The offset that must be the partition's next.
+            expected_versions: The versions that keys must have, from `read_key` or a `Conflict`.
+                None stands for a key that was never written. The queue needs `index_keys`.
+
+        Raises:
+            InvalidArgument: An argument is invalid, or the keys are in several partitions.
+            QueueNotFound: The queue does not exist.
+        """
+        if tracing.is_enabled and tracing.is_outermost() and bodies:
+            work = partial(
+                self.append, log, bodies, keys=keys, partition=partition,
+                expected_offset=expected_offset, expected_versions=expected_versions,
+            )  # fmt: skip
+            span = tracing.batch_span(log, self._router.server, headers, bodies)
+            await span.begin(work)
+            self._spans[len(self._buffer) - 1] = span
+            return
+        self._check_open()
+        given = (log, bodies, keys, headers, partition, expected_offset, expected_versions)
+        self._add(await prepare_append(self._router, self._seconds, *given))
+
+    def _add(self, append: Append) -> None:
+        self._buffer.append(append)
+        self._locations.add(append.queue.name, append.queue.id)
+
+    async def commit_append(
+        self, append: Append, spent_us: int = 0, no_retry: tuple[type[RaftqError], ...] = ()
+    ) -> Receipts:
+        """Internal: commit just this append, without a block. `spent_us` counts against the timeout."""
+        self._add(append)
+        await self._commit(spent_us, no_retry)
+        return self._receipts
+
     async def ack(self, messages: Iterable[BaseMessage] | BaseMessage) -> None:
         """Acknowledge messages when the transaction commits, even if received outside it.
 
@@ -318,28 +385,35 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
 
     # --- Committing --------------------------------------------------------------------------
 
-    async def _commit(self) -> None:
+    async def _commit(self, spent_us: int = 0, no_retry: tuple[type[RaftqError], ...] = ()) -> None:
         left = [message for message in self._received if message not in self._acked]
         if self._acked or self._buffer:
             deadline = _CommitDeadline(self._router.outside, self._seconds, self._router.explain)
+            deadline.postpone(-spent_us)
+            deadline.no_retry = no_retry
             try:
                 await self._commit_somewhere(deadline)
             except RaftqError as error:
-                if deadline.unknown and not isinstance(error.__cause__, TransactionAborted):
+                if deadline.unknown and not isinstance(
+                    error.__cause__, TransactionAborted | Conflict
+                ):
                     # An earlier attempt may have been applied, unless the group says that none was.
                     error.outcome = "unknown"
                 if isinstance(error, QueueNotFound):
                     # The queue may have been recreated, so the next transaction looks it up.
                     for queue in self._buffer.queues():
                         self._router.forget(queue)
-                if error.outcome == "not_applied":
+                if error.outcome == "not_applied" and self._received:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(max(deadline.left(), _REQUEUE_SECONDS_MIN)):
                             await self._requeue(self._received, "", count=False)
                 raise
-            acked = list(self._acked)
-            notify_settled(acked, ranges_of(acked))
-        await self._requeue(left, "", count=False)
+            if acked := list(self._acked):
+                notify_settled(acked, ranges_of(acked))
+        if left:
+            await self._requeue(left, "", count=False)
+        if self._buffer.conditional and not (self._acked or self._buffer):
+            raise InvalidArgument("a transaction with conditions needs a message or an ack")
 
     async def _commit_somewhere(self, deadline: _CommitDeadline) -> None:
         """A transaction that only sends messages without a key can leave a dead group."""
@@ -356,6 +430,12 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                 return await self._commit_in(group, deadline)
             except _GroupDiedError:
                 continue
+            except Conflict as error:
+                raise self._buffer.explain(error) from error
+            except ProtocolError as error:
+                if older_nodes.lacks_conditions(error):
+                    raise older_nodes.too_old("conditional appends need raftq 0.5") from error
+                raise
             except TransactionAborted as error:
                 if len({each.partition for each in self._acked}) > 1:
                     await self._locations.refresh()
@@ -401,6 +481,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         )
         acked_partition = next((message.partition for message in self._acked), None)
         batches, positions = self._buffer.batches(group, acked_partition)
+        conditions = self._buffer.conditions(group)
         all_ranges = [(each.queue, *item) for each in acks for item in each.items]
 
         def make(header: CommandHeader) -> EncodedRequest:
@@ -414,6 +495,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                 header.wanted,
                 acks,
                 tuple(batches),
+                conditions,
             )
             return FrameKind.COMMIT, transactions.encode_commit(request)
 

@@ -9,16 +9,25 @@ Rules:
 """
 
 from collections.abc import Callable, Container, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raftq.batch import Headers
+from raftq.batch.conditions import NONE, Condition
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.options import Extras, Shared, read_options
+from raftq.client.options import NOTHING, PLAIN, Extras, Shared, read_options
 from raftq.client.ports import Outside
 from raftq.client.producing.many import as_bytes, check_extras
 from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.transactions.append import Append
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import CrossGroupTransaction, InvalidArgument, MessageTooLarge
+from raftq.errors import (
+    Conflict,
+    CrossGroupTransaction,
+    InvalidArgument,
+    MessageTooLarge,
+    ProtocolError,
+)
 from raftq.ids import GroupId, Partition
 from raftq.placement.partitioner import partition_for
 from raftq.wire.requests import ACKS_QUEUE, ACKS_QUORUM
@@ -36,12 +45,13 @@ def cross_group_error(queue: str, group: GroupId) -> CrossGroupTransaction:
 class _Send(NamedTuple):
     queue: QueueInfo
     partition: Partition | None
-    """The partition of its key; None without a key."""
+    """The partition of its key or its append, if any."""
     body: bytes
     key: bytes | None
     headers: Headers | None
     extras: Extras
     shared: Shared
+    compression: str = "none"
 
 
 class TransactionBuffer:
@@ -51,6 +61,7 @@ class TransactionBuffer:
         self._outside = outside
         self._times = times
         self._sends: list[_Send] = []
+        self.conditional: list[Append] = []
 
     def __len__(self) -> int:
         return len(self._sends)
@@ -80,20 +91,53 @@ class TransactionBuffer:
         partition = partition_for(key, len(queue.groups)) if key else None
         self._sends.append(_Send(queue, partition, body, key, headers, extras, shared))
 
+    def append(self, append: Append) -> None:
+        queue, partition, compression = append.queue, append.partition, append.queue.compression
+        self._sends += [
+            _Send(queue, partition, body, key, headers, PLAIN, NOTHING, compression)
+            for body, key, headers in zip(append.bodies, append.keys, append.headers, strict=True)
+        ]
+        if append.expected_offset is not None or append.expected_versions:
+            self.conditional.append(append)
+
+    def conditions(self, group: GroupId) -> tuple[Condition, ...]:
+        """Raises: CrossGroupTransaction."""
+        for each in self.conditional:
+            if each.queue.groups[each.partition] != group:
+                raise cross_group_error(each.queue.name, group)
+        return tuple([each.condition() for each in self.conditional])
+
+    def explain(self, conflict: Conflict) -> Conflict | ProtocolError:
+        """Add the names to a node's conflict, which has only numbers."""
+        with suppress(ValueError, TypeError, IndexError):
+            position, next_offset, *found = conflict.failed
+            append: Append = self.conditional[position]
+            versions = [None if each == NONE else each for each in found]
+            current = dict(zip(append.expected_versions, versions, strict=True))
+            if error := append.conflict(next_offset, current):
+                return error
+        return ProtocolError("a conflict does not match the transaction's conditions")
+
     def follow_moves(self, latest: Callable[[QueueInfo], QueueInfo]) -> None:
         """Replace each queue's metadata with that after its last move."""
         for number, each in enumerate(self._sends):
             if (queue := latest(each.queue)) is not each.queue:
                 self._sends[number] = each._replace(queue=queue)
+        for number, append in enumerate(self.conditional):
+            if (queue := latest(append.queue)) is not append.queue:
+                self.conditional[number] = append._replace(queue=queue)
 
     def queues(self) -> list[str]:
-        return list(dict.fromkeys(each.queue.name for each in self._sends))
+        names = [each.queue.name for each in self._sends]
+        return list(dict.fromkeys(names + [each.queue.name for each in self.conditional]))
 
     def groups(self) -> list[GroupId]:
         """The groups that a transaction which acknowledges nothing may use.
 
         Raises: CrossGroupTransaction.
         """
+        for append in self.conditional:
+            return [append.queue.groups[append.partition]]
         for each in self._sends:
             if each.partition is not None:
                 return [each.queue.groups[each.partition]]
@@ -143,7 +187,10 @@ class TransactionBuffer:
             assert at is not None
             batch.add(each.body, each.key, each.headers, each.extras)
             positions[at].append(number)
-        encoded = [batch.encode(each.queue.id, partition) for each, partition, batch in batches]
+        encoded = [
+            batch.encode(each.queue.id, partition, each.compression)
+            for each, partition, batch in batches
+        ]
         return encoded, positions
 
     def _choose(

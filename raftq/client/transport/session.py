@@ -24,6 +24,8 @@ Rules:
    command may come too late to prevent the requeue.
 7. A receive that gets Moved is not retried here: its caller must look the queue's groups up again.
 8. While a receive's response is held up on a slow link, its deliveries are extended (`in_transit.py`).
+9. The group does not store a conflict, so a delayed attempt could still succeed. If there may be one,
+   the session attaches again, which fences it, and asks once more.
 """
 
 import asyncio
@@ -41,6 +43,7 @@ from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.env import Buffer
 from raftq.errors import (
+    Conflict,
     ConnectionFailed,
     ProtocolError,
     RaftqError,
@@ -263,6 +266,7 @@ class GroupSession:
         session = SessionId(0)
         expired = 0
         uncertain = False
+        unfenced = None  # The attachment of the last attempt with an unknown outcome.
         try:
             while True:
                 header = None
@@ -296,10 +300,16 @@ class GroupSession:
                     if expired >= EXPIRED_TRIES or session != self.id:
                         self._replace(session)
                         raise
+                except Conflict:
+                    if header is None or header.attachment != unfenced:
+                        raise
+                    if unfenced == self._attachment:
+                        self._connection = None
                 except TransactionAborted:
                     raise  # Only a new transaction with new deliveries can succeed.
                 except (RaftqError, NotLeader, Moved) as error:
-                    uncertain |= isinstance(error, RaftqError) and error.outcome == "unknown"
+                    if isinstance(error, RaftqError) and error.outcome == "unknown":
+                        uncertain, unfenced = True, header.attachment if header else unfenced
                     if number in self._abandoned:
                         # It will be retried, so neither an attach nor a late response may free it.
                         self._abandoned.remove(number)

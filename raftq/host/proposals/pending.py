@@ -259,7 +259,7 @@ class Proposals:
             self._pending.popleft()
             self.pending_bytes -= length
             if isinstance(verdict, Admitted):
-                batch.append(Command(verdict.header, body))
+                batch.append(Command(verdict.header, body if verdict.keeps_body else b""))
                 if when == APPLIED:
                     self._taken.append(done)
                     self._taken_unapplied += 1

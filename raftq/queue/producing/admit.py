@@ -17,6 +17,8 @@ Rules:
    behind a move's FENCE, so nothing is admitted to a partition that has left by the time it is applied.
 6. While the unapplied commands would take long to apply, all but cheap publishes wait (`apply_budget`).
 7. Publishes are refused while the per-message state is at its limit (`state_budget`).
+8. A COMMIT's body holds its conditions, which are checked unless it is a retry. A conflict may rest on publishes
+   in flight, so its reply waits for them, without holding back other proposals.
 """
 
 from collections import deque
@@ -35,7 +37,8 @@ from raftq.batch import (
     read_header,
     read_stamp,
 )
-from raftq.errors import Busy, InvalidArgument, QueueFull, RaftqError
+from raftq.batch.conditions import decode_conditions
+from raftq.errors import Busy, Conflict, InvalidArgument, QueueFull, RaftqError
 from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.limits import (
     DELAY_MICROS_MAX,
@@ -75,6 +78,7 @@ from raftq.queue.producing.apply_budget import (
     publish_micros,
     takers_micros,
 )
+from raftq.queue.producing.conditions import Conditions
 from raftq.queue.producing.publish import check_batch, message_sizes
 from raftq.queue.producing.state_budget import StateBudget
 from raftq.queue.replies import Published, no_partition
@@ -127,6 +131,7 @@ class QueueAdmission:
     __slots__ = (
         "_activation",
         "_budget",
+        "_conditions",
         "_delivers",
         "_imported",
         "_in_flight",
@@ -153,6 +158,7 @@ class QueueAdmission:
         self._state_budget = StateBudget(state)
         self._log_time = Micros(0)
         self._new_producers = 0
+        self._conditions = Conditions(state)
         self._transactions = Transactions(state)
         self.expiring: dict[QueueId, Index] = {}
         """Queues with a publish in flight that may be expired on arrival, and the last one's index."""
@@ -177,7 +183,7 @@ class QueueAdmission:
             command = check(header)
             feature_level.check_active(self._state, header[0])
             if isinstance(command, Commit):
-                return self._admit_commit(command, header, rest, index)
+                return self._admit_commit(command, header, body, rest, index)
             if isinstance(command, Move):
                 return self._admit_move(command, header, rest, index)
         except RaftqError as refusal:
@@ -219,6 +225,7 @@ class QueueAdmission:
         while queue and queue[0][0] <= index:
             self._forget(queue.popleft())
         self._transactions.applied(index)
+        self._conditions.applied(index)
         self._budget.applied(index)
 
     def _forget(self, command: _InFlight) -> None:
@@ -244,17 +251,23 @@ class QueueAdmission:
         self,
         command: Commit,
         header: bytes,
+        conditions: Buffer,
         publishes: Sequence[tuple[bytes, Buffer]],
         index: Index,
     ) -> Verdict:
         """Admit a whole transaction, or roll back the publishes admitted so far."""
         verdict = self._transactions.validate(command, publishes)
+        if verdict is None and conditions:
+            verdict = self._conditions.check(decode_conditions(conditions), self._proposed_end)
+            if isinstance(verdict, Conflict) and self._in_flight:
+                return DuplicateOf(self._in_flight[-1][0], verdict)
         if verdict is not None:
             return verdict
         before = len(self._in_flight)
         stamps: list[bytes] = []
-        for _, body in publishes:
-            verdict = self._admit_publish(read_header(body), body, index, acks=bool(command.items))
+        batches = [(read_header(body), body) for _, body in publishes]
+        for batch, body in batches:
+            verdict = self._admit_publish(batch, body, index, acks=bool(command.items))
             if not isinstance(verdict, Admitted):
                 while len(self._in_flight) > before:
                     taken = self._in_flight.pop()
@@ -265,9 +278,17 @@ class QueueAdmission:
                 return verdict
             stamps.append(verdict.header)
         self._transactions.take(command, stamps, index)
-        micros = sum([publish_micros(self._state, read_header(body)) for _, body in publishes])
+        micros = 0
+        for (batch, body), stamp in zip(batches, stamps, strict=True):
+            self._conditions.note(batch, body, stamp, index)
+            micros += publish_micros(self._state, batch)
         self._budget.charge(micros + command_micros(self._state, header, command), index)
-        return Admitted(with_stamps(header, stamps), tuple(stamps))
+        return Admitted(with_stamps(header, stamps), tuple(stamps), keeps_body=False)
+
+    def _proposed_end(self, key: _Key) -> int | Later | None:
+        if (tail := self._tails.get(key)) is None:
+            return None
+        return Later(tail.fence) if tail.fence else tail.next_offset
 
     def _admit_move(
         self, command: Move, header: bytes, batches: Sequence[tuple[bytes, Buffer]], index: Index
@@ -314,8 +335,10 @@ class QueueAdmission:
         if micros and (later := self._budget.wait()) is not None:
             return later
         verdict = self._admit_publish(batch, body, index)
-        if micros and isinstance(verdict, Admitted):
-            self._budget.charge(micros, index)
+        if isinstance(verdict, Admitted):
+            self._conditions.note(batch, body, verdict.header, index)
+            if micros:
+                self._budget.charge(micros, index)
         return verdict
 
     def _admit_publish(
@@ -369,7 +392,7 @@ class QueueAdmission:
         """The fast path of `admit`, for an uncompressed batch without delivery options: return its stamp.
 
         None means that the caller must use `admit`. That is always so without a producer, or with a size
-        limit.
+        limit or `index_keys`.
         """
         key = (batch.queue, batch.partition)
         partition = self._state.partitions.get(key)
@@ -378,6 +401,8 @@ class QueueAdmission:
             return None
         config = partition.config
         if config.max_messages or config.max_bytes or batch.body_bytes > config.max_message_bytes:
+            return None
+        if partition.versions is not None:
             return None
         if not batch.producer or self._activation or _too_many_spans(partition):
             return None

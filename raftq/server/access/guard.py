@@ -219,6 +219,8 @@ class Guard:
         commit = transactions.decode_commit(body)
         for acks in commit.acks:
             self._use("receive", acks.queue, pending)
+        for condition in commit.conditions:
+            self._use("send", condition.queue, pending)
         sent = tuple(
             (self._use("send", header.queue, pending), header.count, header.payload_bytes)
             for header in map(batch.read_header, commit.batches)

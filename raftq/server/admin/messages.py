@@ -1,14 +1,19 @@
-"""Operations on the contents of a queue: purge it, and list and redrive its dead letters."""
+"""Operations on the contents of a queue: purge or trim it, and list and redrive its dead letters."""
 
 from raftq import levels
-from raftq.errors import InvalidArgument
+from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotEmpty
+from raftq.ids import Offset
+from raftq.machine import Bound
 from raftq.queue.commands import sweep
+from raftq.queue.state.partition import Partition
 from raftq.server.admin.group_operations import DEAD_PAGE_BYTES
 from raftq.server.admin.sweep import SweepCall
 from raftq.server.compat import single_step
+from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.server_call import ServerCall
+from raftq.server.stats.logs import needing
 from raftq.wire import control
 from raftq.wire import operations as ops
 
@@ -34,6 +39,36 @@ async def _purge(
     counts, is_running = await SweepCall(call, fields, queue, name, action).run()
     purged = sum(counts.values())
     return {"purged": purged, "running": True} if is_running else {"purged": purged}
+
+
+@serves(ops.TRIM)
+async def _trim(call: ServerCall, fields: ops.Trim) -> ops.Empty:
+    name, before = fields["name"], Offset(fields["before"])
+    where = f"partition {fields['partition']} of {name!r}"
+    check_in_service(call.context.metadata, call.group, call.partition[0])
+    # An EXPIRE that a move overtakes does nothing, so the result is checked.
+    while (log := _hosted_log(call, name)).floor < before:
+        if before > log.next_offset:
+            raise OffsetOutOfRange(
+                f"cannot trim {where} before {before}: its next offset is {log.next_offset}"
+            )
+        if not fields["force"] and (behind := needing(log, name, before)):
+            raise QueueNotEmpty(
+                f"cannot trim {where} before {before}: {', '.join(behind[:3])}; trim less, or "
+                "use force=True"
+            )
+        await call.propose(call.machine.expire_command((Bound(*call.partition, before),)))
+    return {}
+
+
+def _hosted_log(call: ServerCall, name: str) -> Partition:
+    queue, number = call.partition
+    for partition in call.machine.partitions_of(queue):
+        if partition.number == number:
+            if partition.log_start is None:
+                raise InvalidArgument(f"only a log can be trimmed, and {name!r} lacks retain='log'")
+            return partition
+    raise call.machine.unavailable(queue, number) or Busy(f"{name!r} is not ready; retry")
 
 
 @serves(ops.REDRIVE)

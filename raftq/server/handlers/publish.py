@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from raftq import batch
+from raftq.batch.conditions import Condition
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound
 from raftq.host import APPLIED, SYNCED, TAKEN, LogPosition
 from raftq.ids import GroupId, Micros, Offset, QueueId
@@ -174,7 +175,7 @@ def _quota_micros(context: NodeContext, header: batch.Header, user_id: int) -> i
     return max((amount * SECOND // rate for amount, rate in rates if rate), default=0)
 
 
-def group_of(context: NodeContext, header: batch.Header) -> GroupId:
+def group_of(context: NodeContext, header: batch.Header | Condition) -> GroupId:
     """The group that hosts the batch's partition. Raises: QueueNotFound."""
     group = context.metadata.group_of(header.queue, header.partition)
     if header.queue in context.metadata.closed:

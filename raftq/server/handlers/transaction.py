@@ -1,12 +1,14 @@
 """Handles COMMIT: a transaction is one proposal, whose commands enter one entry or none.
 
 This handler checks that every batch belongs to the requested group; admission checks the rest.
+A conflict enters no log, so it is reported only once a quorum has confirmed that this node still leads.
 """
 
 from functools import partial
 
 from raftq.batch import Header, read_header
-from raftq.errors import CrossGroupTransaction
+from raftq.batch.conditions import Condition, encode_conditions
+from raftq.errors import Conflict, CrossGroupTransaction
 from raftq.host import Group, LogPosition
 from raftq.ids import GroupId
 from raftq.queue.commands import By
@@ -46,22 +48,23 @@ class TransactionHandler:
         decoded = transactions.decode_commit(request.body)
         group_id = self._router.queue_group(decoded.group)
         headers = [read_header(data) for data in decoded.batches]
+        parts: list[Header | Condition] = [*headers, *decoded.conditions]
         # Check before forwarding: only the leader of group 0 can confirm that a queue is missing.
-        for header in headers:
-            group_of(self._context, header)
+        for part in parts:
+            group_of(self._context, part)
         group = self._router.leading(group_id)
         if group is None:
             self._router.forward(request, group_id)
             return
         homes, machine = self._context.metadata.homes, machine_of(group)
         has_moved = bool(homes) and (
-            any(each.queue in homes for each in headers)
+            any(each.queue in homes for each in parts)
             or any(each.queue in homes for each in decoded.acks)
         )
         if not (has_moved or machine.has_moves):
             self._commit(group, request, decoded, headers)
             return
-        published = [(header.queue, header.partition) for header in headers]
+        published = [(each.queue, each.partition) for each in parts]
         relayed = RelayedCommit(self._relay, group, request, decoded, published)
 
         def commit_here() -> bool:
@@ -85,8 +88,9 @@ class TransactionHandler:
         is_retry = machine.knows_number(decoded.session, decoded.number)
         if is_retry and was_aborted(machine, decoded):
             raise separated(decoded)
-        for header in () if is_retry else headers:
-            self._check_group(group, header)
+        parts: list[Header | Condition] = [*headers, *decoded.conditions]
+        for part in () if is_retry else parts:
+            self._check_group(group, part)
         publishes = [
             command_of(self._context, *each) for each in zip(decoded.batches, headers, strict=True)
         ]
@@ -102,7 +106,7 @@ class TransactionHandler:
             assert isinstance(reply, Committed)
             batches = tuple(map(transactions.Placed._make, reply.published))
             if not is_retry:
-                self._use.committed(decoded.acks, headers)
+                self._use.committed(decoded.acks, parts)
                 for header in headers:
                     self._stats.published(
                         header.queue, header.partition, header.count, header.payload_bytes
@@ -121,12 +125,16 @@ class TransactionHandler:
             self._proposed[key] -= 1
             if not self._proposed[key]:
                 del self._proposed[key]
-            respond(reply, position)
+            if isinstance(reply, Conflict):
+                group.read(lambda error, _: respond(error or reply, None))
+            else:
+                respond(reply, position)
 
         self._proposed[key] = self._proposed.get(key, 0) + 1
-        group.propose(commit, b"", done, rest=publishes, reserve=not publishes)
+        conditions = encode_conditions(decoded.conditions)
+        group.propose(commit, conditions, done, rest=publishes, reserve=not publishes)
 
-    def _check_group(self, group: Group, header: Header) -> None:
+    def _check_group(self, group: Group, header: Header | Condition) -> None:
         """Raises: CrossGroupTransaction. Admission refuses partitions that are moving."""
         found, machine = group_of(self._context, header), machine_of(group)
         key = (header.queue, header.partition)

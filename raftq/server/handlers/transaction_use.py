@@ -5,6 +5,7 @@ from typing import Final
 
 from raftq import levels
 from raftq.batch import KEYS, Header
+from raftq.batch.conditions import Condition
 from raftq.ids import QueueId
 from raftq.metadata import encode, transactions
 from raftq.metadata.commands import MAX_TRANSACTION_QUEUES, RecordTransaction
@@ -17,10 +18,10 @@ _REPORTS_MAX: Final = 64
 """In flight at a time. A report that is skipped or fails is made with the next such transaction."""
 
 
-def reach_of(acks: Sequence[Acks], batches: Sequence[Header]) -> int:
+def reach_of(acks: Sequence[Acks], batches: Sequence[Header | Condition]) -> int:
     """Messages without a key can go to any partition of the group, so their number is ignored."""
     acked = [{item[0] for item in each.items} for each in acks]
-    keyed = {header.partition for header in batches if header.flags & KEYS}
+    keyed = {each.partition for each in batches if isinstance(each, Condition) or each.flags & KEYS}
     if len(keyed.union(*acked)) <= 1:
         return transactions.ONE_NUMBER
     if acked and keyed <= acked[0] and all(each == acked[0] for each in acked):
@@ -36,7 +37,7 @@ class TransactionUseReporter:
         self._calls = calls
         self._in_flight: set[RecordTransaction] = set()
 
-    def committed(self, acks: Sequence[Acks], batches: Sequence[Header]) -> None:
+    def committed(self, acks: Sequence[Acks], batches: Sequence[Header | Condition]) -> None:
         machine = self._context.metadata.machine
         if machine is None or not levels.TRANSACTION_RECORDS.at(machine.level):
             return

@@ -25,6 +25,24 @@ def cursor_lags(partition: Partition, queue: str) -> dict[str, int]:
     }
 
 
+def needing(partition: Partition, queue: str, before: int) -> list[str]:
+    """Describe the cursors, subscriptions and mirrors that need a message below `before`."""
+    positions = [
+        ("cursor", name, partition.cursors[name]) for name in cursor_lags(partition, queue)
+    ]
+    positions += [
+        ("subscription", name, each.finished.first_missing(max(each.start, partition.earliest)))
+        for name, each in partition.subscriptions.items()
+        if name != DEFAULT_SUBSCRIPTION or not _default_is_unused(partition)
+    ]
+    positions += [("mirror", name, offset) for name, (offset, _) in partition.holds.items()]
+    return [
+        f"{kind} {name!r} is at offset {offset}"
+        for kind, name, offset in positions
+        if max(offset, partition.floor, partition.released) < before
+    ]
+
+
 def _default_is_unused(partition: Partition) -> bool:
     found = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
     if found is None or found.settled or found.in_flight_messages:

@@ -435,6 +435,17 @@ PURGE_DEAD = Operation(
 """Discards the dead letters of a subscription. `call` is as in `purge_queue`."""
 
 
+class Trim(QueueRequest):
+    partition: PartitionNumber
+    before: int
+    force: bool
+
+
+TRIM = Operation("trim", Trim, Empty, "manage", "partition leader", linearizable=True)
+"""Deletes a log's messages below `before`. Without `force`, it fails with QueueNotEmpty if a cursor, a
+subscription or a mirror needs one."""
+
+
 class SelectLetters(OfSubscription, total=False):
     reason: Annotated[str, Field(high=MAX_REASON_BYTES)] | None
     partition: PartitionNumber | None

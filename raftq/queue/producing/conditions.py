@@ -1,0 +1,86 @@
+"""Checks a transaction's conditions against the applied state and the publishes in flight.
+
+Only apply knows whether a message with a dedup id is a duplicate, so a condition on its key waits for it.
+Nothing else waits.
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+
+from raftq.batch import DEDUP, Buffer, Header, column, read_stamp
+from raftq.batch.conditions import NONE, Condition
+from raftq.errors import Conflict, InvalidArgument, RaftqError
+from raftq.ids import Index
+from raftq.machine import Later
+from raftq.queue.replies import no_partition
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
+
+_Writes = dict[tuple[int, int, int], int | Later]
+"""The proposed version, by queue, partition and key hash."""
+
+
+class Conditions:
+    """The overlay of key versions."""
+
+    __slots__ = ("_in_flight", "_proposed", "_state")
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._proposed: _Writes = {}
+        self._in_flight: deque[tuple[Index, _Writes]] = deque()
+
+    def note(self, batch: Header, body: Buffer, stamp: bytes, index: Index) -> None:
+        """Record a publish that enters the log."""
+        queue, number = batch.queue, batch.partition
+        if self._state.partitions[queue, number].versions is None:
+            return
+        hashes = enumerate(column(body, batch, "key_hash") or (), read_stamp(stamp).base_offset)
+        later = Later(index) if batch.flags & DEDUP else None
+        writes = {(queue, number, each): later or offset for offset, each in hashes if each}
+        self._proposed.update(writes)
+        self._in_flight.append((index, writes))
+
+    def applied(self, index: Index) -> None:
+        proposed = self._proposed
+        while self._in_flight and self._in_flight[0][0] <= index:
+            for key, version in self._in_flight.popleft()[1].items():
+                if proposed.get(key) == version:
+                    del proposed[key]
+
+    def check(
+        self,
+        conditions: Sequence[Condition],
+        end_of: Callable[[tuple[int, int]], int | Later | None],
+    ) -> RaftqError | Later | None:
+        """None if all hold. `end_of` gives the next offset of a partition with proposals in flight."""
+        for position, condition in enumerate(conditions):
+            key = (condition.queue, condition.partition)
+            if isinstance(end := end_of(key), Later):
+                return end
+            if (partition := self._state.partitions.get(key)) is None:
+                transit = self._state.transits.get(key)
+                return transit.error() if transit else no_partition(*key)
+            versions = self._versions(partition, condition)
+            if not isinstance(versions, list):
+                return versions
+            end = partition.next_offset if end is None else end
+            expected = [version for _, version in condition.versions]
+            if condition.next_offset not in {NONE, end} or versions != expected:
+                return Conflict(failed=(position, end, *versions))
+        return None
+
+    def _versions(
+        self, partition: Partition, condition: Condition
+    ) -> list[int] | Later | InvalidArgument:
+        found = []
+        for key_hash, _ in condition.versions:
+            if partition.versions is None:
+                return InvalidArgument(f"queue {partition.queue} was created without index_keys")
+            version = self._proposed.get((partition.queue, partition.number, key_hash))
+            if version is None:
+                version = partition.versions.get(key_hash)
+            elif isinstance(version, Later):
+                return version
+            found.append(NONE if version is None else version)
+        return found
