@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from raftq.client.message import DeliveryReceipt, Message
     from raftq.client.producing.producer import Producer
     from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts
+    from raftq.client.reading.by_key import KeyHistory
     from raftq.client.results import (
         Attempt,
         DeadLetter,
@@ -135,6 +136,7 @@ __all__ = [
     "InvalidArgument",
     "InvalidQueueName",
     "KeyBacklog",
+    "KeyHistory",
     "Lease",
     "Message",
     "MessageTooLarge",
@@ -202,6 +204,7 @@ _MODULES = {
     "client.message": "DeliveryReceipt Message",
     "client.producing.producer": "Producer",
     "client.producing.receipts": "PendingReceipt Receipt Receipts",
+    "client.reading.by_key": "KeyHistory",
     "client.results": "Attempt DeadLetter KeyBacklog Outlook PartitionDescription QueueDescription QueueSummary Reason Redriven SubscriptionCounts",
     "client.tracing": "enable_tracing process_span",
     "client.transactions.transaction": "Transaction",

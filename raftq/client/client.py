@@ -31,6 +31,7 @@ from raftq.client.ports import Outside, real_outside
 from raftq.client.producing.many import check_extras
 from raftq.client.producing.producer import DEFAULT_WINDOW, Producer
 from raftq.client.producing.receipts import Receipt, Receipts
+from raftq.client.reading.by_key import KeyHistory, KeyRead
 from raftq.client.reading.partition import Unpacking
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transactions.append import prepare_append
@@ -524,6 +525,36 @@ class BaseClient(
             reconnect=reconnect,
             seconds=self.timeout,
         )
+
+    async def read_key(
+        self,
+        log: str,
+        key: bytes,
+        after: int | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> KeyHistory[AnyMessage]:
+        """Return a key's retained messages and its version, without a scan and without consuming.
+
+        The result has every message that was acknowledged before the call, except dropped
+        duplicates. Only a queue with `retain="log"` retains settled messages.
+
+        Args:
+            log: The name of a queue with `index_keys=True`.
+            key: A key, as for `send`.
+            after: Start after this offset, in the order of reading: with `reverse`, below it.
+                For the next page, pass the offset of the last message.
+            limit: The most messages to return. With 0, only the version is read.
+            reverse: Return the newest message first.
+
+        Raises:
+            InvalidArgument: An argument is invalid, or the queue does not index its keys.
+            QueueNotFound: The queue does not exist.
+            UnsupportedVersion: The cluster is below feature level 5.
+        """
+        unpacking = Unpacking(self._kind, self._wrap_settler(self), self._times, True)
+        read = KeyRead(key, after, limit, reverse, unpacking)
+        return await read.run(self._router, log, self.timeout)
 
     async def partition_of(self, queue: str, key: bytes) -> int:
         """Return the partition for messages with this key. Adding partitions moves some keys.

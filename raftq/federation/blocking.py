@@ -74,6 +74,7 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
     send = blocking(AsyncFederatedClient.send)
     send_many = blocking(AsyncFederatedClient.send_many)
     append = blocking(AsyncFederatedClient.append)
+    read_key = blocking(AsyncFederatedClient.read_key)
     trim = blocking(AsyncFederatedClient.trim)
     ack = blocking(AsyncFederatedClient.ack)
     nack = blocking(AsyncFederatedClient.nack)

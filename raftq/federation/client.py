@@ -106,6 +106,10 @@ class BaseFederatedClient(
         """Raises InvalidArgument: offsets and versions do not span clusters."""
         raise _needs_one_cluster("append to", log)
 
+    async def read_key(self, log: str, *_: object, **_options: object) -> NoReturn:
+        """Raises InvalidArgument: offsets and versions do not span clusters."""
+        raise _needs_one_cluster("read a key of", log)
+
     async def trim(self, log: str, *_: object, **_options: object) -> NoReturn:
         """Raises InvalidArgument: offsets do not span clusters."""
         raise _needs_one_cluster("trim", log)

@@ -108,6 +108,14 @@ def holds_messages(queue: QueueDescription) -> bool:
     return any(each.depth or each.dead for each in queue.subscriptions.values())
 
 
+def _check_can_split(name: str, config: Mapping[str, Any]) -> None:
+    if config.get("index_keys"):
+        raise InvalidArgument(
+            f"queue {name!r} cannot be split over clusters with index_keys: a key's version is kept "
+            "in one place; use one cluster"
+        )
+
+
 async def extend_dead_letter_queue(
     registry: Registry, config: Mapping[str, Any], clusters: Sequence[str]
 ) -> None:
@@ -120,6 +128,7 @@ async def extend_dead_letter_queue(
             raise moving_error(name, queue.layout)
         first = registry.member(queue.layout.slots[0])
         model = await first.describe_queue(name)
+        _check_can_split(name, model.config)
         await extend_dead_letter_queue(registry, model.config, [member.name])
         part = await member.run(create_part(first, member, name, exported_options(model.config)))
         specs = await specs_of(first, name, registry.timeout)
@@ -183,8 +192,11 @@ class QueueAdministration:
             if record.draining:
                 raise InvalidArgument(f"cluster {record.name!r} is draining; choose another")
         members = await self._reach(clusters)
-        await extend_dead_letter_queue(registry, options, clusters)
         adopted = await self._on_available(clusters, lambda member: member.get_queue(name))
+        if len(clusters) > 1:
+            for config in options, *(each.options for each in adopted.values()):
+                _check_can_split(name, config)
+        await extend_dead_letter_queue(registry, options, clusters)
         agreed = options
         if exist_ok:  # One part decides, so that concurrent calls leave all parts equal.
             first = registry.member(min(adopted or clusters))

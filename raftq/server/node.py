@@ -90,6 +90,8 @@ from raftq.server.handlers.relay.guests import GuestOperations
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.settle import SettleHandler
 from raftq.server.handlers.transaction import TransactionHandler
+from raftq.server.keys.indexer import KeyIndexer
+from raftq.server.keys.read import ReadKeyOperation
 from raftq.server.listener import ClientListener
 from raftq.server.metadata_view import MetadataView
 from raftq.server.registry.driver import ShardDriver
@@ -217,6 +219,7 @@ class Node:
         SettleHandler(router, stats, relay)
         TransactionHandler(context, router, calls, stats, relay)
         ReadHandler(context, router)
+        add(ReadKeyOperation(KeyIndexer(context)))
         disconnects = add(DisconnectHandler(context, calls, relay))
         upkeep = self.receive_handler.upkeep
         add(SubscriptionCopies(upkeep.is_idle))

@@ -1,6 +1,8 @@
 """`raftq receive`, which consumes messages, and `raftq tail`, which only reads them."""
 
 import sys
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import Annotated, Any
 
 import typer
@@ -27,6 +29,7 @@ from raftq.cli.framework.output import (
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
 from raftq.client.message import BaseMessage, Message
+from raftq.client.options import Start
 
 COMMIT_MESSAGES = 1_000
 """The interval of cursor commits, and so the most messages that are printed again after a crash."""
@@ -146,11 +149,17 @@ def tail(
         typer.Option("--partition", "-p", min=0, help="Only this partition.  [default: all]"),
     ] = None,
     start: Annotated[
-        str,
+        str | None,
         typer.Option(
-            "--start", help="earliest, latest, a time, or an offset (of one --partition)."
+            "--start",
+            help="earliest, latest, a time, or an offset (of one --partition or --key).  "
+            "[default: latest; with --key, earliest]",
         ),
-    ] = "latest",
+    ] = None,
+    key: Annotated[
+        str | None,
+        typer.Option("--key", "-k", help="Only this key, in a queue with --index-keys."),
+    ] = None,
     cursor: CursorOption = None,
     follow: Annotated[
         bool, typer.Option("--follow/--no-follow", help="Wait for new messages.")
@@ -174,18 +183,26 @@ def tail(
     ```
     raftq tail orders
     raftq tail orders --start earliest --no-follow
+    raftq tail orders --key customer-7 --no-follow
     raftq tail orders --partition 2 --start 1000 --json
     raftq tail orders --start 2025-12-01T08:00Z --no-follow
     raftq tail orders --start earliest --cursor audit --no-follow
     ```
     """
-    first = read_start(start)
-    if partition is None and isinstance(first, int):
+    first = read_start(start if start is not None else "latest" if key is None else "earliest")
+    if key is not None and (partition is not None or cursor is not None):
+        raise typer.BadParameter("--key cannot be combined with --partition or --cursor")
+    if partition is None and key is None and isinstance(first, int):
         raise typer.BadParameter("an offset needs --partition")
     if cursor is not None:
         _require_output()
 
     async def work(client: AsyncClient) -> None:
+        if key is not None:
+            wanted = key.encode("utf-8", "surrogateescape")
+            messages = _of_key(client, queue, wanted, first, follow=follow, reconnect=reconnect)
+            await _print_some(messages, max_messages, as_json=as_json)
+            return
         if cursor is not None and first != "latest":
             await _warn_if_started(client, queue, cursor, as_json=as_json)
         reader = client.reader(
@@ -215,11 +232,7 @@ async def _print_all(reader: Reader[Message], most: int, *, commits: bool, as_js
     try:
         async for message in reader:
             is_printed = False
-            if as_json:
-                print_json(message_map(message) | {"duplicate": message.duplicate})
-            else:
-                print_body(message.body)
-            sys.stdout.flush()
+            _print_read(message, as_json=as_json)
             count, is_printed = count + 1, True
             if count == most:
                 break
@@ -229,6 +242,49 @@ async def _print_all(reader: Reader[Message], most: int, *, commits: bool, as_js
         await reader.close()  # The last commit must not wait through an outage.
         if commits and is_printed:
             await reader.commit()
+
+
+async def _of_key(
+    client: AsyncClient, queue: str, key: bytes, start: Start, *, follow: bool, reconnect: bool
+) -> AsyncGenerator[Message, None]:
+    """The key's history from the index, and then what a reader finds. A start time needs the reader too."""
+    await client.read_key(queue, key, limit=0)  # Refuses a queue without an index.
+    after = start - 1 if isinstance(start, int) else -1
+    uses_index = isinstance(start, int) or start == "earliest"
+    async with client.reader(
+        queue,
+        partition=await client.partition_of(queue, key),
+        start="latest" if uses_index else start,
+        follow=follow,
+        skip_duplicates=True,
+        reconnect=reconnect,
+    ) as reader:
+        while uses_index:
+            page = (await client.read_key(queue, key, after, RECEIVE_MESSAGES)).messages
+            for message in page:
+                yield message
+                after = message.offset
+            uses_index = len(page) == RECEIVE_MESSAGES
+        async for message in reader:
+            if message.key == key and message.offset > after:
+                yield message
+
+
+async def _print_some(messages: AsyncGenerator[Message, None], most: int, *, as_json: bool) -> None:
+    count = 0
+    async with aclosing(messages):
+        async for message in messages:
+            _print_read(message, as_json=as_json)
+            if (count := count + 1) == most:
+                break
+
+
+def _print_read(message: BaseMessage, *, as_json: bool) -> None:
+    if as_json:
+        print_json(message_map(message) | {"duplicate": message.duplicate})
+    else:
+        print_body(message.body)
+    sys.stdout.flush()
 
 
 def _print_message(message: BaseMessage, *, as_json: bool) -> None:

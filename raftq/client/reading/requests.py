@@ -82,6 +82,12 @@ class QueueReads:
             partial(self._router.call, request, self._seconds, group=group)
         )
 
+    async def key_page(self, partition: Partition, request: ops.Call[ops.KeyPage]) -> ops.KeyPage:
+        group = self._router.latest(self.info).groups[partition]
+        return await self._once_open(
+            partial(self._router.call, request, self._seconds, group=group, is_patient=True)
+        )
+
     async def ready(self, subscription: str, partition: Partition) -> list[range]:
         """The offsets of the ready messages. This goes by name."""
         found: list[range] = []

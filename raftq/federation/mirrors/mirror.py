@@ -361,8 +361,24 @@ class Mirror:
         try:
             await target.get_queue(name)
         except QueueNotFound:
+            await self._check_versions(queue)
             await target.create_queue(name, **target_options(queue.config))
         other = await target.current_queue(name)
         if other.is_encrypted != queue.is_encrypted:
             raise InvalidArgument(f"only one side of {name!r} is encrypted; use a new target queue")
+        if other.config.get("index_keys") and len(other.groups) != len(queue.groups):
+            raise InvalidArgument(
+                f"{name!r} has index_keys, so it needs as many partitions as its source; use a new target queue"
+            )
         return await grow(target, other, queue.config)
+
+    async def _check_versions(self, queue: QueueInfo) -> None:
+        """A target derives its versions from the copies, so it needs every message."""
+        if queue.config.get("index_keys") and (
+            queue.config.get("retain") != "log"
+            or any(each.start for each in await self._source.bounds(queue))
+        ):
+            raise InvalidArgument(
+                f"{queue.name!r} does not retain all its messages, so a mirror would lose versions of "
+                "its keys; use a standby, or create the target yourself"
+            )

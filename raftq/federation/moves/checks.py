@@ -103,6 +103,11 @@ async def _check_dependents(source: MemberClient, name: str) -> None:
 
 
 def _check_queue(queue: QueueDescription, *, redrive: bool) -> None:
+    if queue.config.get("index_keys"):
+        raise _LossError(
+            "it has index_keys, and only an exact move keeps the versions of its keys; choose a "
+            "cluster at feature level 5"
+        )
     if queue.config.get("ordering") == "timestamp":
         raise _LossError("it is ordered by timestamp, so the copies would arrive too late")
     if not redrive and any(each.dead for each in queue.subscriptions.values()):

@@ -25,6 +25,11 @@ def _recorded(partition: Partition, reason: str, start: int) -> Iterator[tuple[i
     return merge(*(each.covered(start, partition.next_offset) for each in records if each))
 
 
+def is_duplicate(partition: Partition, offset: int) -> bool:
+    """Whether deduplication has dropped this retained message."""
+    return next(_recorded(partition, REPEATED, offset), (offset + 1,))[0] <= offset
+
+
 def _recorded_from(partition: Partition, level: int) -> int:
     """The offset from which `_recorded` is complete."""
     starts = [

@@ -19,7 +19,7 @@ from raftq.server.subscriptions.pending import MARKER_PREFIX
 from raftq.wire import operations as ops
 
 
-def _known_queue(call: ServerCall, fields: ops.KnownQueue) -> Queue:
+def known_queue(call: ServerCall, fields: ops.KnownQueue) -> Queue:
     """The queue as its caller knows it. Ids ascend. Raises: QueueNotFound, Busy."""
     queue = call.queue(fields["name"])
     wanted = fields.get("id") or queue.queue
@@ -32,7 +32,7 @@ def _known_queue(call: ServerCall, fields: ops.KnownQueue) -> Queue:
 
 @serves(ops.OFFSETS_AT)
 async def _offsets_at(call: ServerCall, fields: ops.FindOffsets) -> ops.FoundOffsets:
-    rows = await _find_offsets(call, _known_queue(call, fields), fields["time"])
+    rows = await _find_offsets(call, known_queue(call, fields), fields["time"])
     return {"offsets": [row[:3] for row in rows]}
 
 
@@ -81,7 +81,7 @@ async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
 
 @serves(ops.CURSORS)
 async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
-    queue, after = _known_queue(call, fields), fields.get("after")
+    queue, after = known_queue(call, fields), fields.get("after")
     parts, found = by_group(queue), ops.Cursors(cursors={})
     if after is not None:
         last = after + PAGE_CURSOR_PARTITIONS
@@ -96,7 +96,7 @@ async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
 
 @serves(ops.COMMIT_CURSOR)
 async def _commit_cursor(call: ServerCall, fields: ops.CommitCursor) -> ops.Empty:
-    queue, number = _known_queue(call, fields), Partition(fields["partition"])
+    queue, number = known_queue(call, fields), Partition(fields["partition"])
     check_partitions(queue, [number])
     header = _set_cursor(queue, fields["cursor"], fields["offset"], number)
     await call.cluster.gather([ops.GROUP_PROPOSE(group=queue.groups[number], header=header)])

@@ -45,6 +45,7 @@ from raftq.ids import GroupId, Partition, ProducerId, QueueId
 from raftq.limits import KIB, MAX_HEADERS_BYTES
 from raftq.metadata import MetadataMachine, Queue
 from raftq.observability.logs import logger
+from raftq.placement.partitioner import partition_for
 from raftq.queue.administration.queries import Outgoing
 from raftq.queue.commands.forward import (
     SetMissingTarget,
@@ -286,6 +287,10 @@ class _SubscriptionForwarder:
         self._access.check(self._source_queue(), found.to)
         target = self._context.metadata.queue(found.to)
         usual = Partition(self._source[1] % len(target.groups))
+        by_key = len(target.groups) if target.config.get("index_keys") else 1
+        if by_key > 1:  # A key's messages and its version are in the partition of the key.
+            for first in self._next_letters(keyless_only=False, max_messages=1, max_bytes=0):
+                usual = partition_for(first["key"], by_key, usual)
         dead = self._health.dead(target.groups[usual])
         partition = usual if dead is None else self._available(target, usual)
         producer = await self._open(target.queue, partition)
@@ -298,6 +303,8 @@ class _SubscriptionForwarder:
         letters = self._next_letters(
             keyless_only=partition != usual, max_messages=max_messages, max_bytes=max_bytes
         )
+        if by_key > 1:
+            letters = [e for e in letters if partition_for(e["key"], by_key, usual) == usual]
         if not letters:
             if dead is not None:
                 raise Busy(f"keyed dead letters wait for partition {usual}: {dead.explain()}")

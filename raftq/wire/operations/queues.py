@@ -517,6 +517,34 @@ class KnownQueue(QueueRequest, total=False):
     partitions: U32 | None
 
 
+class ReadKey(KnownQueue):
+    partition: PartitionNumber
+    key_hash: int
+    start: int
+    stop: int
+    limit: int
+    reverse: bool
+
+
+KeyBatch = Annotated[tuple[int, int, bytes, list[int]], "base_offset, log_time, batch, offsets"]
+
+
+class KeyPage(TypedDict):
+    version: int | None
+    first: int
+    batches: list[KeyBatch]
+    last: int | None
+
+
+READ_KEY = Operation(
+    "read_key", ReadKey, KeyPage, "receive", "partition leader", needs=levels.KEY_INDEX
+)
+"""A linearizable read of up to `limit` retained messages with this `key_hash` in [`start`, `stop`), without
+duplicates. Take the `offsets` of each batch, and compare their keys, because hashes can collide.
+`version` is the hash's last offset, and `first` the partition's first retained one. Unless `last` is
+null, more may follow beyond that offset. Keep `stop` at most the first page's `version` + 1."""
+
+
 class FindOffsets(KnownQueue):
     time: Timestamp
 
