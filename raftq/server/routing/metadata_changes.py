@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from raftq import levels
-from raftq.errors import Busy, RaftqError
+from raftq.errors import Busy, RaftqError, UnsupportedVersion
 from raftq.host import Done, Group, LogPosition
 from raftq.ids import METADATA_GROUP
 from raftq.metadata import ActivateLevel, MetadataMachine, encode
@@ -78,6 +78,9 @@ class ChangeFilter:
             is_refused = isinstance(outcome.reply, RaftqError)
             if outcome.is_change or (is_refused and self._activate_for(leader, header, draft)):
                 self._append(leader, header, done, draft)
+            elif isinstance(outcome.reply, UnsupportedVersion):
+                # The draft is at the agreed level now, where the reason may be another one.
+                done(draft.attempt(header).reply, position)
             else:
                 done(outcome.reply, position)
 
