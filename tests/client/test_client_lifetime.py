@@ -141,6 +141,18 @@ def test_submitted_messages_are_sent_at_exit(run):
     assert run(program(source)) == [b"async", b"dropped", b"kept", b"worker"]
 
 
+def test_a_finalizer_can_close_a_client_as_the_interpreter_ends(run):
+    source = """
+        class Service:
+            client = make(raftq.Client)
+            def __del__(self):
+                self.client.close()
+        service = Service()
+        service.client.producer("q", linger=60).__enter__().submit(b"last")
+    """
+    assert run(program(source)) == [b"last"]
+
+
 def test_dropped_clients_release_threads_and_connections(run):
     async def scenario(cluster):
         def counts():

@@ -108,7 +108,8 @@ class Bridge:
         # Any thread may run this, the loop's own included, so it must not wait. The errors come
         # from a half-built bridge, or from interpreter shutdown.
         with suppress(AttributeError, RuntimeError, TypeError):
-            if self.is_running and not sys.is_finalizing():
+            if self.is_running:
+                self._is_stopping = True  # Its owner's finalizer may still call it.
                 self._loop.call_soon_threadsafe(_Call(_shut_down(self.resources)).start)
 
     @property
@@ -118,8 +119,12 @@ class Bridge:
 
     @property
     def is_running(self) -> bool:
-        is_own = self._process == process_id()
-        return is_own and not self._is_stopping and not self._thread.ended.is_done
+        return self._has_thread and not self._is_stopping and not self._thread.ended.is_done
+
+    @property
+    def _has_thread(self) -> bool:
+        """False in a forked child, and in the finalizers that run as the interpreter ends."""
+        return self._process == process_id() and not sys.is_finalizing()
 
     def run(self, work: Coroutine[Any, Any, Result], undo: Undo[Result] | None = None) -> Result:
         """Run a coroutine on the loop and return its result. Under gevent, other greenlets go on.
@@ -167,7 +172,7 @@ class Bridge:
 
     def stop(self) -> None:
         """Cancel the running calls, refuse new ones, and wait until the thread has ended."""
-        if self._process != process_id():
+        if not self._has_thread:
             return
         if self._thread.is_current:
             raise self._refusal()

@@ -3,6 +3,7 @@
 Any thread may use it. Calls from several threads share batches, as concurrent tasks do.
 """
 
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -60,6 +61,8 @@ class BaseBlockingClient(Generic[AnyClient]):
 
     @documented_by(AsyncClient.close)
     def close(self, *, flush: bool = True, goodbye: bool = True) -> None:
+        if sys.is_finalizing():  # It was flushed at exit, and its thread no longer runs.
+            return
         bridge = self._bridge
         try:
             with suppress(ConnectionFailed, InvalidArgument):  # Another call has closed it.
