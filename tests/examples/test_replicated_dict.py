@@ -1,0 +1,82 @@
+"""The replicated dictionary, as three processes that are killed."""
+
+import asyncio
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from subprocess import PIPE, Popen
+
+import pytest
+
+import raftq
+from raftq.embedded.address import free_addresses
+from raftq.env.entropy import RealEntropy
+from raftq.env.network import RealNetwork
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+EXAMPLE = Path(__file__).parents[2] / "examples" / "replicated_dict.py"
+
+
+def tell(replica, *commands):
+    print(*commands, sep="\n", file=replica.stdin, flush=True)
+
+
+def replies(replica, count):
+    return [replica.stdout.readline().strip() for _ in range(count)]
+
+
+def ask(replica, *commands):
+    tell(replica, *commands)
+    return replies(replica, len(commands))
+
+
+def kill(*replicas):
+    for replica in replicas:
+        replica.kill()
+        replica.wait()
+
+
+@pytest.fixture
+def start(tmp_path):
+    peers = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 3))
+    members = ",".join(f"{n}={p.host}:{p.port}" for n, p in zip("abc", peers, strict=True))
+
+    def start(names):
+        replicas = {}
+        for name in names:
+            command = [sys.executable, EXAMPLE, name, members]
+            process = Popen(command, stdin=PIPE, stdout=PIPE, text=True, cwd=tmp_path)
+            replicas[name] = stack.enter_context(process)
+            stack.callback(kill, process)
+        for replica in replicas.values():
+            replica.url = replica.stdout.readline().split()[-1]
+        return replicas
+
+    with ExitStack() as stack:
+        yield start
+
+
+def test_it_survives_the_kill_of_its_leader_and_then_of_all(start):
+    replicas = start("abc")
+    assert ask(replicas["a"], "set tea green", "set milk oat", "get tea") == ["ok", "ok", "green"]
+    with raftq.Client(replicas["a"].url) as client:
+        leader = client.describe_queue("dict.changes").partitions[0].leader
+    victim = replicas.pop(leader)
+    first, second = replicas.values()
+
+    for each in first, second:
+        tell(each, *["increment cups"] * 20)
+    counts = replies(first, 2)
+    kill(victim)
+    counts += replies(first, 18) + replies(second, 20)
+    assert sorted(map(int, counts)) == list(range(1, 41))
+
+    assert ask(first, "snapshot", "delete milk", "snapshot") == ["42", "ok", "43"]
+    assert ask(second, "get milk", "set tea black") == ["None", "ok"]  # It was behind the trim.
+    with raftq.Client(first.url) as client:
+        assert [each.offset for each in client.reader("dict.changes", follow=False)] == [43]
+        assert [each.offset for each in client.reader("dict.snapshots", follow=False)] == [1]
+
+    kill(first, second)
+    for each in start("abc").values():
+        assert ask(each, "get tea", "get milk", "get cups") == ["black", "None", "40"]
