@@ -1,0 +1,53 @@
+"""Stored events as messages: the key is the aggregate's id, and the body is the event's state.
+
+An aggregate's versions can arrive out of order, as when a snapshot is taken of an earlier one. Such
+a message also names the highest version so far, so a backward search knows where it can stop.
+"""
+
+from typing import TypeVar
+from uuid import UUID
+
+from eventsourcing.persistence import DataError, Notification, StoredEvent
+
+from raftq.client.message import BaseMessage
+
+Value = TypeVar("Value")
+
+
+def key_of(originator_id: UUID | str) -> bytes:
+    return str(originator_id).encode()
+
+
+def headers_of(event: StoredEvent, highest: int) -> dict[str, str | int]:
+    headers: dict[str, str | int] = {"topic": event.topic, "version": event.originator_version}
+    if isinstance(event.originator_id, UUID):
+        headers["uuid"] = True
+    if highest > event.originator_version:
+        headers["highest"] = highest
+    return headers
+
+
+def version_of(message: BaseMessage) -> int:
+    return _header(message, "version", int)
+
+
+def highest_of(message: BaseMessage) -> int:
+    """The highest version among this message and the earlier ones of its key."""
+    return _header(message, "highest" if "highest" in message.headers else "version", int)
+
+
+def event_of(message: BaseMessage) -> StoredEvent:
+    version, topic = version_of(message), _header(message, "topic", str)
+    name = (message.key or b"").decode()
+    originator_id = UUID(name) if message.headers.get("uuid") else name
+    return StoredEvent(originator_id, version, topic, message.body)
+
+
+def notification_of(message: BaseMessage) -> Notification:
+    return Notification(**vars(event_of(message)), id=message.offset + 1)
+
+
+def _header(message: BaseMessage, name: str, kind: type[Value]) -> Value:
+    if not isinstance(value := message.headers.get(name), kind):
+        raise DataError(f"offset {message.offset} of {message.queue!r} is not a stored event")
+    return value

@@ -1,0 +1,89 @@
+"""Connects an application to the cluster, and creates its logs."""
+
+from contextlib import suppress
+from typing import TypeVar
+
+from eventsourcing.persistence import InfrastructureFactory, InfrastructureFactoryError
+from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
+
+from raftq.client.blocking import Client
+from raftq.contrib.eventsourcing.recorders import (
+    RaftqAggregateRecorder,
+    RaftqApplicationRecorder,
+    RaftqProcessRecorder,
+    RaftqTrackingRecorder,
+    library_errors,
+)
+from raftq.errors import InvalidArgument
+
+Recorder = TypeVar("Recorder")
+
+_REQUIRED = {
+    "partitions": 1,
+    "index_keys": True,
+    "retain": "log",
+    "retain_seconds": None,
+    "retain_bytes": None,
+}
+
+
+class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
+    """Keeps an application in the colocated logs NAME.events, NAME.snapshots and NAME.tracking."""
+
+    RAFTQ_URL = "RAFTQ_URL"
+    CREATE_TABLE = "CREATE_TABLE"
+
+    def __init__(self, env: Environment | EnvType | None) -> None:
+        super().__init__(env)
+        if not (url := self.env.get(self.RAFTQ_URL)):
+            names = " or ".join(self.env.create_keys(self.RAFTQ_URL))
+            raise InfrastructureFactoryError(f"set {names} to the URL of a raftq cluster")
+        self.client = Client(url)
+
+    def aggregate_recorder(self, purpose: str = "events") -> RaftqAggregateRecorder:
+        return RaftqAggregateRecorder(self.client, self._log(purpose))
+
+    def application_recorder(self) -> RaftqApplicationRecorder:
+        kind = self._class(self.APPLICATION_RECORDER_TOPIC, RaftqApplicationRecorder)
+        return kind(self.client, self._log("events"))
+
+    def tracking_recorder(
+        self, tracking_recorder_class: type[RaftqTrackingRecorder] | None = None
+    ) -> RaftqTrackingRecorder:
+        setting = self.TRACKING_RECORDER_TOPIC
+        kind = self._class(setting, RaftqTrackingRecorder, tracking_recorder_class)
+        return kind(self.client, self._log("tracking"))
+
+    def process_recorder(self) -> RaftqProcessRecorder:
+        kind = self._class(self.PROCESS_RECORDER_TOPIC, RaftqProcessRecorder)
+        return kind(self.client, self._log("events"), self._log("tracking"))
+
+    def close(self) -> None:
+        # An application's finalizer calls this on any thread, so it must not wait for a node. On
+        # the client's own thread it is refused, and the client closes when it is collected.
+        with suppress(InvalidArgument):
+            self.client.close(flush=False, goodbye=False)
+
+    def _class(
+        self, setting: str, base: type[Recorder], given: type[Recorder] | None = None
+    ) -> type[Recorder]:
+        topic = self.env.get(setting)
+        kind = given or (resolve_topic(topic) if topic else base)
+        if not issubclass(kind, base):
+            raise InfrastructureFactoryError(f"{kind} is not a subclass of {base.__name__}")
+        return kind
+
+    def _log(self, purpose: str) -> str:
+        name = f"{self.env.name.lower() or 'stored'}.{purpose}"
+        with library_errors():
+            if strtobool(self.env.get(self.CREATE_TABLE, "yes")):
+                beside = None if purpose == "events" else self._log("events")
+                queue = self.client.create_queue(
+                    name, retain="log", index_keys=True, colocate_with=beside, exist_ok=True
+                )
+            else:
+                queue = self.client.get_queue(name)
+        options = {**queue.options, "partitions": queue.partitions}
+        if wrong := [f"{k}={v!r}" for k, v in _REQUIRED.items() if options.get(k) != v]:
+            raise InfrastructureFactoryError(f"the queue {name!r} needs {', '.join(wrong)}")
+        return name
