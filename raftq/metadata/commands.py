@@ -770,6 +770,9 @@ class CreateStandby(_StandbyCommand, frozen=True, tag="create_standby"):
     source_queue: AnyQueue
     run: Version
 
+    def required_level(self) -> int:
+        return max(self.needs.level, needed_level(self.queue.config))
+
 
 class ClaimStandby(_StandbyCommand, frozen=True, tag="claim_standby"):
     """Give a standby queue to a mirror's run, unless a higher one has it."""

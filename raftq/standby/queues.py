@@ -6,7 +6,14 @@ from typing import Any, Final, cast
 from raftq.backup.cluster import ClusterRequests
 from raftq.backup.manifest import SavedQueue
 from raftq.backup.placement import Placement
-from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
+from raftq.errors import (
+    Busy,
+    InvalidArgument,
+    ProducerFenced,
+    QueueExists,
+    QueueNotFound,
+    UnsupportedVersion,
+)
 from raftq.ids import KEPT_RUN
 from raftq.queue_options import LINK_OPTIONS
 from raftq.standby.selection import Selection
@@ -90,7 +97,7 @@ class StandbyQueues:
                 "the target has a queue of that name, and a mirror overwrites nothing; save its "
                 "messages and delete it"
             ) from error
-        except InvalidArgument as error:
+        except (InvalidArgument, UnsupportedVersion) as error:
             raise CannotFollow(str(error)) from error
 
     def _ties(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> ops.QueueTies | None:

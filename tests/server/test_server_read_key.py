@@ -10,6 +10,7 @@ from server_world import World
 
 import raftq
 from raftq.batch import builder
+from raftq.cli.messages import receive
 from raftq.client.reading import by_key
 from raftq.host.tuning import Tuning
 from raftq.limits import SECOND
@@ -218,6 +219,24 @@ def test_new_keys_are_refused_at_the_limit(monkeypatch):
         assert (await client.send("log", b"", key=known.key)).offset == 2
 
     alone(scenario)
+
+
+def test_tail_decrypts_the_history_and_then_follows_without_repeats(monkeypatch):
+    monkeypatch.setattr(receive, "RECEIVE_MESSAGES", 2)
+
+    async def scenario(client):
+        await client.create_queue("log", partitions=3, encrypted=True, **LOG)
+        await client.send_many("log", [b"0", b"1", b"2"], keys=b"a")
+        tail = receive._of_key(client, "log", b"a", 1, follow=True, reconnect=False)
+        for number in range(1, 9):
+            assert (await anext(tail)).body == b"%d" % number
+            if number > 1:
+                await client.send_many("log", [b"other"] * 9, keys=KEYS[:9])
+                await client.send("log", b"%d" % (number + 1), key=b"a")
+        await tail.aclose()
+
+    with World("n1") as world:
+        world.carry_out(scenario, encryption_keys={"log": bytes(32)})
 
 
 def test_bad_requests_are_refused():

@@ -28,6 +28,8 @@ _log = logger("raftq.server")
 
 _STEP_BYTES: Final = 128 * KIB
 _PAUSE_SECONDS: Final = 0.001
+_RUNS_MAX: Final = 64
+"""With more, merging goes first, so that a stream of publishes cannot starve it."""
 
 
 def _key(partition: Partition) -> Key:
@@ -111,13 +113,18 @@ class ReplicaIndexes:
             if not may_return and (gone := self._indexes.pop(key, None)):
                 gone.drop_from(0)
             return False
-        index = self.advance(partition, partition.next_offset)
+        index = self._open(partition)
         try:
             is_merging = index.merge_step(partition.earliest, reserve_bytes)
         except DamagedRun as damage:
             rebuild(index, damage)
             return True
-        return is_merging or index.end < partition.next_offset
+        is_behind = index.end < partition.next_offset
+        if is_behind and not (is_merging and len(index.runs) > _RUNS_MAX):
+            count = len(index.runs)
+            self.advance(partition, partition.next_offset)
+            is_behind = index.end < partition.next_offset or len(index.runs) > count
+        return is_merging or is_behind
 
     def close(self) -> None:
         for index in self._indexes.values():

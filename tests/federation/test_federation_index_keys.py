@@ -1,0 +1,79 @@
+"""Versions of keys reach another cluster whole, or the copy is refused."""
+
+import federation_world
+import pytest
+from federation_world import simulate
+
+import raftq
+from raftq.backup.create import create
+from raftq.backup.repository import Repository
+from raftq.backup.restore import restore
+from raftq.federation.mirrors.mirror import Mirror
+from raftq.sim.backups.store import MemoryStore
+from raftq.standby.mirror import StandbyMirror
+
+
+async def fill(client, a):
+    await client.create_queue("q", clusters=["a"], retain="log", index_keys=True)
+    await client.send_many("q", [b"1", b"2"], keys=[b"old", b"new"])
+    await a.trim("q", before=1)
+
+
+async def check(client):
+    assert await client.read_key("q", b"old") == raftq.KeyHistory([], 0)
+    found = await client.read_key("q", b"new")
+    assert ([each.body for each in found.messages], found.version) == ([b"2"], 1)
+
+
+def test_standbys_and_exact_moves_keep_versions_and_splits_and_mirrors_refuse():
+    async def scenario(world, client):
+        async with world.direct("a") as a, world.direct("b") as b, world.direct("c") as c:
+            await fill(client, a)
+            for options in {"index_keys": True}, {"dead_letter_queue": "q"}:
+                with pytest.raises(raftq.InvalidArgument, match="cannot be split"):
+                    await client.create_queue("split", clusters=["a", "b"], **options)
+            with pytest.raises(raftq.InvalidArgument, match="would lose versions"):
+                await Mirror(a, b, "q").run(once=True)
+            await client.move_queue("q", to="b")
+            await check(b)
+            await StandbyMirror(b, c, "q").run(once=True)
+            await c.cluster.promote("q")
+            await check(c)
+
+    simulate(scenario)
+
+
+@pytest.mark.usefixtures("without_admin")
+def test_a_move_that_republishes_is_refused():
+    async def scenario(world, client):
+        async with world.direct("a") as a:
+            await fill(client, a)
+            with pytest.raises(raftq.InvalidArgument, match="only an exact move"):
+                await client.move_queue("q", to="b")
+
+    simulate(scenario)
+
+
+def test_a_cluster_below_level_5_refuses(monkeypatch):
+    real, repository = federation_world.NodeConfig, Repository(MemoryStore())
+
+    def config(name, *rest, **options):
+        return real(name, *rest, **options, max_feature_level=4 if name.startswith("b") else 5)
+
+    async def scenario(world, client):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await fill(client, a)
+            await create(a, repository)
+            for attempt in (
+                lambda: b.create_queue("q", index_keys=True),
+                lambda: client.move_queue("q", to="b"),
+                lambda: restore(b, repository, repository.manifest()),
+                lambda: StandbyMirror(a, b, "q").run(once=True),
+            ):
+                with pytest.raises((raftq.UnsupportedVersion, raftq.QueueExists), match="level 5"):
+                    await attempt()
+                assert await b.list_queues() == []
+            await check(a)
+
+    monkeypatch.setattr(federation_world, "NodeConfig", config)
+    simulate(scenario)
