@@ -61,6 +61,10 @@ AgeingOption = Annotated[
     bool,
     typer.Option("--ageing", help="Check that files and objects level off under steady churn."),
 ]
+AppendsOption = Annotated[
+    bool,
+    typer.Option("--appends", help="Check that appends and key reads are linearizable."),
+]
 BugOption = Annotated[
     str | None,
     typer.Option(help="Plant this known bug and run the scenario that detects it."),
@@ -78,15 +82,15 @@ class _Campaign(NamedTuple):
     fleet: bool
     failover: bool
     ageing: bool
+    appends: bool
 
     def check(self) -> None:
         """Refuse the flags of a run with faults in the other modes."""
         flags = _flags(self.options) + ["--bug"] * (self.bug is not None)
         modes = [f"--{name}" for name in ("progress", "backups", "fleet") if getattr(self, name)]
-        if self.ageing and (others := flags + modes + ["--failover"] * self.failover):
-            raise typer.BadParameter(f"--ageing does not combine with {others[0]}")
-        if self.failover and (others := flags + modes):
-            raise typer.BadParameter(f"--failover does not combine with {others[0]}")
+        alone = [f"--{name}" for name in ("appends", "ageing", "failover") if getattr(self, name)]
+        if alone and (others := flags + modes + alone[1:]):
+            raise typer.BadParameter(f"{alone[0]} does not combine with {others[0]}")
         if flags and self.progress:
             raise typer.BadParameter(f"--progress takes --conditions, but not {flags[0]}")
         if flags and self.backups:
@@ -96,6 +100,7 @@ class _Campaign(NamedTuple):
 
     def run(self, seed: int) -> "Result":
         from raftq.sim.ageing.run import run_ageing  # noqa: PLC0415
+        from raftq.sim.appends.run import run_appends  # noqa: PLC0415
         from raftq.sim.backups.run import conditions_of, run_backups  # noqa: PLC0415
         from raftq.sim.bugs import run_bug  # noqa: PLC0415
         from raftq.sim.failover import run_failover  # noqa: PLC0415
@@ -107,8 +112,8 @@ class _Campaign(NamedTuple):
         if self.bug is not None:
             return run_bug(self.bug, seed)
         table = self.options["table"]
-        if self.ageing:
-            return run_ageing(seed, table=table)
+        if self.ageing or self.appends:
+            return (run_ageing if self.ageing else run_appends)(seed, table=table)
         if self.progress:
             run = run_backups if self.backups else run_progress
             result = run(seed, self.conditions or draw_conditions(seed), table=table)
@@ -123,7 +128,7 @@ class _Campaign(NamedTuple):
         """The command that repeats one run."""
         modes = [
             f"--{name}"
-            for name in ("backups", "fleet", "failover", "ageing")
+            for name in ("backups", "fleet", "failover", "ageing", "appends")
             if getattr(self, name)
         ]
         command = " ".join([f"raftq simulate --seed {seed}", *modes])
@@ -162,6 +167,7 @@ def simulate(
     as_json: JsonOption = False,
     failover: FailoverOption = False,
     ageing: AgeingOption = False,
+    appends: AppendsOption = False,
 ) -> None:
     """Run the real node and client code on simulated disks, networks and clocks.
 
@@ -201,9 +207,8 @@ def simulate(
     }
     fleet = fleet or (progress and conditions is None and not backups)
     progress = progress or conditions is not None
-    campaign = _Campaign(
-        options, bug, backups, progress, _read_conditions(conditions), fleet, failover, ageing
-    )
+    fixed = _read_conditions(conditions)
+    campaign = _Campaign(options, bug, backups, progress, fixed, fleet, failover, ageing, appends)
     campaign.check()
     if lasting is not None:
         _soak(lasting, first, jobs, campaign, as_json=as_json)

@@ -8,6 +8,7 @@ The layers, highest first:
 
     bugs.py       known bugs, and the scenario that exposes each
     ageing/       steady churn, under which files and objects must level off
+    appends/      conditional appends, key reads and trims, which must be linearizable
     backups/      a run of backups, restores, a standby and promotions
     failover.py   one fault after another, during which every call must end in time
     fleet/        fleets of real workers, and the scheduling rules

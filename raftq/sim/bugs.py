@@ -13,6 +13,7 @@ from raftq.host.tuning import Tuning
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import KIB
 from raftq.sim.ageing.run import AgeingPlan, run_ageing
+from raftq.sim.appends.run import AppendPlan, run_appends
 from raftq.sim.backups.run import run_backups
 from raftq.sim.failover import run_failover
 from raftq.sim.faults.mutations import planted
@@ -301,7 +302,9 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
 
 _plan = partial(Plan, nodes=3, seconds=20, operations=600)
 
-BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan | AgeingPlan]] = {
+BUGS: Final[
+    dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan | AgeingPlan | AppendPlan]
+] = {
     "ack-before-fsync": _plan(scenario=power_fails_everywhere),
     "vote-not-synced": _plan(scenario=voter_forgets),
     "recovered-tail-not-synced": _plan(
@@ -391,6 +394,10 @@ BUGS: Final[dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan 
     "first-queue-first": FleetPlan(
         {"a": {}, "b": {}}, [WorkerPlan(("a", "b"))], [Work(0, "a", 0.1)] * 80 + [Work(1, "b", 0.1)]
     ),
+    "lost-update": AppendPlan(),
+    "false-conflict": AppendPlan(),
+    "conflict-not-confirmed": AppendPlan(),
+    "key-read-not-confirmed": AppendPlan(),
     "release-stops-at-oldest": SHORT_AGEING,
     "columns-not-folded": SHORT_AGEING,
     "client-keeps-queues": QUEUE_CHURN,
@@ -415,6 +422,8 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
             return run_failover(seed, run.kinds, table=table)
         if isinstance(run, AgeingPlan):
             return run_ageing(seed, run, table=table)
+        if isinstance(run, AppendPlan):
+            return run_appends(seed, run, table=table)
         if isinstance(run, FleetPlan):
             return run_fleet(seed, run, table=table)
         if isinstance(run, BackupPlan):

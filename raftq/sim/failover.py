@@ -50,7 +50,7 @@ def run_failover(seed: int, kinds: Sequence[str] = (), *, table: bool = False) -
 
         work = partial(loop.run_until_complete, run())
         violations = violations_of(loop, work, cluster.monitor.violations)
-        counters = {"operations": probes.calls} | probes.counters() | setup.counters()
+        counters = {"operations": probes.timer.calls} | probes.timer.counters() | setup.counters()
         counters |= count_faults([fault.kind for fault in nemesis.begun])
         return Result.of(loop, seed, nodes, violations, counters)
 

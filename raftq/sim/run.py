@@ -189,6 +189,16 @@ def violations_of(
     return violations
 
 
+def wait_until(loop: SimLoop, what: str, seconds: int, predicate: Callable[[], bool]) -> None:
+    """Run until `predicate` holds. A timeout is a violation, because no fault explains it."""
+    try:
+        loop.run_until_true(predicate, limit=Micros(seconds * MICROS))
+    except SimulationError as error:
+        if error.__cause__ is not None:
+            raise
+        raise ViolationError(f"timed out after {seconds} s waiting for {what}") from None
+
+
 class _Run:
     """The components of a run, and the order of its phases."""
 
@@ -319,13 +329,7 @@ class _Run:
                 raise ViolationError(f"group {group} went through {term} terms")
 
     def _wait(self, what: str, seconds: int, predicate: Callable[[], bool]) -> None:
-        """Run until `predicate` holds. A timeout is a violation, because no fault explains it."""
-        try:
-            self.loop.run_until_true(predicate, limit=Micros(seconds * MICROS))
-        except SimulationError as error:
-            if error.__cause__ is not None:
-                raise
-            raise ViolationError(f"timed out after {seconds} s waiting for {what}") from None
+        wait_until(self.loop, what, seconds, predicate)
 
     def counters(self) -> dict[str, int]:
         ledger, monitor = self.workload.ledger, self.cluster.monitor
@@ -334,7 +338,7 @@ class _Run:
             "acknowledged": ledger.acknowledged_count,
             "delivered": ledger.delivered_count,
             **self.cluster.setup.counters(),
-            **(self.probes.counters() if self.probes else {}),
+            **(self.probes.timer.counters() if self.probes else {}),
             "elections": monitor.elections.elections,
             "terms": max(monitor.highest_term.values(), default=0),
             "entries applied": monitor.entries_applied,

@@ -62,6 +62,8 @@ class Monitor:
         """The consumers that are being checked, by their owners."""
         self.observers: list[Callable[[GroupId, QueueMachine, Sequence[object]], None]] = []
         """They get the replies to each entry that a queue model has checked."""
+        self.on_commit: Callable[[Entry, Sequence[object]], None] | None = None
+        """Gets each entry of commands in a queue group, and its replies, when it is first applied."""
         self.violations: list[str] = []
         self.entries_applied = 0
         self.highest_term: dict[GroupId, Term] = {}
@@ -70,7 +72,7 @@ class Monitor:
         self._loop = loop
         self._recorder = _ViolationRecorder(self)
         self._checked_index: dict[GroupId, Index] = {}
-        """The last index that each group's queue model has checked."""
+        """The last index that any replica of each queue group has applied."""
         self._led: dict[tuple[str, GroupId], Term] = {}
         self._replicas: dict[GroupId, dict[ReplicaId, Group]] = {}
         """The latest instance of each replica, even if its process has ended."""
@@ -125,15 +127,17 @@ class Monitor:
                 self.completeness.committed(number, entry.index, entry.chain, group.raft.term)
             if entry.index % DIGEST_EVERY == 0:
                 self.agreement.digest(node, number, entry.index, group.machine.digest())
-            is_modelled = self.has_queue_models and number != METADATA_GROUP
-            if is_modelled and entry.index > self._checked_index.get(number, 0):
-                self._check_entry(group, entry, replies)
+            if number != METADATA_GROUP and entry.index > self._checked_index.get(number, 0):
+                self._checked_index[number] = entry.index
+                if self.has_queue_models:
+                    self._check_entry(group, entry, replies)
+                if self.on_commit and entry.kind == COMMANDS:
+                    self.on_commit(entry, replies)
 
     def _check_entry(self, group: Group, entry: Entry, replies: Sequence[object]) -> None:
         """Pass an entry to the queue model. Only the first replica to apply it does so."""
         machine = group.machine
         assert isinstance(machine, QueueMachine)
-        self._checked_index[group.group] = entry.index
         if (model := self.models.get(group.group)) is None:
             model = self.models[group.group] = QueueModel(self.homes)
         if entry.kind == COMMANDS:

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from raftq.backup import locks, prune, restore
 from raftq.backup.cluster import ClusterRequests
 from raftq.backup.cut import Cut
+from raftq.batch.conditions import decode_conditions
 from raftq.client.consuming import scheduler
 from raftq.client.consuming.feed import Feed
 from raftq.client.consuming.reader import Reader
@@ -23,7 +24,7 @@ from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.sweeper import Sweeper
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
-from raftq.errors import ProtocolError, SessionExpired
+from raftq.errors import Conflict, ProtocolError, SessionExpired
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.group import Group
 from raftq.host.leader import transfer
@@ -45,6 +46,7 @@ from raftq.queue.ordering.key_backlog import KeyBacklog
 from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.ordering.traits import Traits
 from raftq.queue.producing.admit import QueueAdmission
+from raftq.queue.producing.conditions import Conditions
 from raftq.queue.state.group import State
 from raftq.raft import Message, Raft, changes, commit, election, follower, replication
 from raftq.raft.membership import Membership
@@ -53,6 +55,7 @@ from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
 from raftq.server.access.guard import Guard
 from raftq.server.controller.partition_moves import PartitionMover
+from raftq.server.handlers import transaction
 from raftq.server.handlers.read import ReadHandler
 from raftq.server.listener import ClientConnection
 from raftq.server.metadata_view import MetadataView
@@ -295,6 +298,28 @@ def _create_in_one_partition(
     return next_step(held if is_begun else held + missing[:1], *rest, is_idle=is_idle)
 
 
+def _passes_if_applied_state_does(check: Function, it: Conditions, *args: object) -> Any:
+    return check(Conditions(it._state), *args) and check(it, *args)
+
+
+def _check_retry_again(
+    admit: Function, it: QueueAdmission, command: object, header: bytes, body: bytes, *rest: Any
+) -> Any:
+    is_retry = isinstance(verdict := admit(it, command, header, body, *rest), DuplicateOf)
+    if is_retry and body:
+        conflict = it._conditions.check(decode_conditions(body), it._proposed_end)
+        if isinstance(conflict, Conflict):
+            return DuplicateOf(verdict.index, conflict)
+    return verdict
+
+
+def _conflict_at_once(read: Function, group: Group, done: Function) -> None:
+    if done.__module__ == transaction.__name__:
+        done(None, None)
+    else:
+        read(group, done)
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -463,6 +488,16 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "polls_are_no_use": [
         Wrap(SubscriptionUpkeep, "_note_poll", _returns(False)),
         Wrap(SubscriptionUpkeep, "_is_used", _returns(False)),
+    ],
+    # Expected versions ignore the writes that are proposed but not yet applied.
+    "lost_update": [Wrap(Conditions, "check", _passes_if_applied_state_does)],
+    # The retry of a stored append has its conditions checked again.
+    "false_conflict": [Wrap(QueueAdmission, "_admit_commit", _check_retry_again)],
+    # A leader reports a conflict without confirming that it still leads.
+    "conflict_not_confirmed": [Wrap(Group, "read", _conflict_at_once)],
+    # A leader serves a key without confirming that it still leads.
+    "key_read_not_confirmed": [
+        Wrap(Group, "read_with_early_acks", lambda _, __, done: done(None, None))
     ],
     # No release passes a message that is still needed.
     "release_stops_at_oldest": [Wrap(passing, "choose", _returns(0))],

@@ -28,18 +28,46 @@ SAMPLE_SECONDS: Final = 0.05
 RETRY_SECONDS: Final = 0.1
 
 
+class CallTimer:
+    """Applies `MajorityBound` to the calls of one host, from `start` until the host is down."""
+
+    def __init__(self, cluster: SimCluster, host: str) -> None:
+        self.calls = 0
+        self._cluster = cluster
+        self._host = host
+        self._bound = MajorityBound()
+        self._health = Health(cluster, host)
+
+    def counters(self) -> dict[str, int]:
+        return {"probes": self.calls, "probes during faults": self._bound.checked}
+
+    def start(self) -> None:
+        cluster = self._cluster
+        if cluster.machine(self._host).is_up:
+            self._bound.observe(self._health.sample(), cluster.loop.time())
+            cluster.loop.call_later(SAMPLE_SECONDS, self.start)
+
+    async def timed(self, name: str, call: Callable[[], Awaitable[Result]]) -> Result:
+        """A call that fails is repeated, and has ended only when it succeeds."""
+        self.calls += 1
+        with self._bound.call(name, self._cluster.loop.time()):
+            while True:
+                with suppress(*EXPECTED):
+                    return await call()
+                await asyncio.sleep(RETRY_SECONDS)
+
+
 class Probes:
     """Runs on the cluster's last client host. Each kind of call is made about every `pause` seconds."""
 
     def __init__(self, cluster: SimCluster, choose: random.Random, *, pause: float) -> None:
         self.host = cluster.clients[-1]
         self.grants = {self.host: {f"{QUEUE}*": EVERYTHING}}
-        self.calls = 0
         self._cluster = cluster
         self._choose = choose
         self._pause = pause
-        self._bound = MajorityBound()
-        self._health = Health(cluster, self.host)
+        self.timer = CallTimer(cluster, self.host)
+        self._timed = self.timer.timed
         self._numbers = itertools.count()
         self._process, self._outside = cluster.machine(self.host).start()
         self._client = self._process.call(self._new_client)
@@ -49,19 +77,10 @@ class Probes:
         await self._process.spawn(self._create_queues())
         for turn in (self._send, self._consume, self._administer):
             self._process.spawn(self._repeat(turn))
-        self._sample()
+        self.timer.start()
 
     def stop(self) -> None:
         self._cluster.machine(self.host).kill()
-
-    def counters(self) -> dict[str, int]:
-        return {"probes": self.calls, "probes during faults": self._bound.checked}
-
-    def _sample(self) -> None:
-        cluster = self._cluster
-        if cluster.machine(self.host).is_up:
-            self._bound.observe(self._health.sample(), cluster.loop.time())
-            cluster.loop.call_later(SAMPLE_SECONDS, self._sample)
 
     def _new_client(self) -> AsyncClient:
         return AsyncClient(self._cluster.url_for(self.host), outside=self._outside)
@@ -76,15 +95,6 @@ class Probes:
             await asyncio.sleep(self._choose.uniform(0, 2 * self._pause))
             with suppress(StaleReceipt, SessionExpired):
                 await turn()
-
-    async def _timed(self, name: str, call: Callable[[], Awaitable[Result]]) -> Result:
-        """A call that fails is repeated, and has ended only when it succeeds."""
-        self.calls += 1
-        with self._bound.call(name, self._cluster.loop.time()):
-            while True:
-                with suppress(*EXPECTED):
-                    return await call()
-                await asyncio.sleep(RETRY_SECONDS)
 
     async def _send(self) -> None:
         await self._timed("send", partial(self._client.send_many, QUEUE, KEYS, keys=KEYS))

@@ -1,0 +1,183 @@
+"""Clients that compete for a few keys with appends, transactions, sends, key reads and trims."""
+
+import asyncio
+import itertools
+import random
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from raftq.client.client import AsyncClient
+from raftq.errors import (
+    Conflict,
+    CrossGroupTransaction,
+    RaftqError,
+    SessionExpired,
+    TransactionAborted,
+)
+from raftq.placement.partitioner import partition_for
+from raftq.sim.appends.history import Append, KeyRead, LogHistory, Place, Record, Write
+from raftq.tasks import together
+
+ORDERS: Final = "orders"
+ACCOUNTS: Final = "accounts"
+JOURNAL: Final = "journal"
+"""The log without `index_keys`. It is colocated with `ORDERS` and `JOBS`."""
+JOBS: Final = "jobs"
+PARTITIONS: Final = {ORDERS: 1, ACCOUNTS: 2, JOURNAL: 1}
+
+HOT_KEYS: Final = (b"a", b"b", b"c")
+KEYS: Final = (*HOT_KEYS, *(b"cold %d" % number for number in range(6)))
+PADDING_BYTES: Final = (0, 200, 1_500)
+"""Enough to fill several segments in a run."""
+
+
+def place_of(log: str, key: bytes) -> Place:
+    return log, partition_for(key, PARTITIONS[log])
+
+
+class Writers:
+    """The calls of all clients. Errors that faults explain are left to the caller."""
+
+    def __init__(self, history: LogHistory, choose: random.Random) -> None:
+        self.counters: Counter[str] = Counter()
+        self.jobs: set[bytes] = set()
+        """Those whose send was acknowledged."""
+        self._history = history
+        self._choose = choose
+        self._bodies = (b"%d" % number for number in itertools.count())
+
+    async def call(self, client: AsyncClient) -> None:
+        """Make one random call."""
+        choose = self._choose
+        log = choose.choice((ORDERS, ORDERS, ACCOUNTS))
+        key = choose.choice(choose.choice((HOT_KEYS, HOT_KEYS, KEYS)))
+        weights = {
+            "append": 12,
+            "share": 2,
+            "journal": 3,
+            "transact": 4,
+            "send": 5,
+            "read": 10,
+            "trim": 1,
+        }
+        self.counters["operations"] += 1
+        with suppress(SessionExpired):
+            match choose.choices(list(weights), list(weights.values()))[0]:
+                case "append":
+                    await self.append(client, self._draw_append(log, key))
+                case "share":  # The client may put these into one transaction.
+                    appends = [self._draw_append(log, each) for each in choose.choices(KEYS, k=4)]
+                    await together(self.append(client, each) for each in appends)
+                case "journal":
+                    await self.append(client, self._draw_append(JOURNAL, key))
+                case "transact":
+                    await client.send(JOBS, job := next(self._bodies))
+                    self.jobs.add(job)
+                    await self.transact(client, key)
+                case "send":
+                    await self._send(client, log, key)
+                case "read":
+                    await self.read(client, self._draw_read(log, key))
+                case "trim":
+                    await self._trim(client, place_of(log, key))
+
+    def update(self, log: str, key: bytes) -> Append:
+        """An append that expects the key's current version."""
+        place = place_of(log, key)
+        known = self._history.logs[place]
+        versions = {key: known.version(key, known.end)}
+        return Append(place, [next(self._bodies)], [key], None, versions)
+
+    def _draw_append(self, log: str, key: bytes, *, at_least: int = 1) -> Append:
+        """Most conditions hold when the call begins. Some are outdated, and some expect a later offset."""
+        choose, place = self._choose, place_of(log, key)
+        known = self._history.logs[place]
+        end = choose.choice((*[known.end] * 7, choose.randint(0, known.end)))
+        near = [each for each in KEYS if place_of(log, each) == place]
+        keys = [key, *choose.choices([key, None, *near], k=2)][: choose.randint(at_least, 3)]
+        has_offset = log == JOURNAL or not choose.randrange(4)
+        offset = end + choose.choice((0, 0, 0, 1)) if has_offset else None
+        named = [key, choose.choice(near)][
+            : 0 if log == JOURNAL else choose.choice((0, 1, 1, 1, 2))
+        ]
+        versions = {each: known.version(each, end) for each in named}
+        return Append(place, [next(self._bodies) for _ in keys], keys, offset, versions or None)
+
+    def _draw_read(self, log: str, key: bytes) -> KeyRead:
+        choose, place = self._choose, place_of(log, key)
+        after = choose.choice((None, None, choose.randint(0, self._history.logs[place].end)))
+        return KeyRead(
+            place, key, after, choose.choice((None, None, 1, 3)), not choose.randrange(3)
+        )
+
+    def _arguments(self, append: Append) -> dict[str, Any]:
+        return {
+            "log": append.place[0],
+            "bodies": append.bodies,
+            "keys": append.keys,
+            "headers": {"padding": "x" * self._choose.choice(PADDING_BYTES)},
+            "expected_offset": append.expected_offset,
+            "expected_versions": append.expected_versions,
+        }
+
+    @contextmanager
+    def _outcome(self, kind: str, write: Write) -> Iterator[None]:
+        try:
+            yield
+        except Conflict as error:
+            self.counters["conflicts"] += 1
+            place = error.log, error.partition
+            self._history.conflict(write, place, error.next_offset, error.versions)
+        except (RaftqError, asyncio.CancelledError) as error:
+            if isinstance(error, RaftqError) and error.outcome == "not_applied":
+                self._history.refused(write, repr(error))
+            else:
+                self.counters["unknown outcomes"] += 1
+            raise
+        else:
+            self.counters.update((kind, "acknowledged"))
+
+    async def append(self, client: AsyncClient, append: Append) -> None:
+        with self._outcome("appends", write := self._history.begin(append)):
+            receipts = await client.append(**self._arguments(append))
+            self._history.acknowledged(write, [each.offset for each in receipts])
+
+    async def transact(self, client: AsyncClient, key: bytes) -> None:
+        """Append to two logs, or to one on a condition about the other, and acknowledge a job."""
+        jobs = await client.receive(JOBS, max_messages=1, wait=0)
+        appends = self._draw_append(ORDERS, key), self._draw_append(JOURNAL, key, at_least=0)
+        write = self._history.begin(*appends, job=jobs[0].body if jobs else None)
+        aborts = suppress(TransactionAborted, CrossGroupTransaction)
+        with aborts, self._outcome("transactions", write):
+            async with client.transaction() as tx:
+                for append in appends:
+                    await tx.append(**self._arguments(append))
+                await tx.ack(jobs)
+            self._history.acknowledged(write, [each.offset for each in tx.receipts])
+
+    async def _send(self, client: AsyncClient, log: str, key: bytes) -> None:
+        body, dedup_id = next(self._bodies), self._choose.choice((None, key.decode()))
+        write = self._history.begin(Append(place_of(log, key), [body], [key]))
+        with self._outcome("sends", write):
+            receipt = await client.send(log, body, key=key, dedup_id=dedup_id)
+            if dedup_id is None or not receipt.duplicate:
+                self._history.acknowledged(write, [receipt.offset])
+
+    async def read(self, client: AsyncClient, read: KeyRead) -> None:
+        began = self._history.extent(read.place)
+        result = await client.read_key(
+            read.place[0], read.key, after=read.after, limit=read.limit, reverse=read.reverse
+        )
+        found = [Record(read.place, each.offset, each.key, each.body) for each in result.messages]
+        self._history.read(read, began, found, result.version)
+        self.counters["key reads"] += 1
+
+    async def _trim(self, client: AsyncClient, place: Place) -> None:
+        log = self._history.logs[place]
+        before = min(self._choose.randint(0, log.end // 2 + 5), log.end)
+        log.trims.add(before)
+        await client.trim(place[0], before=before, partition=place[1])
+        log.start = max(log.start, before)
+        self.counters["trims"] += 1
