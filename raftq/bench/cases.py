@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from raftq.bench import backlogs
+from raftq.bench import backlogs, logs
 from raftq.bench.brokers.driver import Driver, Work
 from raftq.bench.brokers.job_queue import Features
 from raftq.bench.brokers.load import tune
@@ -62,6 +62,7 @@ def _backlog(features: Features) -> Case:
 
 
 _FAILING: Final = Work(_SMALL, 1, in_flight=1, backlog=500_000)
+_KEYED: Final = Work(_SMALL, 1, in_flight=1, backlog=1_000_000)
 _QUOTA: Final = 10_000_000
 
 JOBS: Final = {
@@ -95,6 +96,7 @@ CASES: Final = {
     "publishers-1": Case(Work(_SMALL, 1, in_flight=1), publish),
     "publishers-64": Case(Work(_SMALL, 64, in_flight=1), publish),
     "callers-64": Case(Work(_SMALL, 1, in_flight=64, one_by_one=True), publish),
+    **{f"appends-{n}": Case(Work(_SMALL, n, in_flight=1), logs.appends) for n in (1, 64)},
     "drain": Case(Work(_SMALL, 1), partial(drain, 1)),
     "drain-4": Case(Work(_SMALL, 1), partial(drain, 4)),
     **{f"blocking-{n}": Case(Work(_SMALL, 1), partial(blocking, n)) for n in (1, 10, 1_000)},
@@ -104,6 +106,8 @@ CASES: Final = {
     "latency": Case(Work(_SMALL, 1, in_flight=1_000), latency, is_saturated=False),
     "queues-100": Case(Work(_SMALL, _QUEUES, in_flight=100, queues=_QUEUES), publish),
     **BACKLOGS,
+    "key-read": Case(_KEYED._replace(backlog=10_000_000), logs.key_reads, nodes="own"),
+    "key-memory": Case(_KEYED, logs.key_memory, nodes="own"),
     **FAILED_JOBS,
     **FLOODS,
     "failover": Case(Work(_SMALL, 16, in_flight=1), failover, is_saturated=False, nodes="last"),

@@ -20,6 +20,7 @@ from raftq.bench.results import Measured
 from raftq.errors import InvalidArgument
 
 SHAPES: Final = ((1, 250), (1, 1_000), (1, 4_000), (4, 250), (4, 1_000))
+_NO_LOGS: Final = "this workload has drivers only for raftq and NATS"
 _NO_JOB_QUEUES: Final = "this workload has drivers only for raftq and RabbitMQ"
 
 
@@ -36,6 +37,8 @@ class Work(NamedTuple):
     """Whether each message in flight is a call of its own."""
     backlog: int = 0
     """Messages, in a workload that is sized by a backlog and not by time."""
+    is_conditional: bool = False
+    """Whether each connection is an `appender`."""
 
 
 BlockingConsumer = Callable[[int, int, float], Measured]
@@ -171,6 +174,14 @@ class Driver(ABC):
     async def publisher(self, work: Work, queue: int = 0) -> PublisherLink:
         """As `connect`, for a client whose best settings depend on the work."""
         return await self.connect(work.message_bytes, queue)
+
+    async def prepare_log(self) -> None:
+        """As `prepare`, with one log that has a version for each key."""
+        raise NotMeasured(_NO_LOGS)
+
+    async def appender(self, _message_bytes: int, _key: str) -> PublisherLink:
+        """Connect the only writer of a new key. Each message expects the version of the last one."""
+        raise NotMeasured(_NO_LOGS)
 
     async def shared_consumer(self) -> ConsumerLink:
         """As `consume`, for one of several consumers that share the queue."""

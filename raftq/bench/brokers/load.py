@@ -84,7 +84,10 @@ async def publishing(broker: Driver, work: Work) -> AsyncIterator[PublishLoad]:
     opened: list[PublisherLink] = []
     try:
         for number in range(work.connections):
-            opened.append(await broker.publisher(work, number % work.queues))
+            if work.is_conditional:
+                opened.append(await broker.appender(work.message_bytes, f"key{number}"))
+            else:
+                opened.append(await broker.publisher(work, number % work.queues))
         load = PublishLoad(opened, work)
         yield load
         await load.stop()

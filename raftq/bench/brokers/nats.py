@@ -12,7 +12,13 @@ from typing import Any, ClassVar, Final, TypeVar
 
 from raftq.bench.brokers.driver import SHAPES, Catalog, ProcessDriver, program, queue_name
 from raftq.bench.brokers.links import HOST
-from raftq.bench.brokers.nats_client import CONSUMER, NatsConsumer, NatsLink, NatsPublisher
+from raftq.bench.brokers.nats_client import (
+    CONSUMER,
+    NatsAppender,
+    NatsConsumer,
+    NatsLink,
+    NatsPublisher,
+)
 from raftq.bench.brokers.processes import Children, free_ports
 from raftq.errors import ConnectionFailed
 
@@ -99,9 +105,9 @@ class Nats(ProcessDriver):
         async with asyncio.timeout(_POLL_SECONDS):
             return "error" not in await self._create(0)
 
-    async def _create(self, queue: int) -> dict[str, Any]:
+    async def _create(self, queue: int, **options: Any) -> dict[str, Any]:
         stream = _stream(queue) | ({"allow_batched": True} if self._has_batches else {})
-        return await self._call(f"STREAM.CREATE.{queue_name(queue)}", stream)
+        return await self._call(f"STREAM.CREATE.{queue_name(queue)}", stream | options)
 
     async def prepare(self, queues: int = 1) -> None:
         for queue in range(max(len(self._leaders), 1)):
@@ -118,6 +124,14 @@ class Nats(ProcessDriver):
             self._leaders[queue] = _leader(await self._call(f"STREAM.INFO.{queue_name(queue)}", {}))
         link = NatsPublisher(queue_name(queue), message_bytes, batched=self._has_batches)
         return await self._connect(self._leaders[queue], link)
+
+    async def prepare_log(self) -> None:
+        await self.prepare(0)
+        self._leaders = [_leader(await self._create(0, subjects=[f"{queue_name(0)}.*"]))]
+
+    async def appender(self, message_bytes: int, key: str) -> NatsAppender:
+        link = NatsAppender(f"{queue_name(0)}.{key}", message_bytes, batched=False)
+        return await self._connect(self._leaders[0], link)
 
     async def consume(self) -> NatsConsumer:
         leader = await self._create_consumer("all")

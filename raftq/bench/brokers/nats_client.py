@@ -37,8 +37,8 @@ class NatsLink(NodeLink):
     def __init__(self) -> None:
         super().__init__()
         self._client = library("nats.aio.client").Client()
-        self._outbox: deque[tuple[str, bytes, str]] = deque()
-        """Subject, body and reply subject."""
+        self._outbox: deque[tuple[Any, ...]] = deque()
+        """Subject, body, reply subject, and optionally headers."""
         self._has_output = asyncio.Event()
         self._inbox: str = self._client.new_inbox()
 
@@ -135,6 +135,22 @@ class NatsPublisher(NatsLink):
                 # The load has stopped. Only the end of the batch acknowledges its last messages.
                 self._is_ended = True
                 self._add(1, b"", _END)
+
+
+class NatsAppender(NatsPublisher):
+    """Publishes to one subject, one message at a time, and expects the subject's last sequence."""
+
+    _sequence = 0
+
+    def send(self, bodies: Sequence[bytes]) -> None:
+        (body,) = bodies
+        headers = {"Nats-Expected-Last-Subject-Sequence": str(self._sequence)}
+        self._outbox.append((self._stream, body, f"{self._inbox}.ack", headers))
+        self._has_output.set()
+
+    async def _on_message(self, message: Any) -> None:
+        self._sequence = json.loads(message.data or b"{}").get("seq", 0)
+        await super()._on_message(message)
 
 
 class NatsConsumer(NatsLink):

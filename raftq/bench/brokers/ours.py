@@ -5,7 +5,7 @@ import math
 import secrets
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -84,6 +84,9 @@ class RaftqPublisher(RaftqLink):
         self._unbatched: deque[bytes] = deque()
         """Messages for single sends that no task has taken yet."""
 
+    def _send_one(self, body: bytes) -> Awaitable[object]:
+        return self._client.send(self._queue, body)
+
     def publish(self, count: int) -> None:
         self._wanted += count
         for _ in range(math.ceil(self._wanted / len(self._bodies)) - self._available):
@@ -95,7 +98,7 @@ class RaftqPublisher(RaftqLink):
         while count := min(self._wanted, len(self._bodies)):
             self._wanted -= count
             if count == 1:
-                await self._client.send(self._queue, self._bodies[0])
+                await self._send_one(self._bodies[0])
             else:
                 await self._client.send_many(self._queue, self._bodies[:count])
             self._available += 1
@@ -111,10 +114,25 @@ class RaftqPublisher(RaftqLink):
     async def _send(self) -> None:
         self._available -= 1
         while self._unbatched:
-            await self._client.send(self._queue, self._unbatched.popleft())
+            await self._send_one(self._unbatched.popleft())
             self._available += 1
             self.acknowledged(1)
             self._available -= 1
+
+
+class RaftqAppender(RaftqPublisher):
+    """Appends to one key, one message at a time."""
+
+    def __init__(self, client: AsyncClient, message_bytes: int, key: bytes) -> None:
+        super().__init__(client, queue_name(0), message_bytes)
+        self._key = key
+        self._version: int | None = None
+
+    async def _send_one(self, body: bytes) -> None:
+        receipts = await self._client.append(
+            self._queue, [body], keys=self._key, expected_versions={self._key: self._version}
+        )
+        self._version = receipts[0].offset
 
 
 class RaftqConsumer(RaftqLink):
@@ -239,6 +257,14 @@ class Raftq(Driver):
     async def connect(self, message_bytes: int, queue: int = 0) -> PublisherLink:
         client = await self.client().connect()
         return RaftqPublisher(client, queue_name(queue), message_bytes)
+
+    async def prepare_log(self) -> None:
+        await self.prepare(0)
+        async with self.client() as client:
+            await client.create_queue(queue_name(0), partitions=1, retain="log", index_keys=True)
+
+    async def appender(self, message_bytes: int, key: str) -> PublisherLink:
+        return RaftqAppender(await self.client().connect(), message_bytes, key.encode())
 
     async def consume(self) -> RaftqConsumer:
         return RaftqConsumer(await self.client().connect(), queue_name(0))

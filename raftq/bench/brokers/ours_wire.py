@@ -130,6 +130,9 @@ class WireRaftq(Raftq):
     def require(self, _features: Features) -> None:
         raise NotMeasured("this workload uses the public client; see raftq")
 
+    async def prepare_log(self) -> None:
+        self.require(Features())
+
     async def start(self, directory: Path, **settings: Any) -> None:
         """Also wait until the leaders are balanced, because links do not follow a new leader."""
         await super().start(directory, **settings)

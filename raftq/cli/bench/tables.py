@@ -78,6 +78,10 @@ _COMPARISON: Final = (
 _NOTES: Final = {
     "load_per_second": "half of {:,.0f}/s",
     "kept_share": "keeps {:.0%}",
+    "plain_share": "{:.0%} of plain sends",
+    "length_factor": "p50 is {:.2f} times that in a hundredth of the log",
+    "first_read_ms": "first read takes {:,.0f} ms",
+    "bytes_per_key": "{:,.0f} B/key",
     "read_per_second": "{:,.0f}/s read",
     "published_per_second": "{:,.0f}/s published",
     "disk_share": "{:.0%} of the disk",
@@ -167,7 +171,7 @@ def _cells(case: Case, found: CaseSummary, ours: float | None) -> list[str]:
     busy = found.value("client_share")
     notes = [text.format(found.value(name)) for name, text in _NOTES.items() if found.values(name)]
     if case.work.backlog:
-        notes.insert(0, f"backlog of {found.value('messages'):,.0f}")
+        notes.insert(0, f"backlog of {found.value('backlog') or found.value('messages'):,.0f}")
     if found.not_measured:
         notes.append(f"{len(found.not_measured)}x not measured: {found.not_measured[0]}")
     return [
