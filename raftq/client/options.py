@@ -393,6 +393,12 @@ def _dedup(dedup_id: object) -> bytes | None:
     return dedup_id
 
 
+def check_number(value: object, name: str) -> None:
+    """Raises: InvalidArgument."""
+    if type(value) is not int or not 0 <= value < 1 << 63:
+        raise InvalidArgument(f"{name} must be an integer from 0 to 2**63 - 1, not {value!r:.100}")
+
+
 def each_key(keys: object, count: int) -> list[bytes | None] | None:
     """Return one key per message from a list or a single key, or None if there are no keys.
 

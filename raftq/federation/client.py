@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, NoReturn, Self, Unpack
+from typing import Any, Generic, Self, Unpack
 from zlib import crc32
 
 from raftq.batch import Headers
@@ -102,16 +102,16 @@ class BaseFederatedClient(
         call = self._sender.prepare(queue, bodies, keys, headers, {**options})
         return await self._sender.finish(call)
 
-    async def append(self, log: str, *_: object, **_options: object) -> NoReturn:
-        """Raises InvalidArgument: offsets and versions do not span clusters."""
+    async def append(self, log: str, *_args: object, **_options: object) -> None:
+        """Raises InvalidArgument for any `_args` and `_options`: versions do not span clusters."""
         raise _needs_one_cluster("append to", log)
 
-    async def read_key(self, log: str, *_: object, **_options: object) -> NoReturn:
-        """Raises InvalidArgument: offsets and versions do not span clusters."""
+    async def read_key(self, log: str, *_args: object, **_options: object) -> None:
+        """Raises InvalidArgument for any `_args` and `_options`: versions do not span clusters."""
         raise _needs_one_cluster("read a key of", log)
 
-    async def trim(self, log: str, *_: object, **_options: object) -> NoReturn:
-        """Raises InvalidArgument: offsets do not span clusters."""
+    async def trim(self, log: str, *_args: object, **_options: object) -> None:
+        """Raises InvalidArgument for any `_args` and `_options`: offsets do not span clusters."""
         raise _needs_one_cluster("trim", log)
 
     def producer(

@@ -178,6 +178,9 @@ class FakeClient:
     async def delete_queue(self, name, *, force):
         self._asked("delete_queue", name, force=force)
 
+    async def trim(self, name, before, **options):
+        self._asked("trim", name, before, **options)
+
     async def purge_queue(self, name, *, subscription):
         self._asked("purge_queue", name, subscription=subscription)
         return 12

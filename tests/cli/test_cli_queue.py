@@ -130,6 +130,12 @@ def test_delete_and_purge(client, objects):
     assert client.calls[0] == ("delete_queue", ("orders",), {"force": True})
 
 
+def test_trim(client, objects):
+    printed = objects("queue", "trim", "orders", "--before", "7", "--partition", "1", "--force")
+    assert printed == [{"name": "orders", "partition": 1, "before": 7}]
+    assert client.calls == [("trim", ("orders", 7), {"partition": 1, "force": True})]
+
+
 def test_dead_letters(client, objects, run):
     (listed,) = objects("dead", "list", "orders")
     assert (listed["reason"], listed["key"]) == ("delivery_limit", "key")

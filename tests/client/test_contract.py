@@ -33,7 +33,7 @@ INTERNAL = {
     *("settle_ack", "settle_nack", "settle_extend", "settled", "ack_nowait", "take_ready", "join"),
     *("batch_done", "other_outbox", "ended", "is_done", "stop", "try_send_many", "is_open"),
     *("when_done", "review", "is_unsettled"),
-    "has_unsettled",
+    *("has_unsettled", "commit_append", "is_idle", "may_store_more", "discard"),
 }
 """Calls between the parts of the library."""
 ASYNC_ONLY = {"open"}
@@ -51,8 +51,8 @@ FEDERATION_ARGUMENTS = {
 }
 FEDERATION_REFUSES = {"dead_letter_queue": "other", "ledger": "ledger"}
 """Constructor arguments. A federated client also refuses `producer(name=)`."""
-UNRELATED = {"status"}
-"""Both have it, with different results, so `QueueClient` does not."""
+UNRELATED = {"status", "append", "read_key", "trim"}
+"""Both have them, but a federation refuses or has a different result, so `QueueClient` does not."""
 
 
 def members(kind):

@@ -5,6 +5,7 @@ from secured_world import SecuredWorld, verifier
 from server_world import NAMES, bodies_of, receive_request
 
 from raftq import AccessDenied, InvalidArgument, ProtocolError, QueueNotFound, batch
+from raftq.batch.conditions import Condition
 from raftq.queue.machine import QueueMachine
 from raftq.server.access.guard import CHECKS
 from raftq.wire import connection, reading, requests, transactions
@@ -38,9 +39,9 @@ def world():
         assert world.failures == []
 
 
-def commit(session, acks=(), batches=()):
+def commit(session, acks=(), batches=(), conditions=()):
     return transactions.encode_commit(
-        transactions.Commit(1, session.id, session.attachment, 9, 0, acks, batches)
+        transactions.Commit(1, session.id, session.attachment, 9, 0, acks, batches, conditions)
     )
 
 
@@ -65,6 +66,7 @@ def test_every_data_frame_is_denied_without_a_grant(world, node):
         (FrameKind.SETTLE, requests.encode_settle(settle)),
         (FrameKind.READ, reading.encode_read(reading.Read(queue, 0, 0, 100, 0))),
         (FrameKind.COMMIT, commit(session, batches=(plain,))),
+        (FrameKind.COMMIT, commit(session, conditions=(Condition(queue, 0, 5, ()),))),
         (FrameKind.COMMIT, commit(session, acks=(transactions.Acks(queue, "default", items),))),
     ]
     assert {kind for kind, _ in frames} == set(CHECKS) - {FrameKind.CONTROL}

@@ -112,9 +112,10 @@ async def use_queues(client):
         await call(ops.MESSAGE_STATES(name="q", subscription="other", partition=partition, start=0))
     await call(ops.OFFSETS_AT(name="q", time=1))
     await call(ops.FIND_ORIGINAL(**at, dedup_hash=bytes(16)))
-    await client.create_queue("indexed", index_keys=True)
+    await client.create_queue("indexed", retain="log", index_keys=True)
     await client.send("indexed", b"", key=b"k")
     await client.read_key("indexed", b"k", limit=1)
+    await client.trim("indexed", before=1)
     await client.delete_queue("indexed", force=True)
     for name in ("q", "keyed"):
         await client.describe_queue(name)

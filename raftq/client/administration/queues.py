@@ -25,7 +25,14 @@ from raftq.client.administration.stats import (
 from raftq.client.administration.unread import check_read
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
-from raftq.client.options import QueueOptions, Start, duration_us, read_queue_options, read_start
+from raftq.client.options import (
+    QueueOptions,
+    Start,
+    check_number,
+    duration_us,
+    read_queue_options,
+    read_start,
+)
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
@@ -40,7 +47,6 @@ from raftq.client.results import (
     Redriven,
     SubscriptionCounts,
 )
-from raftq.client.transactions.append import check_number
 from raftq.client.transport.connection import ATTEMPT_SECONDS
 from raftq.client.transport.paging import fetch_pages, fetch_status
 from raftq.client.transport.retry import RetryDeadline

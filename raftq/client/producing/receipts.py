@@ -88,7 +88,11 @@ class Receipts(Sequence[Receipt]):
         self._batches = batches
         self._positions = positions
         """The messages in each batch; None if the batches are in input order."""
-        self._ends = list(accumulate(batch.count for batch in batches))
+        self._ends = (
+            [batches[0].count]
+            if len(batches) == 1
+            else list(accumulate(each.count for each in batches))
+        )
         self._places: dict[int, tuple[int, int]] | None = None
 
     @property
@@ -121,6 +125,8 @@ class Receipts(Sequence[Receipt]):
     def __getitem__(self, position: int | slice) -> Receipt | list[Receipt]:
         if isinstance(position, slice):
             return [self[each] for each in range(*position.indices(len(self)))]
+        if self._positions is None and self._ends and 0 <= position < self._ends[0]:
+            return receipt_of(self._batches[0], position)
         if position < 0:
             position += len(self)
         if not 0 <= position < len(self):

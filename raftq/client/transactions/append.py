@@ -5,7 +5,7 @@ from typing import Final, NamedTuple, cast
 
 from raftq.batch import Headers, key_hash
 from raftq.batch.conditions import NONE, Condition
-from raftq.client.options import each, each_key
+from raftq.client.options import check_number, each, each_key
 from raftq.client.producing.many import as_bytes, check_extras
 from raftq.client.producing.producer import too_large_error
 from raftq.client.transport.queue_info import QueueInfo
@@ -69,14 +69,16 @@ async def prepare_append(
 ) -> Append:
     """Raises: InvalidArgument, MessageTooLarge, QueueNotFound, AccessDenied."""
     if type(bodies) is not list and (
-        isinstance(bodies, bytes | str) or not isinstance(bodies, Sequence)
+        type(bodies) in {bytes, str} or not issubclass(type(bodies), Sequence)
     ):
         raise InvalidArgument(f"bodies must be a list of bytes, not {type(bodies).__name__}")
     own = list(map(as_bytes, bodies))
-    own_keys = each_key(keys, len(own)) or [None] * len(own)
-    listed = None if headers is None else each(headers, len(own), "headers")
-    own_headers = listed or [cast("Headers | None", headers)] * len(own)
-    check_extras(own_keys, own_headers)
+    own_keys = [cast("bytes | None", keys)] * len(own)
+    own_headers = [cast("Headers | None", headers)] * len(own)
+    if headers is not None or type(keys) is not bytes or len(keys) > MAX_KEY_BYTES:
+        own_keys = each_key(keys, len(own)) or own_keys
+        own_headers = each(headers, len(own), "headers") or own_headers
+        check_extras(own_keys, own_headers)
     if partition is not None:
         check_number(partition, "partition")
     if expected_offset is not None:
@@ -94,12 +96,6 @@ async def prepare_append(
     if own and (longest := max(map(len, own))) > queue.max_message_bytes:
         raise too_large_error(log, longest, queue.max_message_bytes)
     return Append(queue, number, own, own_keys, own_headers, expected_offset, versions)
-
-
-def check_number(value: object, name: str) -> None:
-    """Raises: InvalidArgument."""
-    if type(value) is not int or not 0 <= value <= _NUMBER_MAX:
-        raise InvalidArgument(f"{name} must be an integer from 0 to 2**63 - 1, not {value!r:.100}")
 
 
 def _checked_versions(versions: Versions) -> Versions:

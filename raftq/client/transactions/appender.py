@@ -3,7 +3,7 @@
 Rules:
 
 1. An append commits at once if no other is in progress. Otherwise it shares a transaction with those for
-   its partition that begin in the same loop iteration.
+   its partition that begin while the previous one is in flight, waiting at most `_LINGER_SECONDS`.
 2. Conditions refer to the state before the transaction. So an append does not join others that write or
    expect a key that it expects, and one with an expected offset joins none.
 3. No append fails for another's sake. After a conflict, those whose conditions held are sent again.
@@ -11,7 +11,7 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from copy import copy
 from typing import Any, Final
 
@@ -25,6 +25,7 @@ from raftq.ids import Offset
 from raftq.wire.requests import Published
 
 _SHARED_MAX: Final = 256
+_LINGER_SECONDS: Final = 0.05
 _CAUSED_BY_ONE: Final = (InvalidArgument, MessageTooLarge, QueueFull, Throttled)
 
 _Begin = Callable[[], Transaction[Any]]
@@ -60,6 +61,8 @@ class Appender:
         self._clock = clock
         self._in_progress = 0
         self._open: dict[tuple[int, int], _Shared] = {}
+        self._latest: dict[tuple[int, int], asyncio.Task[None]] = {}
+        """For each partition, the last shared transaction, while it is in flight."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def append(self, append: Append, begin: _Begin) -> Receipts:
@@ -73,18 +76,33 @@ class Appender:
             shared = self._open.get(key)
             if shared is None or not shared.takes(append):
                 shared = self._open[key] = _Shared()
-                self._start(shared.members, begin, self._clock.monotonic())
+                self._start(self._commit_shared(key, shared, begin))
             return await shared.add(append)
         finally:
             self._in_progress -= 1
 
-    def _start(self, members: list[_Member], begin: _Begin, since: int) -> None:
-        task = asyncio.get_running_loop().create_task(self._commit(members, begin, since))
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    async def _commit_shared(self, key: tuple[int, int], shared: _Shared, begin: _Begin) -> None:
+        since, task = self._clock.monotonic(), asyncio.current_task()
+        assert task is not None
+        try:
+            if key in self._latest and self._open.get(key) is shared:
+                await asyncio.wait([self._latest[key]], timeout=_LINGER_SECONDS)
+        finally:
+            if self._open.get(key) is shared:
+                del self._open[key]
+        self._latest[key] = task
+        try:
+            await self._commit(shared.members, begin, since)
+        finally:
+            if self._latest.get(key) is task:
+                del self._latest[key]
+
     async def _commit(self, members: list[_Member], begin: _Begin, since: int) -> None:
-        self._open.clear()
         while members := [each for each in members if not each[1].done()]:
             no_retry = _CAUSED_BY_ONE if len(members) > 1 else ()
             spent_us = self._clock.monotonic() - since
@@ -93,7 +111,7 @@ class Appender:
             except Exception as error:
                 if isinstance(error, no_retry) and error.outcome == "not_applied":
                     for member in members:
-                        self._start([member], begin, since)
+                        self._start(self._commit([member], begin, since))
                     return
                 _fail(members, error)
             else:

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from raftq.errors import RaftqError
 from raftq.host.proposals.acks import APPLIED, Done, EarlyAcks, LogPosition, respond
 from raftq.host.proposals.coalesced import CoalescedProposals, too_late
-from raftq.host.proposals.predicted import Candidate, as_candidate
+from raftq.host.proposals.predicted import Candidate, as_candidate, ignore_reply
 from raftq.ids import NEVER, Index, Micros, Term
 from raftq.limits import (
     HOLD_BYTES,
@@ -90,10 +90,6 @@ class Proposal:
         """Bytes that it puts into an entry."""
         if rest:
             self.size += sum([len(header) + len(body) for header, body in rest])
-
-
-def _ignore_reply(_reply: object, _position: LogPosition | None) -> None:
-    """The callback for the commands in `Proposal.rest`."""
 
 
 class _Entry(NamedTuple):
@@ -268,7 +264,7 @@ class Proposals:
                 size += length
                 if rest:
                     batch += map(Command, verdict.rest, [body for _, body in rest])
-                    self._taken += [_ignore_reply] * len(rest)
+                    self._taken += [ignore_reply] * len(rest)
             elif isinstance(verdict, DuplicateOf):
                 self._join_original(done, verdict, position(verdict.index))
             else:

@@ -31,6 +31,10 @@ Prepare = Callable[[object, LogPosition], Sequence[Response]]
 """Given a predicted reply, returns the responses that are certain to follow from it; perhaps none."""
 
 
+def ignore_reply(_reply: object, _position: LogPosition | None) -> None:
+    """The callback for the commands in `Proposal.rest`."""
+
+
 class Preparing:
     """A proposer's callback that can also prepare its responses."""
 
@@ -40,7 +44,7 @@ class Preparing:
         self._done = done
         self.prepare = prepare
         self.is_urgent = is_urgent
-        """Whether it is worth a prediction by itself, as the last command of an entry."""
+        """Whether it is worth a prediction by itself, as the last proposal of an entry."""
 
     def __call__(self, reply: object, position: LogPosition | None) -> None:
         self._done(reply, position)
@@ -76,7 +80,10 @@ def as_candidate(
     """The entry, if it is short and ends with an urgent command or has coalesced ones."""
     if len(commands) > PREDICTED_COMMANDS_MAX:
         return None
-    if waiters and isinstance(last := waiters[-1], Preparing) and last.is_urgent:
+    last = waiters[-1] if waiters else None
+    if last is ignore_reply and len(commands) == 2:
+        last = waiters[0]
+    if isinstance(last, Preparing) and last.is_urgent:
         return Candidate(position, commands, None, waiters)  # The others must not delay it.
     return Candidate(position, commands, coalesced, waiters) if coalesced else None
 

@@ -36,12 +36,17 @@ _Delivery = tuple[int, int, str, int]
 """Queue, partition, subscription and id."""
 
 
+def committed(meta: Meta, command: Commit) -> Committed:
+    """The reply, which admission has made certain."""
+    return Committed(meta.index, tuple([stamp[:4] for stamp in command.stamps]))
+
+
 def commit(state: State, meta: Meta, command: Commit) -> Result[Committed]:
     """Apply an admitted COMMIT. Its publishes follow as separate commands."""
     by = command.by
     settled = ack(state, meta, Ack(by, command.items))
     assert settled.reply == Settled(()), f"{settled.reply} in a transaction that was admitted"
-    reply = Committed(meta.index, tuple([stamp[:4] for stamp in command.stamps]))
+    reply = committed(meta, command)
     session = state.sessions.get(by.session)
     if session is not None:
         state.touch(session)

@@ -37,7 +37,9 @@ class Conditions:
             return
         hashes = enumerate(column(body, batch, "key_hash") or (), read_stamp(stamp).base_offset)
         later = Later(index) if batch.flags & DEDUP else None
-        writes = {(queue, number, each): later or offset for offset, each in hashes if each}
+        writes: _Writes = {
+            (queue, number, each): later or offset for offset, each in hashes if each
+        }
         self._proposed.update(writes)
         self._in_flight.append((index, writes))
 

@@ -10,7 +10,9 @@ from raftq.batch import Header, read_header
 from raftq.batch.conditions import Condition, encode_conditions
 from raftq.errors import Conflict, CrossGroupTransaction
 from raftq.host import Group, LogPosition
+from raftq.host.proposals.predicted import Preparing
 from raftq.ids import GroupId
+from raftq.machine import Buffer
 from raftq.queue.commands import By
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.replies import Committed
@@ -20,7 +22,7 @@ from raftq.server.handlers.relay.commits import RelayedCommit, separated, was_ab
 from raftq.server.handlers.relay.sending import Relay, attached
 from raftq.server.handlers.standbys import check_in_service
 from raftq.server.handlers.transaction_use import TransactionUseReporter
-from raftq.server.routing.answering import answer_with
+from raftq.server.routing.answering import EarlyResponse, answer_with
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -103,8 +105,6 @@ class TransactionHandler:
         commit = encode_commit(by, items, [stamp for stamp, _ in publishes])
 
         def committed(reply: object, position: LogPosition) -> None:
-            assert isinstance(reply, Committed)
-            batches = tuple(map(transactions.Placed._make, reply.published))
             if not is_retry:
                 self._use.committed(decoded.acks, parts)
                 for header in headers:
@@ -113,8 +113,8 @@ class TransactionHandler:
                     )
                 for queue, partition, subscription, _, start, stop in items:
                     self._stats.counts.settled(queue, partition, subscription, stop - start)
-            answer = transactions.Committed(position.term, position.index, position.chain, batches)
-            request.answer(FrameKind.COMMITTED, *transactions.encode_committed(answer))
+            if not request.is_answered:  # Otherwise it had an early response.
+                request.answer(FrameKind.COMMITTED, *_response(reply, position))
 
         key, respond = (
             (group.group, decoded.session, decoded.number),
@@ -132,7 +132,8 @@ class TransactionHandler:
 
         self._proposed[key] = self._proposed.get(key, 0) + 1
         conditions = encode_conditions(decoded.conditions)
-        group.propose(commit, conditions, done, rest=publishes, reserve=not publishes)
+        waiter = Preparing(done, partial(_prepare, request), is_urgent=not items)
+        group.propose(commit, conditions, waiter, rest=publishes, reserve=not publishes)
 
     def _check_group(self, group: Group, header: Header | Condition) -> None:
         """Raises: CrossGroupTransaction. Admission refuses partitions that are moving."""
@@ -147,3 +148,16 @@ class TransactionHandler:
                 f"queue {header.queue} is in group {found}, but the transaction is in group "
                 f"{group.group}: create the queues with colocate_with"
             )
+
+
+def _response(reply: object, position: LogPosition) -> list[Buffer]:
+    assert isinstance(reply, Committed)
+    batches = tuple(map(transactions.Placed._make, reply.published))
+    answer = transactions.Committed(position.term, position.index, position.chain, batches)
+    return transactions.encode_committed(answer)
+
+
+def _prepare(request: Request, reply: object, position: LogPosition) -> list[EarlyResponse]:
+    if request.flush is None:
+        return []
+    return [EarlyResponse(request, FrameKind.COMMITTED, _response(reply, position))]
