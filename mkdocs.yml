@@ -82,6 +82,7 @@ nav:
       - Vocabulary: VOCABULARY.md
   - Behavior in detail:
       - Queue behavior: reference/queues.md
+      - Appends and trims: reference/appends.md
       - Worker behavior: reference/workers.md
       - Client behavior: reference/clients.md
       - The outbox example: reference/outbox.md
@@ -135,4 +136,6 @@ nav:
       - 0031 Whole subscriptions: decisions/0031-whole-subscriptions.md
       - 0032 Tunnels: decisions/0032-tunnels.md
       - 0033 Kept files: decisions/0033-kept-files.md
+      - 0035 Conditional appends: decisions/0035-conditional-appends.md
+      - 0036 The key index: decisions/0036-key-index.md
       - Differences from the Raft paper: decisions/raft-divergence.md

@@ -102,15 +102,15 @@ class BaseFederatedClient(
         call = self._sender.prepare(queue, bodies, keys, headers, {**options})
         return await self._sender.finish(call)
 
-    async def append(self, log: str, *_args: object, **_options: object) -> None:
+    async def append(self, /, log: str, *_args: object, **_options: object) -> None:
         """Raises InvalidArgument for any `_args` and `_options`: versions do not span clusters."""
         raise _needs_one_cluster("append to", log)
 
-    async def read_key(self, log: str, *_args: object, **_options: object) -> None:
+    async def read_key(self, /, log: str, *_args: object, **_options: object) -> None:
         """Raises InvalidArgument for any `_args` and `_options`: versions do not span clusters."""
         raise _needs_one_cluster("read a key of", log)
 
-    async def trim(self, log: str, *_args: object, **_options: object) -> None:
+    async def trim(self, /, log: str, *_args: object, **_options: object) -> None:
         """Raises InvalidArgument for any `_args` and `_options`: offsets do not span clusters."""
         raise _needs_one_cluster("trim", log)
 
