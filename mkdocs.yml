@@ -35,6 +35,7 @@ nav:
       - Schedule messages: guide/scheduled.md
       - Fair queues and delivery limits: guide/fair-queues.md
       - Process messages exactly once: guide/exactly-once.md
+      - Use raftq as a log: guide/log.md
       - Connect, fork and close: guide/clients.md
       - Users, permissions and encryption: guide/security.md
   - Integrate:
