@@ -122,6 +122,25 @@ def test_a_damaged_index_is_built_again(kind, restarts):
         run(world, check)
 
 
+def test_keys_are_read_while_no_run_can_be_written(monkeypatch):
+    with World("n1") as world:
+        disk, real = disk_of(world), disk_of(world).open
+
+        def full(path, *, create=False):
+            if create and "/keys-" in path:
+                raise OSError("no space left")
+            return real(path, create=create)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(disk, "open", full)
+            run(world, fill)
+            run(world, check)
+        assert not runs(disk)
+        world.run(2)
+        assert runs(disk)
+        run(world, check)
+
+
 def test_versions_survive_a_trim_moves_and_a_restore():
     repository = new_repository()
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
-from raftq.env import Disk
+from raftq.env import Disk, File
 
 ROW: Final = Struct(">QQ")
 PAGE_ROWS: Final = 255
@@ -65,6 +65,48 @@ class DamagedRun(Exception):
         self.run = run
 
 
+class _OpenRun:
+    def __init__(self, run: Run, source: File | bytes) -> None:
+        self._run, self._source = run, source
+
+    def close(self) -> None:
+        if not isinstance(self._source, bytes):
+            self._source.close()
+
+    def page(self, number: int) -> bytes:
+        """Its verified rows."""
+        source, position = self._source, number * PAGE_BYTES
+        if isinstance(source, bytes):
+            return source[position : position + PAGE_BYTES][:-_CHECKSUM_BYTES]
+        try:
+            data = source.read(position, PAGE_BYTES)
+        except OSError as error:
+            raise DamagedRun(self._run) from error
+        rows = data[:-_CHECKSUM_BYTES]
+        if data[-_CHECKSUM_BYTES:] != self._run.page_checksum(number, rows):
+            raise DamagedRun(self._run)
+        return rows
+
+    def seek(self, key_hash: int, offset: int) -> tuple[int, bytes]:
+        """The number and rows of a page in or next to which this row belongs.
+
+        Hashes are uniform, so interpolation takes about two reads. Bisection bounds the other cases.
+        """
+        low, high, low_hash, high_hash, guesses = 0, self._run.pages, 0, 1 << 64, _GUESSES
+        while True:
+            number, guesses = (low + high) // 2, guesses - 1
+            if guesses >= 0:
+                number = low + (high - low) * (key_hash - low_hash) // (high_hash - low_hash + 1)
+            page = self.page(number)
+            first, last = ROW.unpack_from(page), ROW.unpack(page[-ROW.size :])
+            if (key_hash, offset) < first and number > low:
+                high, high_hash = number, first[0]
+            elif (key_hash, offset) > last and number + 1 < high:
+                low, low_hash = number + 1, last[0]
+            else:
+                return number, page
+
+
 class RunFiles:
     """The runs in a replica's directory. No file stays open. Reads raise DamagedRun or OSError."""
 
@@ -97,48 +139,17 @@ class RunFiles:
         except OSError:
             return  # If it exists, the next start removes it.
 
-    def _pages(self, run: Run, first: int, count: int = 1) -> bytes:
-        """The verified rows of up to `count` pages."""
-        position, length = first * PAGE_BYTES, count * PAGE_BYTES
-        data = self._unwritten.get(run, b"")[position : position + length]
-        data, found = data or self._read(run, position, length), []
-        for at, number in enumerate(range(first, min(first + count, run.pages))):
-            page = data[at * PAGE_BYTES : (at + 1) * PAGE_BYTES]
-            found.append(page[:-_CHECKSUM_BYTES])
-            if page[-_CHECKSUM_BYTES:] != run.page_checksum(number, found[-1]):
-                raise DamagedRun(run)
-        return b"".join(found)
-
-    def _read(self, run: Run, position: int, length: int) -> bytes:
+    def _open(self, run: Run) -> "closing[_OpenRun]":
         try:
-            file = self.disk.open(self.path(run))
+            return closing(
+                _OpenRun(run, self._unwritten.get(run) or self.disk.open(self.path(run)))
+            )
         except FileNotFoundError as error:
             raise DamagedRun(run) from error
-        try:
-            return file.read(position, length)
-        except OSError as error:
-            raise DamagedRun(run) from error
-        finally:
-            file.close()
 
-    def _seek(self, run: Run, key_hash: int, offset: int) -> tuple[int, bytes]:
-        """The number and rows of a page in or next to which this row belongs.
-
-        Hashes are uniform, so interpolation takes about two reads. Bisection bounds the other cases.
-        """
-        low, high, low_hash, high_hash, guesses = 0, run.pages, 0, 1 << 64, _GUESSES
-        while True:
-            number, guesses = (low + high) // 2, guesses - 1
-            if guesses >= 0:
-                number = low + (high - low) * (key_hash - low_hash) // (high_hash - low_hash + 1)
-            page = self._pages(run, number)
-            first, last = ROW.unpack_from(page), ROW.unpack(page[-ROW.size :])
-            if (key_hash, offset) < first and number > low:
-                high, high_hash = number, first[0]
-            elif (key_hash, offset) > last and number + 1 < high:
-                low, low_hash = number + 1, last[0]
-            else:
-                return number, page
+    def _pages(self, run: Run, first: int, count: int = 1) -> bytes:
+        with self._open(run) as opened:
+            return b"".join(map(opened.page, range(first, min(first + count, run.pages))))
 
     def offsets(
         self, run: Run, key_hash: int, start: int, stop: int, *, reverse: bool
@@ -146,7 +157,8 @@ class RunFiles:
         """Those of the hash in [start, stop)."""
         if not run.rows:
             return
-        number, page = self._seek(run, key_hash, stop if reverse else start)
+        with self._open(run) as opened:
+            number, page = opened.seek(key_hash, stop if reverse else start)
         step = -1 if reverse else 1
         while True:
             low, high = (_position(page, ROW.pack(key_hash, each)) for each in (start, stop))
