@@ -8,13 +8,13 @@ from raftq.batch import Batch, key_hash
 from raftq.client.compat import older_nodes
 from raftq.client.message import AnyMessage, Source, Target, messages_of
 from raftq.client.options import OFFSET_MAX, shown
-from raftq.client.producing.many import check_extras
 from raftq.client.reading.partition import Unpacking
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound
 from raftq.ids import Micros, Offset, Partition, SessionId
+from raftq.limits import MAX_KEY_BYTES
 from raftq.placement.partitioner import partition_for
 from raftq.wire import operations as ops
 from raftq.wire.reading import StoredBatch
@@ -45,9 +45,8 @@ class KeyRead(Generic[AnyMessage]):
     unpacking: Unpacking[AnyMessage]
 
     def __post_init__(self) -> None:
-        check_extras([self.key], None)
-        if not self.key:
-            raise InvalidArgument("messages without a key are not indexed; give a key")
+        if not isinstance(self.key, bytes) or not 0 < len(self.key) <= MAX_KEY_BYTES:
+            raise InvalidArgument(f"key must be 1 to {MAX_KEY_BYTES} bytes, not {shown(self.key)}")
         for name, value, low in ("after", self.after, -1), ("limit", self.limit, 0):
             if value is not None and not (type(value) is int and low <= value < 1 << 64):
                 raise InvalidArgument(
