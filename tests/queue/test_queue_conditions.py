@@ -17,7 +17,7 @@ STAMP = encode_stamp(QUEUE, 0, 0, 1)
 def test_a_send_in_flight_affects_only_its_own_key(ids):
     world = World(configure=False)
     world.apply(encode_activate_level(5))
-    world.configure(retain="log", index_keys=True)
+    world.configure(retain="log", index_keys=True, dedup_window=60)
     client = Client(world)
     admission, index = world.machine.admission(), world.index + 1
 

@@ -12,6 +12,7 @@ Rules:
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from copy import copy
 from typing import Any, Final
 
@@ -91,7 +92,9 @@ class Appender:
         assert task is not None
         try:
             if key in self._latest and self._open.get(key) is shared:
-                await asyncio.wait([self._latest[key]], timeout=_LINGER_SECONDS)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_LINGER_SECONDS):
+                        await asyncio.shield(self._latest[key])
         finally:
             if self._open.get(key) is shared:
                 del self._open[key]
