@@ -97,6 +97,7 @@ CASES: Final = {
     "publishers-64": Case(Work(_SMALL, 64, in_flight=1), publish),
     "callers-64": Case(Work(_SMALL, 1, in_flight=64, one_by_one=True), publish),
     **{f"appends-{n}": Case(Work(_SMALL, n, in_flight=1), logs.appends) for n in (1, 64)},
+    "append-callers-64": Case(Work(_SMALL, 1, in_flight=64, one_by_one=True), logs.appends),
     "drain": Case(Work(_SMALL, 1), partial(drain, 1)),
     "drain-4": Case(Work(_SMALL, 1), partial(drain, 4)),
     **{f"blocking-{n}": Case(Work(_SMALL, 1), partial(blocking, n)) for n in (1, 10, 1_000)},

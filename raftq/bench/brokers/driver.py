@@ -179,8 +179,8 @@ class Driver(ABC):
         """As `prepare`, with one log that has a version for each key."""
         raise NotMeasured(_NO_LOGS)
 
-    async def appender(self, _message_bytes: int, _key: str) -> PublisherLink:
-        """Connect the only writer of a new key. Each message expects the version of the last one."""
+    async def appender(self, _message_bytes: int, _prefix: str) -> PublisherLink:
+        """Connect the only writer of keys with that prefix. Each message expects its key's version."""
         raise NotMeasured(_NO_LOGS)
 
     async def shared_consumer(self) -> ConsumerLink:

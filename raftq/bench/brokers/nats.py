@@ -129,8 +129,8 @@ class Nats(ProcessDriver):
         await self.prepare(0)
         self._leaders = [_leader(await self._create(0, subjects=[f"{queue_name(0)}.*"]))]
 
-    async def appender(self, message_bytes: int, key: str) -> NatsAppender:
-        link = NatsAppender(f"{queue_name(0)}.{key}", message_bytes, batched=False)
+    async def appender(self, message_bytes: int, prefix: str) -> NatsAppender:
+        link = NatsAppender(f"{queue_name(0)}.{prefix}", message_bytes)
         return await self._connect(self._leaders[0], link)
 
     async def consume(self) -> NatsConsumer:

@@ -5,6 +5,7 @@ batch publishing.
 """
 
 import asyncio
+import itertools
 import json
 from collections import deque
 from collections.abc import Awaitable, Sequence
@@ -138,18 +139,23 @@ class NatsPublisher(NatsLink):
 
 
 class NatsAppender(NatsPublisher):
-    """Publishes to one subject, one message at a time, and expects the subject's last sequence."""
+    """Each message in flight has a subject of its own, and expects that subject's last sequence."""
 
-    _sequence = 0
+    def __init__(self, prefix: str, message_bytes: int) -> None:
+        super().__init__(prefix, message_bytes, batched=False)
+        self._new_subjects = (f"{prefix}-{number}" for number in itertools.count())
+        self._idle: dict[str, int] = {}
 
     def send(self, bodies: Sequence[bytes]) -> None:
-        (body,) = bodies
-        headers = {"Nats-Expected-Last-Subject-Sequence": str(self._sequence)}
-        self._outbox.append((self._stream, body, f"{self._inbox}.ack", headers))
+        for body in bodies:
+            subject, last = self._idle.popitem() if self._idle else (next(self._new_subjects), 0)
+            headers = {"Nats-Expected-Last-Subject-Sequence": str(last)}
+            self._outbox.append((subject, body, f"{self._inbox}.{subject}", headers))
         self._has_output.set()
 
     async def _on_message(self, message: Any) -> None:
-        self._sequence = json.loads(message.data or b"{}").get("seq", 0)
+        subject = message.subject.removeprefix(f"{self._inbox}.")
+        self._idle[subject] = json.loads(message.data or b"{}").get("seq", 0)
         await super()._on_message(message)
 
 

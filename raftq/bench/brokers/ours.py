@@ -1,6 +1,7 @@
 """raftq, driven through its public client."""
 
 import asyncio
+import itertools
 import math
 import secrets
 import time
@@ -121,18 +122,19 @@ class RaftqPublisher(RaftqLink):
 
 
 class RaftqAppender(RaftqPublisher):
-    """Appends to one key, one message at a time."""
+    """Each append in flight has a key of its own."""
 
-    def __init__(self, client: AsyncClient, message_bytes: int, key: bytes) -> None:
+    def __init__(self, client: AsyncClient, message_bytes: int, prefix: str) -> None:
         super().__init__(client, queue_name(0), message_bytes)
-        self._key = key
-        self._version: int | None = None
+        self._new_keys = (f"{prefix}-{number}".encode() for number in itertools.count())
+        self._idle: dict[bytes, int] = {}
 
     async def _send_one(self, body: bytes) -> None:
+        key, version = self._idle.popitem() if self._idle else (next(self._new_keys), None)
         receipts = await self._client.append(
-            self._queue, [body], keys=self._key, expected_versions={self._key: self._version}
+            self._queue, [body], keys=key, expected_versions={key: version}
         )
-        self._version = receipts[0].offset
+        self._idle[key] = receipts[0].offset
 
 
 class RaftqConsumer(RaftqLink):
@@ -263,8 +265,8 @@ class Raftq(Driver):
         async with self.client() as client:
             await client.create_queue(queue_name(0), partitions=1, retain="log", index_keys=True)
 
-    async def appender(self, message_bytes: int, key: str) -> PublisherLink:
-        return RaftqAppender(await self.client().connect(), message_bytes, key.encode())
+    async def appender(self, message_bytes: int, prefix: str) -> PublisherLink:
+        return RaftqAppender(await self.client().connect(), message_bytes, prefix)
 
     async def consume(self) -> RaftqConsumer:
         return RaftqConsumer(await self.client().connect(), queue_name(0))

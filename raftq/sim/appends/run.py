@@ -109,9 +109,9 @@ class _Run:
             tuning=tuning_of(seed, small_budgets=has_small_budgets(seed)),
             setup=draw_setup(seed, levels.PARTITION_MOVES),
         )
+        self._history = LogHistory()
         cluster.monitor.has_queue_models = False
         cluster.monitor.on_commit = lambda *entry: self._history.committed(self._records(*entry))
-        self._history = LogHistory()
         self._writers = Writers(self._history, generator(seed, "writers"))
         self._nemesis = Nemesis(loop, cluster, generator(seed, "nemesis"))
         self._driver = ScenarioDriver(cluster, generator(seed, "stage"))
