@@ -35,6 +35,7 @@ nav:
       - Schedule messages: guide/scheduled.md
       - Fair queues and delivery limits: guide/fair-queues.md
       - Process messages exactly once: guide/exactly-once.md
+      - Use raftq as a log: guide/log.md
       - Connect, fork and close: guide/clients.md
       - Users, permissions and encryption: guide/security.md
   - Integrate:
@@ -83,6 +84,7 @@ nav:
       - Vocabulary: VOCABULARY.md
   - Behavior in detail:
       - Queue behavior: reference/queues.md
+      - Appends and trims: reference/appends.md
       - Worker behavior: reference/workers.md
       - Client behavior: reference/clients.md
       - The outbox example: reference/outbox.md
@@ -137,4 +139,6 @@ nav:
       - 0032 Tunnels: decisions/0032-tunnels.md
       - 0033 Kept files: decisions/0033-kept-files.md
       - 0034 Audits by interval: decisions/0034-audits-by-interval.md
+      - 0035 Conditional appends: decisions/0035-conditional-appends.md
+      - 0036 The key index: decisions/0036-key-index.md
       - Differences from the Raft paper: decisions/raft-divergence.md

@@ -143,6 +143,7 @@ class QueueOptions(TypedDict, total=False):
     delivery_rate_per_key: Rate | None
     delivery_burst: int | None
     delivery_burst_per_key: int | None
+    index_keys: bool
     labels: dict[str, str]
 
 
@@ -390,6 +391,12 @@ def _dedup(dedup_id: object) -> bytes | None:
     if dedup_id is not None and (not isinstance(dedup_id, bytes) or not dedup_id):
         raise InvalidArgument(f"dedup_id must be non-empty text or bytes, not {dedup_id!r:.100}")
     return dedup_id
+
+
+def check_number(value: object, name: str) -> None:
+    """Raises: InvalidArgument."""
+    if type(value) is not int or not 0 <= value < 1 << 63:
+        raise InvalidArgument(f"{name} must be an integer from 0 to 2**63 - 1, not {value!r:.100}")
 
 
 def each_key(keys: object, count: int) -> list[bytes | None] | None:

@@ -102,6 +102,18 @@ class BaseFederatedClient(
         call = self._sender.prepare(queue, bodies, keys, headers, {**options})
         return await self._sender.finish(call)
 
+    async def append(self, /, log: str, *_args: object, **_options: object) -> None:
+        """Raises InvalidArgument for any `_args` and `_options`: versions do not span clusters."""
+        raise _needs_one_cluster("append to", log)
+
+    async def read_key(self, /, log: str, *_args: object, **_options: object) -> None:
+        """Raises InvalidArgument for any `_args` and `_options`: versions do not span clusters."""
+        raise _needs_one_cluster("read a key of", log)
+
+    async def trim(self, /, log: str, *_args: object, **_options: object) -> None:
+        """Raises InvalidArgument for any `_args` and `_options`: offsets do not span clusters."""
+        raise _needs_one_cluster("trim", log)
+
     def producer(
         self,
         queue: str,
@@ -381,3 +393,10 @@ class AsyncFederatedClient(BaseFederatedClient[FederatedMessage]):
         **options: Unpack[ClientOptions],
     ) -> None:
         super().__init__(url, FederatedMessage, cluster_options=cluster_options, **options)
+
+
+def _needs_one_cluster(action: str, log: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"a federated client cannot {action} {log!r}, because offsets do not span clusters; connect "
+        "a client to the member that has the log"
+    )

@@ -5,6 +5,7 @@ batch publishing.
 """
 
 import asyncio
+import itertools
 import json
 from collections import deque
 from collections.abc import Awaitable, Sequence
@@ -37,8 +38,8 @@ class NatsLink(NodeLink):
     def __init__(self) -> None:
         super().__init__()
         self._client = library("nats.aio.client").Client()
-        self._outbox: deque[tuple[str, bytes, str]] = deque()
-        """Subject, body and reply subject."""
+        self._outbox: deque[tuple[Any, ...]] = deque()
+        """Subject, body, reply subject, and optionally headers."""
         self._has_output = asyncio.Event()
         self._inbox: str = self._client.new_inbox()
 
@@ -135,6 +136,27 @@ class NatsPublisher(NatsLink):
                 # The load has stopped. Only the end of the batch acknowledges its last messages.
                 self._is_ended = True
                 self._add(1, b"", _END)
+
+
+class NatsAppender(NatsPublisher):
+    """Each message in flight has a subject of its own, and expects that subject's last sequence."""
+
+    def __init__(self, prefix: str, message_bytes: int) -> None:
+        super().__init__(prefix, message_bytes, batched=False)
+        self._new_subjects = (f"{prefix}-{number}" for number in itertools.count())
+        self._idle: dict[str, int] = {}
+
+    def send(self, bodies: Sequence[bytes]) -> None:
+        for body in bodies:
+            subject, last = self._idle.popitem() if self._idle else (next(self._new_subjects), 0)
+            headers = {"Nats-Expected-Last-Subject-Sequence": str(last)}
+            self._outbox.append((subject, body, f"{self._inbox}.{subject}", headers))
+        self._has_output.set()
+
+    async def _on_message(self, message: Any) -> None:
+        subject = message.subject.removeprefix(f"{self._inbox}.")
+        self._idle[subject] = json.loads(message.data or b"{}").get("seq", 0)
+        await super()._on_message(message)
 
 
 class NatsConsumer(NatsLink):

@@ -1,11 +1,12 @@
 """raftq, driven through its public client."""
 
 import asyncio
+import itertools
 import math
 import secrets
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -84,6 +85,9 @@ class RaftqPublisher(RaftqLink):
         self._unbatched: deque[bytes] = deque()
         """Messages for single sends that no task has taken yet."""
 
+    def _send_one(self, body: bytes) -> Awaitable[object]:
+        return self._client.send(self._queue, body)
+
     def publish(self, count: int) -> None:
         self._wanted += count
         for _ in range(math.ceil(self._wanted / len(self._bodies)) - self._available):
@@ -95,7 +99,7 @@ class RaftqPublisher(RaftqLink):
         while count := min(self._wanted, len(self._bodies)):
             self._wanted -= count
             if count == 1:
-                await self._client.send(self._queue, self._bodies[0])
+                await self._send_one(self._bodies[0])
             else:
                 await self._client.send_many(self._queue, self._bodies[:count])
             self._available += 1
@@ -111,10 +115,26 @@ class RaftqPublisher(RaftqLink):
     async def _send(self) -> None:
         self._available -= 1
         while self._unbatched:
-            await self._client.send(self._queue, self._unbatched.popleft())
+            await self._send_one(self._unbatched.popleft())
             self._available += 1
             self.acknowledged(1)
             self._available -= 1
+
+
+class RaftqAppender(RaftqPublisher):
+    """Each append in flight has a key of its own."""
+
+    def __init__(self, client: AsyncClient, message_bytes: int, prefix: str) -> None:
+        super().__init__(client, queue_name(0), message_bytes)
+        self._new_keys = (f"{prefix}-{number}".encode() for number in itertools.count())
+        self._idle: dict[bytes, int] = {}
+
+    async def _send_one(self, body: bytes) -> None:
+        key, version = self._idle.popitem() if self._idle else (next(self._new_keys), None)
+        receipts = await self._client.append(
+            self._queue, [body], keys=key, expected_versions={key: version}
+        )
+        self._idle[key] = receipts[0].offset
 
 
 class RaftqConsumer(RaftqLink):
@@ -239,6 +259,14 @@ class Raftq(Driver):
     async def connect(self, message_bytes: int, queue: int = 0) -> PublisherLink:
         client = await self.client().connect()
         return RaftqPublisher(client, queue_name(queue), message_bytes)
+
+    async def prepare_log(self) -> None:
+        await self.prepare(0)
+        async with self.client() as client:
+            await client.create_queue(queue_name(0), partitions=1, retain="log", index_keys=True)
+
+    async def appender(self, message_bytes: int, prefix: str) -> PublisherLink:
+        return RaftqAppender(await self.client().connect(), message_bytes, prefix)
 
     async def consume(self) -> RaftqConsumer:
         return RaftqConsumer(await self.client().connect(), queue_name(0))

@@ -1,14 +1,18 @@
 """Handles COMMIT: a transaction is one proposal, whose commands enter one entry or none.
 
 This handler checks that every batch belongs to the requested group; admission checks the rest.
+A conflict enters no log, so it is reported only once a quorum has confirmed that this node still leads.
 """
 
 from functools import partial
 
 from raftq.batch import Header, read_header
-from raftq.errors import CrossGroupTransaction
+from raftq.batch.conditions import Condition, encode_conditions
+from raftq.errors import Conflict, CrossGroupTransaction
 from raftq.host import Group, LogPosition
+from raftq.host.proposals.predicted import Preparing
 from raftq.ids import GroupId
+from raftq.machine import Buffer
 from raftq.queue.commands import By
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.replies import Committed
@@ -18,7 +22,7 @@ from raftq.server.handlers.relay.commits import RelayedCommit, separated, was_ab
 from raftq.server.handlers.relay.sending import Relay, attached
 from raftq.server.handlers.standbys import check_in_service
 from raftq.server.handlers.transaction_use import TransactionUseReporter
-from raftq.server.routing.answering import answer_with
+from raftq.server.routing.answering import EarlyResponse, answer_with
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
@@ -46,22 +50,23 @@ class TransactionHandler:
         decoded = transactions.decode_commit(request.body)
         group_id = self._router.queue_group(decoded.group)
         headers = [read_header(data) for data in decoded.batches]
+        parts: list[Header | Condition] = [*headers, *decoded.conditions]
         # Check before forwarding: only the leader of group 0 can confirm that a queue is missing.
-        for header in headers:
-            group_of(self._context, header)
+        for part in parts:
+            group_of(self._context, part)
         group = self._router.leading(group_id)
         if group is None:
             self._router.forward(request, group_id)
             return
         homes, machine = self._context.metadata.homes, machine_of(group)
         has_moved = bool(homes) and (
-            any(each.queue in homes for each in headers)
+            any(each.queue in homes for each in parts)
             or any(each.queue in homes for each in decoded.acks)
         )
         if not (has_moved or machine.has_moves):
             self._commit(group, request, decoded, headers)
             return
-        published = [(header.queue, header.partition) for header in headers]
+        published = [(each.queue, each.partition) for each in parts]
         relayed = RelayedCommit(self._relay, group, request, decoded, published)
 
         def commit_here() -> bool:
@@ -85,8 +90,9 @@ class TransactionHandler:
         is_retry = machine.knows_number(decoded.session, decoded.number)
         if is_retry and was_aborted(machine, decoded):
             raise separated(decoded)
-        for header in () if is_retry else headers:
-            self._check_group(group, header)
+        parts: list[Header | Condition] = [*headers, *decoded.conditions]
+        for part in () if is_retry else parts:
+            self._check_group(group, part)
         publishes = [
             command_of(self._context, *each) for each in zip(decoded.batches, headers, strict=True)
         ]
@@ -99,18 +105,16 @@ class TransactionHandler:
         commit = encode_commit(by, items, [stamp for stamp, _ in publishes])
 
         def committed(reply: object, position: LogPosition) -> None:
-            assert isinstance(reply, Committed)
-            batches = tuple(map(transactions.Placed._make, reply.published))
             if not is_retry:
-                self._use.committed(decoded.acks, headers)
+                self._use.committed(decoded.acks, parts)
                 for header in headers:
                     self._stats.published(
                         header.queue, header.partition, header.count, header.payload_bytes
                     )
                 for queue, partition, subscription, _, start, stop in items:
                     self._stats.counts.settled(queue, partition, subscription, stop - start)
-            answer = transactions.Committed(position.term, position.index, position.chain, batches)
-            request.answer(FrameKind.COMMITTED, *transactions.encode_committed(answer))
+            if not request.is_answered:  # Otherwise it had an early response.
+                request.answer(FrameKind.COMMITTED, *_response(reply, position))
 
         key, respond = (
             (group.group, decoded.session, decoded.number),
@@ -121,12 +125,17 @@ class TransactionHandler:
             self._proposed[key] -= 1
             if not self._proposed[key]:
                 del self._proposed[key]
-            respond(reply, position)
+            if isinstance(reply, Conflict):
+                group.read(lambda error, _: respond(error or reply, None))
+            else:
+                respond(reply, position)
 
         self._proposed[key] = self._proposed.get(key, 0) + 1
-        group.propose(commit, b"", done, rest=publishes, reserve=not publishes)
+        conditions = encode_conditions(decoded.conditions)
+        waiter = Preparing(done, partial(_prepare, request), is_urgent=not items)
+        group.propose(commit, conditions, waiter, rest=publishes, reserve=not publishes)
 
-    def _check_group(self, group: Group, header: Header) -> None:
+    def _check_group(self, group: Group, header: Header | Condition) -> None:
         """Raises: CrossGroupTransaction. Admission refuses partitions that are moving."""
         found, machine = group_of(self._context, header), machine_of(group)
         key = (header.queue, header.partition)
@@ -139,3 +148,16 @@ class TransactionHandler:
                 f"queue {header.queue} is in group {found}, but the transaction is in group "
                 f"{group.group}: create the queues with colocate_with"
             )
+
+
+def _response(reply: object, position: LogPosition) -> list[Buffer]:
+    assert isinstance(reply, Committed)
+    batches = tuple(map(transactions.Placed._make, reply.published))
+    answer = transactions.Committed(position.term, position.index, position.chain, batches)
+    return transactions.encode_committed(answer)
+
+
+def _prepare(request: Request, reply: object, position: LogPosition) -> list[EarlyResponse]:
+    if request.flush is None:
+        return []
+    return [EarlyResponse(request, FrameKind.COMMITTED, _response(reply, position))]

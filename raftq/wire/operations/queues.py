@@ -81,6 +81,7 @@ class StoredConfig(TypedDict, total=False):
     delivery_rate_per_key: int | str
     delivery_burst: int
     delivery_burst_per_key: int
+    index_keys: bool
 
 
 PartitionRoute = TypedDict(
@@ -436,6 +437,17 @@ PURGE_DEAD = Operation(
 """Discards the dead letters of a subscription. `call` is as in `purge_queue`."""
 
 
+class Trim(QueueRequest):
+    partition: PartitionNumber
+    before: int
+    force: bool
+
+
+TRIM = Operation("trim", Trim, Empty, "manage", "partition leader", linearizable=True)
+"""Deletes a log's messages below `before`. Without `force`, it fails with QueueNotEmpty if a cursor, a
+subscription or a mirror needs one."""
+
+
 class SelectLetters(OfSubscription, total=False):
     reason: Annotated[str, Field(high=MAX_REASON_BYTES)] | None
     partition: PartitionNumber | None
@@ -505,6 +517,34 @@ CANCEL = Operation("cancel", Cancel, Cancelled, "send", "all group leaders")
 class KnownQueue(QueueRequest, total=False):
     id: Annotated[QueueId, Field(low=1, high=U32_MAX)] | None
     partitions: U32 | None
+
+
+class ReadKey(KnownQueue):
+    partition: PartitionNumber
+    key_hash: int
+    start: int
+    stop: int
+    limit: int
+    reverse: bool
+
+
+KeyBatch = Annotated[tuple[int, int, bytes, list[int]], "base_offset, log_time, batch, offsets"]
+
+
+class KeyPage(TypedDict):
+    version: int | None
+    first: int
+    batches: list[KeyBatch]
+    last: int | None
+
+
+READ_KEY = Operation(
+    "read_key", ReadKey, KeyPage, "receive", "partition leader", needs=levels.KEY_INDEX
+)
+"""A linearizable read of up to `limit` retained messages with this `key_hash` in [`start`, `stop`), without
+duplicates. Take the `offsets` of each batch, and compare their keys, because hashes can collide.
+`version` is the hash's last offset, and `first` the partition's first retained one. Unless `last` is
+null, more may follow beyond that offset. Keep `stop` at most the first page's `version` + 1."""
 
 
 class FindOffsets(KnownQueue):
