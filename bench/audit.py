@@ -101,7 +101,8 @@ def measure(directory: Path, checkout: Path, options: list[str]) -> dict[str, An
     command = [sys.executable, "-m", "raftq", "audit", str(directory), "--json", "--allow-partial"]
     command += ["--ledger", str(directory / "ledger"), *options]
     kinds = "driver", "jvm", "workers"
-    used, peaks = {}, dict.fromkeys(kinds, 0)
+    used: dict[str, tuple[str, float]] = {}
+    peaks = dict.fromkeys(kinds, 0)
     with tempfile.TemporaryFile() as output:
         child = subprocess.Popen(command, cwd=checkout, stdout=output, start_new_session=True)
         while child.poll() is None:

@@ -218,8 +218,7 @@ class _PublishTimes:
         at = bisect_right(offsets, start)
         while start < end:
             stop = min(offsets[at], end) if at < len(offsets) else end
-            # `_replace` takes three times as long.
-            yield LogEvent(
-                *event[:3], start, stop - start, *event[5:12], times[at - 1] or None, event[13]
+            yield event._replace(
+                offset=start, count=stop - start, published_at=times[at - 1] or None
             )
             start, at = stop, at + 1

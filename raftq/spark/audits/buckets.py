@@ -109,7 +109,9 @@ def send_ledgers(
     Raises: InvalidArgument.
     """
     splits = ledgers.splits if ledgers else []
-    results = shuffle.map([*beside, *(partial(_try_rows, each) for each in splits)])
+    work = list(beside)
+    work += [partial(_try_rows, each) for each in splits]
+    results = shuffle.map(work)
     for split, survey in zip(splits, results[len(beside) :], strict=True):
         assert ledgers is not None
         # Only the driver may have the file, and only it can number the line of an error.

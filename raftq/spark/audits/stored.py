@@ -6,7 +6,7 @@ of an interval and then to the summaries, so a boundary hides nothing.
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -73,7 +73,7 @@ class StoredSummary:
 
     @classmethod
     def from_plain(cls, values: dict[str, Any]) -> "StoredSummary":
-        return cls(**values | {"tally": Tally.from_plain(values["tally"])})
+        return replace(cls(**values), tally=Tally.from_plain(values["tally"]))
 
 
 class StoredCheck:
