@@ -1,5 +1,6 @@
 """The batch and entry indexes agree with a plain list, however they came to what they hold."""
 
+import gc
 import random
 import tracemalloc
 from collections import Counter
@@ -206,6 +207,7 @@ def test_a_batch_in_a_patch_takes_about_twenty_bytes():
     heads = [(entry.vectors[0], 1_000 * at) for at, entry in model.entries.items()]
     tracemalloc.start()
     index.patch(PATCH, heads, [])
+    gc.collect()  # Empties Python's free lists.
     used, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert used < 25 * 4_000
