@@ -28,6 +28,7 @@ Progress = Callable[[str, int, int | None], None]
 DEFAULT_MASTER: Final = "local[*,3]"
 """Every core, and three attempts for each task."""
 
+_CONNECT_SLOTS: Final = 16
 _FAILURE: Final = re.compile(r"^\S*TaskFailed: (\d+) (.*)$", re.MULTILINE)
 
 
@@ -43,7 +44,9 @@ class Tasks:
 
     @property
     def slots(self) -> int:
-        """How many tasks run at the same time."""
+        """How many tasks run at the same time. Spark Connect does not tell, so there it is a guess."""
+        if self.spark is not None and not hasattr(self.spark, "sparkContext"):
+            return _CONNECT_SLOTS
         return int(self.spark.sparkContext.defaultParallelism) if self.spark else 1
 
     def map(self, task: Task[Item, Result], items: Sequence[Item]) -> list[Result]:

@@ -12,6 +12,7 @@ from raftq.spark.pipeline.live import SCHEMA
 from raftq.spark.pipeline.mirror_audit import audit_mirror
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.source import RaftqDataSource
+from raftq.spark.tasks import Tasks
 from raftq.spark.usage import usage
 
 
@@ -27,6 +28,10 @@ def test_spark_connect(job, paths, where, tmp_path):
     with pytest.raises(InvalidArgument, match="through Spark Connect, which has no RDD API"):
         job(*[tmp_path / "new"] * paths, **where)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_an_audit_can_plan_its_tasks_through_spark_connect():
+    assert Tasks(ConnectSession()).slots > 1
 
 
 @pytest.mark.parametrize("version", [(4, 0), (4, 1)])
