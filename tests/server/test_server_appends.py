@@ -181,3 +181,37 @@ async def test_a_trim_stops_at_readers_and_keeps_versions(client, log, monkeypat
     await client.trim(log, before=6, force=True)
     await client.append(log, [b"6"], expected_offset=6, expected_versions={b"k": 0})
     assert await stored(client, log) == [b"6"]
+
+
+@with_log(ordering="key")
+async def test_a_pause_is_no_use_of_the_default_subscription(client, log, monkeypatch):
+    await client.append(log, [b"1", b"2"], keys=b"k")
+    for paused in (True, False):
+        await client.update_queue(log, paused=paused)
+    await client.trim(log, before=1)
+    await client.nack(await client.receive(log), delay=0, count=False)
+    with pytest.raises(raftq.QueueNotEmpty):
+        await client.trim(log, before=2)
+
+
+@with_log()
+async def test_a_trim_stops_at_a_subscription_that_only_rejected(client, log, monkeypatch):
+    await client.create_queue("rejected")
+    await client.update_queue(log, dead_letter_queue="rejected")
+    await client.append(log, [b"1", b"2"])
+    await client.nack(await client.receive(log), reject=True)
+    assert await client.receive("rejected", wait=10)
+    await asyncio.sleep(1)
+    with pytest.raises(raftq.QueueNotEmpty):
+        await client.trim(log, before=2)
+
+
+@with_log(max_message_bytes=100)
+async def test_an_append_sees_a_limit_that_another_client_raised(client, log, monkeypatch):
+    with pytest.raises(raftq.MessageTooLarge):
+        await client.append(log, [bytes(200)])
+    outdated = client._router.known(log)
+    await client.update_queue(log, max_message_bytes=200)
+    await client.append(log, [b"1"])
+    client._router._queues[log] = outdated
+    await client.append(log, [bytes(200)])

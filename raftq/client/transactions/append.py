@@ -10,7 +10,7 @@ from raftq.client.producing.many import as_bytes, check_extras
 from raftq.client.producing.producer import too_large_error
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.errors import Conflict, InvalidArgument
+from raftq.errors import AccessDenied, Conflict, InvalidArgument, MessageTooLarge
 from raftq.ids import Partition
 from raftq.limits import MAX_KEY_BYTES
 from raftq.placement.partitioner import partition_for
@@ -85,17 +85,20 @@ async def prepare_append(
         check_number(expected_offset, "expected_offset")
     versions = {} if expected_versions is None else _checked_versions(expected_versions)
 
-    queue = await router.queue(log, seconds)
+    def to(queue: QueueInfo) -> Append:
+        number = _partition(queue, partition, own_keys, versions)
+        seal = router.keyring.sealer(log, is_encrypted=queue.is_encrypted)
+        sealed = own if seal is None else list(map(seal, own))
+        if sealed and (longest := max(map(len, sealed))) > queue.max_message_bytes:
+            raise too_large_error(log, longest, queue.max_message_bytes)
+        return Append(queue, number, sealed, own_keys, own_headers, expected_offset, versions)
+
+    cached = await router.queue(log, seconds)
     try:
-        number = _partition(queue, partition, own_keys, versions)
-    except InvalidArgument:  # The queue may have grown, or been created again.
-        queue = await router.recent_queue(log, seconds)
-        number = _partition(queue, partition, own_keys, versions)
-    if (seal := router.keyring.sealer(log, is_encrypted=queue.is_encrypted)) is not None:
-        own = list(map(seal, own))
-    if own and (longest := max(map(len, own))) > queue.max_message_bytes:
-        raise too_large_error(log, longest, queue.max_message_bytes)
-    return Append(queue, number, own, own_keys, own_headers, expected_offset, versions)
+        return to(cached)
+    except (AccessDenied, InvalidArgument, MessageTooLarge):
+        pass  # The queue may have been updated, or created again.
+    return to(await router.recent_queue(log, seconds))
 
 
 def _checked_versions(versions: Versions) -> Versions:

@@ -1,6 +1,7 @@
 """What a partition with retain="log" holds, and who has yet to read it."""
 
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.queue.consuming.settle import RETENTION
 from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.state.partition import Partition
 from raftq.wire import operations as ops
@@ -33,7 +34,7 @@ def needing(partition: Partition, queue: str, before: int) -> list[str]:
     positions += [
         ("subscription", name, each.finished.first_missing(max(each.start, partition.earliest)))
         for name, each in partition.subscriptions.items()
-        if name != DEFAULT_SUBSCRIPTION or not _default_is_unused(partition)
+        if name != DEFAULT_SUBSCRIPTION or not _default_is_unused(partition, may_scan=True)
     ]
     positions += [("mirror", name, offset) for name, (offset, _) in partition.holds.items()]
     return [
@@ -43,12 +44,14 @@ def needing(partition: Partition, queue: str, before: int) -> list[str]:
     ]
 
 
-def _default_is_unused(partition: Partition) -> bool:
+def _default_is_unused(partition: Partition, *, may_scan: bool = False) -> bool:
     found = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
     if found is None or found.settled or found.in_flight_messages:
         return False
-    # Resuming a queue sets `used` too, so it counts only if a message may have come back.
+    if not found.used:
+        return True
+    # Resuming a queue sets `used` too, so it counts only if a delivery may have failed.
+    if found.failed_spans or found.discarded.keys() - {RETENTION}:
+        return False
     ready = found.ready_queue
-    return not (
-        found.used and (found.failed_spans or type(ready) is not FifoQueue or ready.waiting)
-    )
+    return not ready.waiting if type(ready) is FifoQueue else may_scan and not any(ready.tried())
