@@ -430,7 +430,9 @@ def _stop() -> None:
         if context is not None:
             context.stop()
         if gateway is not None and gateway.proc is None:
-            gateway.close()  # The JVM is spark-submit's, and may serve another session.
+            # The JVM is spark-submit's, and may serve another session. After a `foreachBatch` it
+            # holds connections to the callback server, and stopping that would wait for them forever.
+            gateway.close(keep_callback_server=True)
         elif gateway is not None:
             gateway.shutdown()
     except Exception:  # noqa: S110

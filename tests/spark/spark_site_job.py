@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 from pyspark.errors import PySparkException
+from pyspark.java_gateway import ensure_callback_server_started
 
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.replay import replay
@@ -16,6 +17,14 @@ from raftq.spark.source import register
 
 URL, DIRECTORY = os.environ["RAFTQ_URL"], Path(sys.argv[1])
 CHILD = "from raftq.spark.session import _is_submitted; print(_is_submitted())"
+
+
+class Callback:
+    class Java:
+        implements = ("java.lang.Runnable",)
+
+    def run(self):
+        pass
 
 
 def stream_error(spark):
@@ -44,6 +53,9 @@ if __name__ == "__main__":
             "stream_error": stream_error(spark),
             "child_joins": subprocess.check_output([sys.executable, "-c", CHILD], text=True),
         }
+        # Like foreachBatch, this leaves the JVM with a connection to Python.
+        ensure_callback_server_started(spark.sparkContext._gateway)
+        spark._jvm.java.util.concurrent.Executors.callable(Callback()).call()
     with session(app_name="second") as spark:
         result["second_master"] = spark.sparkContext.master
     (DIRECTORY / "result.json").write_text(json.dumps(result))
