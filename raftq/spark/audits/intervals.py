@@ -21,12 +21,13 @@ from raftq.past.record import Start
 from raftq.past.replay import Replay
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import union
-from raftq.spark.audits import integrity, offsets
+from raftq.spark.audits import integrity, moves, offsets
 from raftq.spark.audits.acknowledged import LogExtent, acknowledged
 from raftq.spark.audits.activity import Activity
 from raftq.spark.audits.buckets import send_batches, send_ledgers
 from raftq.spark.audits.history import CompactionBound
 from raftq.spark.audits.integrity import ReadEntry
+from raftq.spark.audits.interval_moves import MoveSummary, join_moves
 from raftq.spark.audits.lifecycle import EventSummary, replay_interval
 from raftq.spark.audits.stored import StoredCheck, StoredSummary
 from raftq.spark.audits.tally import Tally, skipped
@@ -39,10 +40,10 @@ from raftq.spark.tasks import Tasks
 from raftq.storage.reader import Entry, is_whole, verify
 from raftq.version import VERSION
 
-_FORMAT: Final = f"raftq-audit-summary 1 {VERSION}".encode()
+_FORMAT: Final = f"raftq-audit-summary 2 {VERSION}".encode()
 """Part of a summary's checksum, because another release may check more."""
 _CHECKSUM_BYTES: Final = 16
-_NEED_NODES: Final = ("replicas", "released", "moves")
+_NEED_NODES: Final = ("replicas", "released")
 _ORIGINALS: Final = choose(())
 
 
@@ -77,13 +78,16 @@ class Summary(NamedTuple):
     last_chain: bytes
     stored: StoredSummary
     events: EventSummary
+    moves: MoveSummary
 
     @property
     def violations(self) -> int:
         return self.stored.tally.violations.total() + self.events.tally.violations.total()
 
     def encode(self) -> bytes:
-        data = cbor2.dumps([*self[:-2], self.stored.plain(), self.events.plain()])
+        data = cbor2.dumps(
+            [*self[:-3], self.stored.plain(), self.events.plain(), self.moves.plain()]
+        )
         return xxh3_128_digest(_FORMAT + data) + data
 
     @classmethod
@@ -92,8 +96,9 @@ class Summary(NamedTuple):
         checksum, data = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
         if checksum != xxh3_128_digest(_FORMAT + data):
             return None
-        *head, stored, events = cbor2.loads(data)
-        return cls._make([*head, StoredSummary.from_plain(stored), EventSummary.from_plain(events)])
+        *head, stored, events, moved = cbor2.loads(data)
+        head += StoredSummary.from_plain(stored), EventSummary.from_plain(events)
+        return cls._make([*head, MoveSummary.from_plain(moved)])
 
 
 def _read(interval: Interval) -> Iterator[ReadEntry]:
@@ -108,15 +113,16 @@ def check_interval(interval: Interval) -> Summary:
     group, start = interval.group, interval.start
     check, failures = StoredCheck(group, _ORIGINALS), list[Corrupted]()
     since, until, chain = start.log_time, start.log_time, start.chain
+    moved = MoveSummary(group, start.index, interval.last)
 
     def checked() -> Iterator[Entry]:
         nonlocal since, until, chain
         is_intact = True
         try:
             for read in _read(interval):
-                check.add(read)
                 entry = read.entry
                 assert entry is not None
+                moved.add(entry, check.add(read))
                 since, until, chain = since or entry.log_time, entry.log_time, entry.chain
                 if is_intact := is_intact and bool(read.chain_ok):
                     yield entry
@@ -124,7 +130,7 @@ def check_interval(interval: Interval) -> Summary:
             failures.append(error)
 
     entries = checked()
-    events = EventSummary(group) if group == METADATA_GROUP else _replay(interval, entries)
+    events = EventSummary(group) if group == METADATA_GROUP else _replay(interval, entries, moved)
     for _ in entries:
         pass
     if failures:
@@ -132,11 +138,11 @@ def check_interval(interval: Interval) -> Summary:
     stored = check.finish()
     stored.tally.extend(integrity.holes(group, union(stored.held), start.index + 1, interval.last))
     return Summary(
-        group, start.index, interval.last, since, until, start.chain, chain, stored, events
+        group, start.index, interval.last, since, until, start.chain, chain, stored, events, moved
     )
 
 
-def _replay(interval: Interval, entries: Iterator[Entry]) -> EventSummary:
+def _replay(interval: Interval, entries: Iterator[Entry], moved: MoveSummary) -> EventSummary:
     start = interval.start
     events = EventSummary(interval.group, start.index, start.index)
     if (slices := interval.snapshot() if start.index else ()) is not None:
@@ -144,6 +150,7 @@ def _replay(interval: Interval, entries: Iterator[Entry]) -> EventSummary:
         if start.index:
             replay.machine.restore(iter(slices))
         steps = steps_of(replay, takewhile(is_whole, entries))
+        steps = moves.watched(interval.group, replay.machine, steps, moved.replayed)
         events = replay_interval(interval.group, lambda: (replay, steps))
     if events.last < interval.last:
         detail = (
@@ -175,7 +182,8 @@ def audit_intervals(
 ) -> Joined:
     """Join intervals that do not overlap. The caller reports the gaps between them.
 
-    An interval is read again only to meet the ledgers, or if one of its producers is out of order.
+    An interval is read again only to meet the ledgers, to compare the batches that a move copied, or if
+    one of its producers is out of order.
     """
     begun, tally, activity = time.monotonic(), Tally(), Activity()
     logs, order_checks = [], []
@@ -191,6 +199,8 @@ def audit_intervals(
     tally.count(offsets.NAME, 0, partitions=len({key for each in logs for key in each.ends}))
     for found in tasks.run([check for check in order_checks if check and "order" in chosen]):
         tally.merge(found)
+    if moves.NAME in chosen:
+        tally.merge(join_moves([(i.entries, s.stored.spans, s.moves) for i, s in in_order], tasks))
     reasons = dict.fromkeys(_NEED_NODES, "needs the nodes' logs")
     if ledgers is None:
         reasons["acknowledged"] = "no ledger was given"

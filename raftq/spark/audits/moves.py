@@ -12,6 +12,7 @@ A move between clusters has one side here, so only 2 applies to it.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
 from typing import Final, NamedTuple
@@ -69,13 +70,15 @@ class _Seen(NamedTuple):
     aspects: dict[str, _Aspect]
 
 
-class _Key(NamedTuple):
+class Key(NamedTuple):
+    """The move of one partition."""
+
     move: int
     queue: int
     partition: int
 
     @classmethod
-    def of(cls, command: Move) -> "_Key":
+    def of(cls, command: Move) -> "Key":
         return cls(command.move, command.queue, command.partition)
 
     def finding(self, group: int, text: str, offset: int | None = None) -> Finding:
@@ -83,11 +86,23 @@ class _Key(NamedTuple):
         return Finding(NAME, False, None, group, self.queue, self.partition, offset, detail)
 
 
-class _Replayed(NamedTuple):
-    fenced: dict[_Key, _Seen]
-    opened: dict[_Key, _Seen]
-    findings: list[Finding]
-    ends: dict[_Key, owners.End]
+class Needs(NamedTuple):
+    """The offsets whose messages a partition needs."""
+
+    key: Key
+    arrival: int
+    offsets: list[tuple[int, int]]
+
+
+@dataclass
+class Replayed:
+    """What the replay of one log shows about its moves. `needs` are those on arrival."""
+
+    fenced: dict[Key, _Seen] = field(default_factory=dict)
+    opened: dict[Key, _Seen] = field(default_factory=dict)
+    needs: list[Needs] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
+    ends: dict[Key, owners.End] = field(default_factory=dict)
 
 
 def moves(
@@ -103,55 +118,51 @@ def moves(
     The groups in `incomplete` may lack replicas, and so the end of their logs.
     """
     members = by_group(planned)
-    switches = {_Key(m.move, queue, m.partition): m for queue, m in owners.switches(catalog)}
+    switches = {Key(m.move, queue, m.partition): m for queue, m in owners.switches(catalog)}
     replayed = tasks.run([partial(_replay, members[each.group], each, switches) for each in copies])
     fenced = {key: seen for each in replayed for key, seen in each.fenced.items()}
     opened = {key: seen for each in replayed for key, seen in each.opened.items()}
-    steps: dict[_Key, dict[int, tuple[int, Move]]] = {}
-    for log in copies:
-        for command, _, _ in log.steps:
-            known = steps.setdefault(_Key.of(command), {})
-            if command.action not in known or command.totals:
-                known[command.action] = log.group, command
+    steps = steps_by_move(copies)
     found = [finding for each in replayed for finding in each.findings]
     unknown_ends = {*incomplete, *(one.group for one in planned if one.running)}
     ends = {log.group: each.ends for log, each in zip(copies, replayed, strict=True)}
     for key in sorted(steps.keys() | switches.keys()):
         taken = steps.get(key, {})
-        wrong = list(_check_decision(key, taken, unknown_ends))
+        wrong = list(check_decision(key, taken, unknown_ends))
         if not wrong and key in switches:
             wrong += _check_owners(key, switches[key], taken, ends, unknown_ends, catalog=catalog)
-        states = _check_state(key, taken, fenced.get(key), opened.get(key))
+        states = check_state(key, taken, fenced.get(key), opened.get(key))
         found += wrong + [each for each in states if not (wrong and each.is_note)]
-    altered, batches = _check_batches(copies)
+    altered, batches = check_batches(copies)
     figures = {"states_compared": len(fenced.keys() & opened.keys()), "batches_compared": batches}
     return found + altered, len(steps), figures
 
 
+def steps_by_move(copies: Iterable[GroupCopies]) -> dict[Key, dict[int, tuple[int, Move]]]:
+    """For each action, the group that took it and its command."""
+    steps: dict[Key, dict[int, tuple[int, Move]]] = {}
+    for log in copies:
+        for command, _, _ in log.steps:
+            known = steps.setdefault(Key.of(command), {})
+            if command.action not in known or command.totals:
+                known[command.action] = log.group, command
+    return steps
+
+
 def _replay(
-    members: Sequence[Planned], log: GroupCopies, switches: dict[_Key, PastMove]
-) -> _Replayed:
-    found = _Replayed({}, {}, [], {})
-    begun = {_Key.of(each.command) for each in log.steps if each.command.action == BEGIN}
+    members: Sequence[Planned], log: GroupCopies, switches: dict[Key, PastMove]
+) -> Replayed:
+    found = Replayed()
     try:
         replay, steps = group_replay(members)
         machine = replay.machine
-        for (queue, number), transit in machine.transits.items():
-            if transit.export:
-                key = _Key(transit.move, queue, number)
-                found.fenced[key] = _seen(log.group, transit.export.partition, 0)
-        for transition in filter(
-            None, map(Transitions(machine).after, _checked(steps, log, found))
-        ):
-            command, partition, shift = transition
-            seen = found.fenced if command.action == FENCE else found.opened
-            seen[_Key.of(command)] = _seen(log.group, partition, shift)
-            if command.action == ACTIVATE and _Key.of(command) in begun:
-                found.findings.extend(_check_stored(log, partition))
+        for _ in watched(log.group, machine, steps, found):
+            pass
     except Corrupted as error:
         detail = f"the log cannot be replayed: {error}"
         found.findings.append(Finding.about(NAME, None, log.group, detail))
         return found
+    found.findings.extend(check_arrivals(log, found.needs))
     for key, move in switches.items():
         if log.group in (move.source, move.target):
             found.ends[key] = owners.end_of(machine, log.group, QueueId(key.queue), move)
@@ -160,24 +171,43 @@ def _replay(
         known = {(each.queue, each.partition) for each in found.findings}
         for each in _arrived(machine):
             if (each.queue, each.number) not in known:
-                found.findings.extend(_check_stored(log, each))
+                found.findings.extend(_check_stored(log, _needs(each)))
     return found
 
 
+def watched(
+    group: int, machine: QueueMachine, steps: Iterable[AppliedCommand], found: Replayed
+) -> Iterator[AppliedCommand]:
+    """Pass on the steps of a replay, and record its moves in `found`."""
+    for (queue, number), transit in machine.transits.items():
+        if transit.export:
+            key = Key(transit.move, queue, number)
+            found.fenced[key] = _seen(group, transit.export.partition, 0)
+    transitions = Transitions(machine)
+    for step in _checked(steps, group, found):
+        if transition := transitions.after(step):
+            command, partition, shift = transition
+            seen = found.fenced if command.action == FENCE else found.opened
+            seen[Key.of(command)] = _seen(group, partition, shift)
+            if command.action == ACTIVATE:
+                found.needs.append(_needs(partition))
+        yield step
+
+
 def _checked(
-    steps: Iterable[AppliedCommand], log: GroupCopies, found: _Replayed
+    steps: Iterable[AppliedCommand], group: int, found: Replayed
 ) -> Iterator[AppliedCommand]:
     """Report a switch to a copy that the state machine, as installed here, does not accept."""
-    refusals: dict[_Key, RaftqError] = {}
+    refusals: dict[Key, RaftqError] = {}
     for step in steps:
         if isinstance(step.applied.reply, RaftqError) and step.header[0] == layout.MOVE:
             command = read_move(step.header)
-            key = _Key.of(command)
+            key = Key.of(command)
             if command.action == VERIFY:
                 refusals[key] = step.applied.reply
             elif command.action == ACTIVATE:
                 text = f"the copy was activated, but {refusals.get(key, 'it is incomplete')}"
-                found.findings.append(key.finding(log.group, text))
+                found.findings.append(key.finding(group, text))
         yield step
 
 
@@ -187,21 +217,34 @@ def _arrived(machine: QueueMachine) -> Iterator[Partition]:
             yield partition
 
 
-def _check_stored(log: GroupCopies, partition: Partition) -> Iterator[Finding]:
+def _needs(partition: Partition) -> Needs:
+    known = partition.lost.missing(partition.needed_from, partition.next_offset)
+    offsets = [part for each in known for part in partition.gone(*each).missing(*each)]
+    key = Key(partition.last_move, partition.queue, partition.number)
+    return Needs(key, partition.arrival, offsets)
+
+
+def check_arrivals(log: GroupCopies, needs: Iterable[Needs]) -> Iterator[Finding]:
+    """The imports that began in this log must have brought all that was needed."""
+    begun = {Key.of(each.command) for each in log.steps if each.command.action == BEGIN}
+    for each in needs:
+        if each.key in begun:
+            yield from _check_stored(log, each)
+
+
+def _check_stored(log: GroupCopies, needs: Needs) -> Iterator[Finding]:
     """Batches count even if compacted: the audit `released` checks that."""
-    where = log.group, partition.queue, partition.number, partition.arrival
-    if not log.covers(partition.queue, partition.number):
+    key, arrival, needed = needs
+    where = log.group, key.queue, key.partition, arrival
+    if not log.covers(key.queue, key.partition):
         return
-    gaps = list(partition.lost.missing(partition.needed_from, partition.next_offset))
     for is_imported in (True, False):
         if stored := log.series.get(Series(*where, is_imported)):
             for ranges in (stored.whole, stored.compacted):
-                gaps = [part for gap in gaps for part in ranges.missing(*gap)]
-    needed = [part for gap in gaps for part in partition.gone(*gap).missing(*gap)]
+                needed = [part for gap in needed for part in ranges.missing(*gap)]
     if needed:
         count = sum(stop - start for start, stop in needed)
         text = f"{count} messages, the first here, are still needed but are not in the group's log"
-        key = _Key(partition.last_move, partition.queue, partition.number)
         yield key.finding(log.group, text, needed[0][0])
 
 
@@ -268,8 +311,8 @@ def _difference(before: _Aspect | None, after: _Aspect | None) -> _Row:
     return None, "differs"
 
 
-def _check_state(
-    key: _Key, taken: dict[int, tuple[int, Move]], before: _Seen | None, after: _Seen | None
+def check_state(
+    key: Key, taken: dict[int, tuple[int, Move]], before: _Seen | None, after: _Seen | None
 ) -> Iterator[Finding]:
     if before and after:
         for name in before.aspects | after.aspects:
@@ -290,8 +333,8 @@ def _check_state(
         yield key.finding(group, "the partition arrived with other totals than it left with")
 
 
-def _check_decision(
-    key: _Key, taken: dict[int, tuple[int, Move]], unknown_ends: Collection[int]
+def check_decision(
+    key: Key, taken: dict[int, tuple[int, Move]], unknown_ends: Collection[int]
 ) -> Iterator[Finding]:
     if ACTIVATE in taken and UNFENCE in taken:
         text = f"the partition is in service here and in group {taken[UNFENCE][0]}"
@@ -304,10 +347,10 @@ def _check_decision(
 
 
 def _check_owners(
-    key: _Key,
+    key: Key,
     move: PastMove,
     taken: Collection[int],
-    ends: dict[int, dict[_Key, owners.End]],
+    ends: dict[int, dict[Key, owners.End]],
     unknown_ends: Collection[int],
     *,
     catalog: Catalog,
@@ -323,7 +366,7 @@ def _check_owners(
             yield key.finding(group, text)
 
 
-def _check_batches(copies: Sequence[GroupCopies]) -> tuple[list[Finding], int]:
+def check_batches(copies: Sequence[GroupCopies]) -> tuple[list[Finding], int]:
     """Compare each imported batch with the earliest copy at its offset."""
     series = [item for each in copies for item in each.activated().items()]
     series.sort(key=lambda item: (item[0].queue, item[0].partition, item[1].move))
@@ -342,6 +385,6 @@ def _check_batches(copies: Sequence[GroupCopies]) -> tuple[list[Finding], int]:
             offset, group = altered[0]
             text = f"{len(altered)} batches, the first here, differ from those in group {group}"
             found.append(
-                _Key(stored.move, key.queue, key.partition).finding(key.group, text, offset)
+                Key(stored.move, key.queue, key.partition).finding(key.group, text, offset)
             )
     return found, compared

@@ -22,8 +22,9 @@ from raftq.past.moves import MoveStep, steps_in
 from raftq.queue.commands.move import ABORT, ACTIVATE, BATCHES, FOLLOW
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.logs.plan import Planned, by_group, portions
-from raftq.spark.logs.rows import EntryRow, entry_rows, publishes
+from raftq.spark.logs.rows import Publish, entry_rows, publishes
 from raftq.spark.tasks import IN_PROCESS, Tasks
+from raftq.storage.reader import Entry
 
 
 class Series(NamedTuple):
@@ -143,30 +144,39 @@ def _read_group(
     for chunk in (each for portion in portions(members, once=True) for each in portion):
         for row in entry_rows(chunk):
             try:
-                _note(found, row, with_digests=with_digests)
+                entry = row.found.entry if row.found else None
+                note(found, row.index, entry, publishes(row), with_digests=with_digests)
             except RaftqError:  # The read that follows reports the damage.
                 continue
     return found
 
 
-def _note(found: GroupCopies, row: EntryRow, *, with_digests: bool) -> None:
+def note(
+    found: GroupCopies,
+    index: int,
+    entry: Entry | None,
+    batches: Iterable[Publish],
+    *,
+    with_digests: bool,
+) -> None:
+    """Add an entry's steps, and these batches of it. Raises: ProtocolError."""
     importing = {}
-    for step in steps_in(row.found.entry) if row.found else ():
+    for step in steps_in(entry) if entry else ():
         if step.command.action == BATCHES:
             importing[step.command.queue, step.command.partition] = step.command.move
         else:
             found.steps.append(step)
-    for stamp, body, is_compacted in publishes(row):
+    for stamp, body, is_compacted in batches:
         partition = stamp.queue, stamp.partition
         if not found.covers(*partition):
             continue
         key = Series.of(found.group, stamp)
         if key not in found.series:
-            found.series[key] = Stored(0, range(row.index, row.index))
+            found.series[key] = Stored(0, range(index, index))
         stored = found.series[key]
         if stamp.is_imported:
             stored.move = stored.move or importing.get(partition, 0)
-        stored.indexes = range(min(stored.indexes.start, row.index), row.index + 1)
+        stored.indexes = range(min(stored.indexes.start, index), index + 1)
         offsets = stored.compacted if is_compacted else stored.whole
         offsets.include(stamp.base_offset, stamp.base_offset + stamp.count)
         if with_digests:

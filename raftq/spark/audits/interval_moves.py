@@ -1,0 +1,133 @@
+"""The audit `moves` for logs that come in intervals. As in a running cluster, any log may go on."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from raftq.errors import RaftqError
+from raftq.ids import METADATA_GROUP
+from raftq.past.moves import MoveStep, steps_in
+from raftq.queue.commands.move import ABORT, ACTIVATE, BEGIN, DEPART, FENCE, FOLLOW, UNFENCE
+from raftq.queue.structures.ranges import RangeSet
+from raftq.spark.audits import moves
+from raftq.spark.audits.integrity import Decoded
+from raftq.spark.audits.offsets import Spans
+from raftq.spark.audits.tally import Tally
+from raftq.spark.logs.copies import GroupCopies, Series, Stored, note
+from raftq.spark.logs.rows import entry_publishes
+from raftq.spark.tasks import Tasks
+from raftq.storage.reader import Entry
+
+_DECISIVE: Final = frozenset((ABORT, ACTIVATE, BEGIN, DEPART, FENCE, FOLLOW, UNFENCE))
+
+_Entries = Callable[[], Iterable[Entry]]
+_Offsets = dict[tuple[int, int], RangeSet]
+"""By queue and partition."""
+
+
+@dataclass
+class MoveSummary:
+    """The moves in a group's entries after `after`, up to `last`."""
+
+    group: int
+    after: int
+    last: int
+    replayed: moves.Replayed = field(default_factory=moves.Replayed)
+    steps: list[MoveStep] = field(default_factory=list)
+    imported: dict[Series, list[tuple[int, int]]] = field(default_factory=dict)
+
+    def add(self, entry: Entry, batches: Iterable[Decoded]) -> None:
+        if self.group == METADATA_GROUP:
+            return
+        with suppress(RaftqError):  # `integrity` or the replay reports it.
+            self.steps += (each for each in steps_in(entry) if each.command.action in _DECISIVE)
+        for batch in batches:
+            if (stamp := batch.stamp).is_imported:
+                ranges = self.imported.setdefault(Series.of(self.group, stamp), [])
+                is_next = ranges and ranges[-1][1] == stamp.base_offset
+                start = ranges.pop()[0] if is_next else stamp.base_offset
+                ranges.append((start, stamp.base_offset + stamp.count))
+
+    def plain(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def from_plain(cls, data: bytes) -> "MoveSummary":
+        return msgspec.msgpack.decode(data, type=cls)
+
+
+def join_moves(parts: Sequence[tuple[_Entries, Spans, MoveSummary]], tasks: Tasks) -> Tally:
+    """Takes the intervals by group and index, and reads those again that hold a copied batch."""
+    tally, summaries = Tally(), [summary for _, _, summary in parts]
+    runs = _without_gaps(summaries)
+    steps = moves.steps_by_move(log for log, _ in runs)
+    steps_of, copied = defaultdict[int, list[MoveStep]](list), _Offsets()
+    for log, needs in runs:
+        tally.extend(moves.check_arrivals(log, needs))
+        steps_of[log.group] += log.steps
+        for key, arrival, offsets in needs:
+            # The originals of an import from another cluster are not here.
+            if not any(command.is_external for _, command in steps.get(key, {}).values()):
+                stored = log.series.get(Series(log.group, key.queue, key.partition, arrival, True))
+                for part in stored.whole if stored else offsets:
+                    copied.setdefault(key[1:], RangeSet()).include(*part)
+    fenced = {key: seen for each in summaries for key, seen in each.replayed.fenced.items()}
+    opened = {key: seen for each in summaries for key, seen in each.replayed.opened.items()}
+    tally.extend(finding for each in summaries for finding in each.replayed.findings)
+    for key, taken in sorted(steps.items()):
+        tally.extend(moves.check_decision(key, taken, unknown_ends=steps_of))
+        tally.extend(moves.check_state(key, taken, fenced.get(key), opened.get(key)))
+    work = [
+        partial(_digests, summary.group, entries, wanted)
+        for entries, spans, summary in parts
+        if (wanted := _within(copied, spans))
+    ]
+    copies = [each._replace(steps=steps_of[each.group]) for each in tasks.run(work)]
+    altered, batches = moves.check_batches(copies)
+    tally.extend(altered)
+    states = len(fenced.keys() & opened.keys())
+    tally.count(moves.NAME, len(steps), states_compared=states, batches_compared=batches)
+    return tally
+
+
+def _without_gaps(summaries: Iterable[MoveSummary]) -> list[tuple[GroupCopies, list[moves.Needs]]]:
+    """The imports and the arrivals in each run of consecutive intervals."""
+    runs: list[tuple[GroupCopies, list[moves.Needs]]] = []
+    end = None
+    for each in summaries:
+        if (each.group, each.after) != end:
+            runs.append((GroupCopies(each.group, {}, [], None), []))
+        (log, needs), end = runs[-1], (each.group, each.last)
+        log.steps.extend(each.steps)
+        needs += each.replayed.needs
+        for series, ranges in each.imported.items():
+            stored = log.series.setdefault(series, Stored(0, range(0)))
+            for part in ranges:
+                stored.whole.include(*part)
+    return runs
+
+
+def _within(copied: _Offsets, spans: Spans) -> _Offsets:
+    return {
+        series[:2]: offsets
+        for series, (_, start, stop) in spans.items()
+        if (offsets := copied.get(series[:2])) and offsets.overlaps(start, stop)
+    }
+
+
+def _digests(group: int, entries: _Entries, wanted: _Offsets) -> GroupCopies:
+    def is_wanted(queue: int, partition: int, offset: int, count: int) -> bool:
+        offsets = wanted.get((queue, partition))
+        return offsets is not None and offsets.overlaps(offset, offset + count)
+
+    found = GroupCopies(group, {}, [], None)
+    for entry in entries():
+        with suppress(RaftqError):  # `integrity` reports it.
+            if batches := [each for each in entry_publishes(entry) if is_wanted(*each[0][:4])]:
+                note(found, entry.index, entry, batches, with_digests=True)
+    return found

@@ -1,0 +1,62 @@
+"""The audit of a log archive finds what a partition move loses, repeats or alters."""
+
+from functools import partial
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+from archive_world import archive, intervals
+from server_world import World
+from test_server_archive_audit import audit
+from test_server_move_history import (
+    importing,
+    lose_dead_letters,
+    moved_once,
+    sending_state,
+    settle_one,
+    with_other_body,
+)
+
+from raftq.archive.writer import Sizes
+from raftq.sim.backups.store import MemoryStore
+
+
+def archived_move():
+    """Nearly every entry is an interval."""
+    with World("n1", groups=2) as world:
+        world.carry_out(partial(moved_once, world=world))
+        archive(world, store := MemoryStore(), sizes=Sizes(interval_micros=0))
+    return store
+
+
+def moves_of(report):
+    return next(each for each in report.audits if each.name == "moves")
+
+
+def test_a_clean_move_passes_and_a_gap_in_it_is_no_violation():
+    report = audit(store := archived_move())
+    assert report.verdict == "passed"
+    assert moves_of(report).figures == {"states_compared": 1, "batches_compared": 6}
+    for each in intervals(store, 1) + intervals(store, 2):
+        data = store.files.pop(name := each.chunks[0].name)
+        assert audit(store).verdict == "incomplete", name
+        store.files[name] = data
+
+
+@pytest.mark.parametrize(
+    ("fault", "change", "text"),
+    [
+        (importing, lambda _: None, "still needed but are not in the group's log"),
+        (importing, with_other_body, "1 batches, the first here, differ"),
+        (sending_state, settle_one, "it had (ready), and arrived with (settled)"),
+        (sending_state, lose_dead_letters, "it had (dead"),
+    ],
+)
+def test_a_faulty_move_fails_also_with_saved_results(fault, change, text):
+    with fault(change):
+        store = archived_move()
+        reports = audit(store), audit(store)
+    for report in reports:
+        assert (report.verdict, report.proven) == ("failed", [])
+        assert text in moves_of(report).findings[0].detail
