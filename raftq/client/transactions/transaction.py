@@ -471,7 +471,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
 
     async def _commit_in(self, group: GroupId, deadline: RetryDeadline) -> None:
         """Commit to partitions in `group`, through the session that received the messages."""
-        runs = runs_of(self._acked)
+        runs = runs_of(self._acked) if self._acked else {}
         through = next((target.group for target in runs), group)
         if any(target.group != through for target in runs):
             raise await self._abort_split(group)

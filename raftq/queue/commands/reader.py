@@ -139,7 +139,13 @@ def _read_ack(header: bytes) -> core.Ack:
 
 
 def _read_commit(header: bytes) -> Commit:
-    by, items, end = _items(header, 0, least=0)
+    items: Sequence[Item]
+    end = layout.BY_STRUCT.size
+    is_append = len(header) == end + STAMP_BYTES
+    if is_append and (values := layout.BY_STRUCT.unpack_from(header))[2:4] == (0, 0):
+        by, items = _by(values), []  # No names and no ranges.
+    else:
+        by, items, end = _items(header, 0, least=0)
     starts = range(end, len(header), STAMP_BYTES)
     if not (items or starts) or len(starts) >= MAX_COMMANDS:
         raise ProtocolError(f"a commit cannot have {len(items)} ranges and {len(starts)} publishes")

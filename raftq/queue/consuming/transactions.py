@@ -24,7 +24,7 @@ from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.layout import COMMIT
 from raftq.queue.consuming.pending_settles import PendingSettles
 from raftq.queue.consuming.settle import ack, find_held
-from raftq.queue.effects import Result
+from raftq.queue.effects import Effect, Result
 from raftq.queue.replies import Committed, Settled
 from raftq.queue.state.group import State
 from raftq.queue.state.sessions import out_of_window, taken_over, unknown_session
@@ -44,8 +44,11 @@ def committed(meta: Meta, command: Commit) -> Committed:
 def commit(state: State, meta: Meta, command: Commit) -> Result[Committed]:
     """Apply an admitted COMMIT. Its publishes follow as separate commands."""
     by = command.by
-    settled = ack(state, meta, Ack(by, command.items))
-    assert settled.reply == Settled(()), f"{settled.reply} in a transaction that was admitted"
+    effects: tuple[Effect, ...] = ()
+    if command.items:
+        settled = ack(state, meta, Ack(by, command.items))
+        assert settled.reply == Settled(()), f"{settled.reply} in a transaction that was admitted"
+        effects = settled.effects
     reply = committed(meta, command)
     session = state.sessions.get(by.session)
     if session is not None:
@@ -54,7 +57,7 @@ def commit(state: State, meta: Meta, command: Commit) -> Result[Committed]:
         session.want(by.wanted)
         if by.number >= session.wanted:
             session.replies[by.number] = (COMMIT, reply)
-    return Applied(reply, settled.effects)
+    return Applied(reply, effects)
 
 
 class Transactions:
