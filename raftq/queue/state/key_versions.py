@@ -58,6 +58,9 @@ class KeyVersions:
         counted = list(key_hashes)
         for position in duplicates:
             counted[position] = 0
+        if len(counted) == 1 and counted[0]:
+            self._put(counted[0], base)
+            return
         for key_hash, offset in {each: at for at, each in enumerate(counted, base) if each}.items():
             self._put(key_hash, offset)
 

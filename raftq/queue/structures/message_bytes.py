@@ -90,12 +90,20 @@ class MessageBytes:
 
     def extend(self, counts: Sequence[int], sizes: Sequence[int]) -> bool:
         """Append groups of messages, with one mark each; return whether there may be enough marks to thin."""
-        offsets = array("Q", accumulate(counts, initial=self.end_offset))
-        positions = array("Q", accumulate(sizes, initial=self.end_position))
-        self.end_offset, self.end_position = offsets.pop(), positions.pop()
-        self.size_bound = max(self.size_bound, max(map(floordiv, sizes, counts)) + 1)
-        self._offsets.extend(offsets)
-        self._positions.extend(positions)
+        if len(counts) == 1:
+            self._offsets.append(self.end_offset)
+            self._positions.append(self.end_position)
+            self.end_offset += counts[0]
+            self.end_position += sizes[0]
+            largest = sizes[0] // counts[0]
+        else:
+            offsets = array("Q", accumulate(counts, initial=self.end_offset))
+            positions = array("Q", accumulate(sizes, initial=self.end_position))
+            self.end_offset, self.end_position = offsets.pop(), positions.pop()
+            self._offsets.extend(offsets)
+            self._positions.extend(positions)
+            largest = max(map(floordiv, sizes, counts))
+        self.size_bound = max(self.size_bound, largest + 1)
         return len(self._offsets) - self._forgotten > 2 * THINNED_MARKS
 
     def position(self, offset: int) -> int:
