@@ -48,8 +48,10 @@ class Locations:
 
     async def align(self) -> None:
         """Make sure that the known placements held at the same time."""
+        if len(self._queues) < 2:
+            return
         known = self.placements()
-        is_comparable = len(known) < 2 or not any(placement for _, placement in known)
+        is_comparable = not any(placement for _, placement in known)
         if not is_comparable and known not in self._router.placed_together:
             await self.refresh()
 

@@ -91,8 +91,11 @@ class TransactionHandler:
         if is_retry and was_aborted(machine, decoded):
             raise separated(decoded)
         parts: list[Header | Condition] = [*headers, *decoded.conditions]
+        partitions: set[tuple[int, int]] = set()
         for part in () if is_retry else parts:
-            self._check_group(group, part)
+            if (part.queue, part.partition) not in partitions:
+                partitions.add((part.queue, part.partition))
+                self._check_group(group, part)
         publishes = [
             command_of(self._context, *each) for each in zip(decoded.batches, headers, strict=True)
         ]
@@ -106,7 +109,8 @@ class TransactionHandler:
 
         def committed(reply: object, position: LogPosition) -> None:
             if not is_retry:
-                self._use.committed(decoded.acks, parts)
+                if decoded.acks or len(partitions) > 1:
+                    self._use.committed(decoded.acks, parts)
                 for header in headers:
                     self._stats.published(
                         header.queue, header.partition, header.count, header.payload_bytes
