@@ -36,11 +36,6 @@ def _key(partition: Partition) -> Key:
     return partition.queue, partition.number, partition.arrival
 
 
-def is_absent(partition: Partition, start: int, stop: int) -> bool:
-    """Whether none of these messages is retained."""
-    return all(partition.is_gone(*part) for part in partition.lost.missing(start, stop))
-
-
 class ReplicaIndexes:
     """The indexes of one replica. Its methods raise Corrupted or OSError if they cannot read."""
 
@@ -103,7 +98,7 @@ class ReplicaIndexes:
         """Whether a stored run was made from this log, which may have lost its end since."""
         if batches := self.batches(partition, run.stop - 1, run.stop):
             return read_header(batches[0].data).checksum == run.checksum
-        return is_absent(partition, run.stop - 1, run.stop)
+        return partition.may_lack(run.stop - 1, run.stop)
 
     def step(self, key: Key, reserve_bytes: int) -> bool:
         """Returns whether work may be left."""
@@ -115,7 +110,7 @@ class ReplicaIndexes:
             return False
         index = self._open(partition)
         try:
-            is_merging = index.merge_step(partition.earliest, reserve_bytes)
+            is_merging = index.merge_step(partition.earliest, partition.folded, reserve_bytes)
         except DamagedRun as damage:
             rebuild(index, damage)
             return True
@@ -132,7 +127,7 @@ class ReplicaIndexes:
 
 
 def _skip(index: KeyIndex, partition: Partition, stop: int) -> None:
-    if not is_absent(partition, index.end, stop):
+    if not partition.may_lack(index.end, stop):
         raise Corrupted(f"offsets {index.end} to {stop - 1} are missing from this replica")
     index.end = stop
 

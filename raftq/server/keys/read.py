@@ -1,6 +1,7 @@
 """The `read_key` operation: a key hash's version, and one page of its messages."""
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
@@ -12,7 +13,7 @@ from raftq.limits import KIB, MIB, SECOND
 from raftq.queue.administration.unsettled import is_duplicate
 from raftq.queue.state.partition import Partition
 from raftq.server.admin.offsets import known_queue
-from raftq.server.keys.indexer import KeyIndexer, ReplicaIndexes, is_absent, rebuild
+from raftq.server.keys.indexer import KeyIndexer, ReplicaIndexes, rebuild
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.eager import Signal
 from raftq.server.routing.server_call import ServerCall
@@ -55,7 +56,8 @@ class ReadKeyOperation:
             try:
                 offsets = await self._find(call, partition, fields, stop, limit)
                 page["first"] = partition.earliest
-                page["last"] = offsets[-1] if len(offsets) == limit else None
+                if len(offsets) == limit:
+                    page["last"] = _skip_gone(partition, offsets[-1], reverse=fields["reverse"])
                 _fill(page, self.indexer.of(call.group), partition, offsets)
             except (Corrupted, OSError) as problem:
                 raise ReplicaDamaged(f"the key cannot be read here: {problem}") from problem
@@ -85,12 +87,21 @@ class ReadKeyOperation:
         )
 
 
+def _skip_gone(partition: Partition, offset: int, *, reverse: bool) -> int:
+    """The far end of the gone messages around `offset`, whose rows the next page need not visit."""
+    if not partition.is_gone(offset, offset + 1):
+        return offset
+    if reverse:
+        return bisect_left(range(offset), True, key=lambda at: partition.is_gone(at, offset))
+    return partition.first_needed(offset) - 1
+
+
 def _fill(
     page: ops.KeyPage, indexes: ReplicaIndexes, partition: Partition, offsets: list[int]
 ) -> None:
     """Add the retained messages among `offsets`, until the page is full. Raises: Corrupted, OSError."""
     if partition.lost or partition.keep_from > partition.earliest:
-        offsets = [each for each in offsets if not is_absent(partition, each, each + 1)]
+        offsets = [each for each in offsets if not partition.may_lack(each, each + 1)]
     at = read = size = 0
     while at < len(offsets):
         if not (found := indexes.batches(partition, offsets[at], offsets[at] + 1)):

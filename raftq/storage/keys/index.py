@@ -3,14 +3,14 @@
 Rules:
 1. It is derived from committed batches, and holds offsets, not places in files. So repair, packing and
    releases do not affect it, and any part can be dropped and built again.
-2. Runs are merged four into one, so their number is logarithmic.
+2. Runs are merged four into one, so their number is logarithmic. One that is mostly dead is rewritten.
 """
 
 from array import array
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import compress
-from typing import Final
+from typing import Final, Protocol
 
 from raftq.batch import column, read_header
 from raftq.limits import MIB
@@ -28,6 +28,16 @@ _UNSYNCED_PAGES: Final = 1_024
 """A larger merge is synced as it grows: it is slow to build again, and one long sync would delay the log."""
 
 
+class Ranges(Protocol):
+    """A set of offsets."""
+
+    def count(self) -> int: ...
+
+    def count_below(self, stop: int) -> int: ...
+
+    def overlaps(self, start: int, stop: int) -> bool: ...
+
+
 class KeyIndex:
     """Finds the offsets of a key hash below `end`. Reads and merges raise DamagedRun or OSError."""
 
@@ -42,6 +52,8 @@ class KeyIndex:
                 files.remove(run)
         self._merging: Generator[bool, None, None] | None = None
         self._merging_from: Run | None = None
+        self._checked = 0, 0
+        """The first offset, and the number of gone ones, when no run was mostly dead."""
         self._begin_tail(self.runs[-1].stop if self.runs else 0)
 
     def _begin_tail(self, offset: int) -> None:
@@ -103,14 +115,14 @@ class KeyIndex:
                 yield self._offsets[at // 8]
             at = hashes.rfind(wanted, 0, at + 7) if reverse else hashes.find(wanted, at + 1)
 
-    def merge_step(self, first: int, reserve_bytes: int) -> bool:
-        """Returns whether there was work. A merge drops the rows below `first`, and leaves this space free."""
+    def merge_step(self, first: int, gone: Ranges, reserve_bytes: int) -> bool:
+        """Returns whether there was work. A merge drops rows below `first` or `gone`, and leaves the reserve free."""
         if self._merging is None:
-            runs = self._due()
+            runs = self._due(first, gone)
             size = PAGE_BYTES * sum([each.pages for each in runs])
             if not runs or self._files.disk.free_bytes() < size + reserve_bytes:
                 return False
-            self._merging, self._merging_from = self._merge(runs, first), runs[0]
+            self._merging, self._merging_from = self._merge(runs, first, gone), runs[0]
         if not next(self._merging, False):
             self.cancel_merge()
         return True
@@ -120,14 +132,20 @@ class KeyIndex:
             self._merging.close()
         self._merging = self._merging_from = None
 
-    def _due(self) -> list[Run]:
+    def _due(self, first: int, gone: Ranges) -> list[Run]:
+        for run in self.runs if self._checked != (first, gone.count()) else ():
+            start = max(run.start, first)
+            live = run.stop - start - (gone.count_below(run.stop) - gone.count_below(start))
+            if 2 * live < run.rows:
+                return [run]
+        self._checked = first, gone.count()
         sizes = [max(each.rows, TAIL_ROWS) for each in self.runs]
         for at, size in enumerate(sizes):
             if _FAN_IN * size <= sum(sizes[at : at + _FAN_IN_MAX]):
                 return self.runs[at : at + _FAN_IN_MAX]
         return []
 
-    def _merge(self, runs: list[Run], first: int) -> Generator[bool, None, None]:
+    def _merge(self, runs: list[Run], first: int, gone: Ranges) -> Generator[bool, None, None]:
         files = self._files
         draft = runs[-1]._replace(start=max(runs[0].start, first), rows=0)
         path = files.path(draft) + TEMPORARY
@@ -137,6 +155,8 @@ class KeyIndex:
             if first > runs[0].start:
                 lowest = first.to_bytes(8, "big")
                 steps = ([row for row in some if row[8:] >= lowest] for some in steps)
+            if gone.overlaps(draft.start, draft.stop):
+                steps = (_without(gone, some) for some in steps)
             merged = draft._replace(rows=(yield from self._write(path, draft, steps)))
             files.disk.rename(path, files.path(merged))
         finally:
@@ -144,7 +164,8 @@ class KeyIndex:
         at = self.runs.index(runs[0])
         self.runs[at : at + len(runs)] = [merged]
         for run in runs:
-            files.remove(run)
+            if run != merged:
+                files.remove(run)
 
     def _write(
         self, path: str, run: Run, steps: Iterator[list[bytes]]
@@ -177,3 +198,8 @@ class KeyIndex:
             yield True
         if error := outcome[0]:
             raise error
+
+
+def _without(gone: Ranges, rows: list[bytes]) -> list[bytes]:
+    offsets = [offset for _, offset in map(ROW.unpack, rows)]
+    return list(compress(rows, [not gone.overlaps(each, each + 1) for each in offsets]))
