@@ -18,7 +18,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import Address
-from raftq.errors import RaftqError, SequenceGap
+from raftq.errors import InvalidArgument, RaftqError, SequenceGap
 from raftq.ids import Offset, Partition, QueueId
 from raftq.placement.partitioner import partition_for
 from raftq.tasks import cancel_all, together
@@ -199,6 +199,7 @@ class PartitionWriter:
         self.first_sequence = self._sequence = identity.next_sequence
         self.previous_offset = identity.last_offset
         """The offset of the last message that an earlier writer of this name stored, or -1."""
+        self._queue, self._partition = queue, partition
         self._clock = router.outside.clock
         self._timeout_us = int(seconds * SECOND_US)
         self._pending: deque[OutgoingBatch] = deque()
@@ -219,7 +220,14 @@ class PartitionWriter:
         await self._drain(WINDOW - 1)
 
     def write(self, columns: Columns, on_ack: Callable[[], None] | None = None) -> None:
-        """Send one batch; await `ready` first."""
+        """Send one batch; await `ready` first. Raises: InvalidArgument."""
+        count = len(self._queue.groups)
+        keys = columns.keys if self._queue.config.get("index_keys") else None
+        if keys and any(partition_for(key, count) != self._partition for key in keys if key):
+            raise InvalidArgument(
+                f"{self._queue.name!r} has index_keys, but a key from partition {self._partition} "
+                "belongs to another one, as after adding partitions; send the messages by key instead"
+            )
         now = self._clock.wall()
         if columns.times is None:
             columns = columns._replace(times=now)

@@ -7,11 +7,14 @@ import pytest
 from backup_world import back_up, drain, in_new_cluster, new_repository, run
 from server_moves import move
 from server_world import World
+from standby_world import Sites
 
 import raftq
 from raftq.batch import builder
 from raftq.cli.messages import receive
 from raftq.client.reading import by_key
+from raftq.federation.member import ClusterClient
+from raftq.federation.mirrors.mirror import Mirror
 from raftq.host.tuning import Tuning
 from raftq.limits import SECOND
 from raftq.queue.producing import admit
@@ -313,3 +316,63 @@ def test_a_replaced_replica_builds_its_index_from_kept_files():
         world.group(world.leader(1), 1).transfer("n1")
         world.leader(1, among=["n1"])
         run(world, check)
+
+
+def index_bytes(world):
+    return sum(len(disk_of(world).contents(path)) for path in runs(disk_of(world)))
+
+
+def test_a_trim_within_a_run_frees_its_rows(monkeypatch):
+    monkeypatch.setattr(index, "TAIL_ROWS", len(KEYS))
+    with World("n1") as world:
+        run(world, fill)
+        run(world, lambda client: client.trim("log", before=5_800))
+        world.run(2)
+        assert 0 < index_bytes(world) < PAGE_BYTES
+        run(world, lambda client: check(client, 5_800))
+
+
+def test_settled_messages_behind_a_dead_letter_cost_no_pages_and_no_rows(monkeypatch):
+    sizes = Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024)
+    tuning = Tuning(snapshot_entries=20, retention_micros=SECOND, sizes=sizes)
+    pages, real = [], read._fill
+    monkeypatch.setattr(read, "_fill", lambda *given: pages.append(real(*given)))
+
+    async def work(client):
+        await client.create_queue("log", index_keys=True, audit_retention=0, compression="none")
+        for body in b"1", b"2":
+            await client.send("log", body, key=b"a")
+            await client.nack(await client.receive("log"), reject=True)
+            await client.send_many("log", [b""] * 3_000, keys=b"a")
+            await drain(client, "log")
+        assert await bodies(client, b"a") == [b"1", b"2"]
+        assert await bodies(client, b"a", reverse=True) == [b"2", b"1"]
+        assert len(pages) <= 6
+        for _ in range(40):
+            await client.send("log", bytes(30_000))
+            await client.ack(await client.receive("log", wait=5))
+        await asyncio.sleep(5)
+        assert await bodies(client, b"a") == [b"1", b"2"]
+
+    with World("n1", groups=1, tuning=tuning) as world:
+        run(world, work)
+        assert 0 < index_bytes(world) < PAGE_BYTES
+
+
+def test_a_mirror_stores_no_message_where_its_key_would_not_find_it(monkeypatch):
+    monkeypatch.setattr("standby_world.AsyncClient", ClusterClient)
+
+    async def scenario(a, b):
+        keys = [b"%d" % n for n in range(12)]
+        for name, partitions in ("log", 3), ("grown", 1):
+            await a.create_queue(name, retain="log", partitions=partitions)
+            await a.send_many(name, keys, keys=keys)
+            await b.create_queue(name, partitions=3, **LOG)
+        await Mirror(a, b, "log").run(once=True)
+        assert [await bodies(b, key) for key in keys] == [[key] for key in keys]
+        await a.update_queue("grown", partitions=3)
+        with pytest.raises(raftq.InvalidArgument, match="belongs to another"):
+            await Mirror(a, b, "grown").run(once=True)
+
+    with Sites() as sites:
+        sites.run(scenario)

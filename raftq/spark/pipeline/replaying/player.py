@@ -258,9 +258,10 @@ class _Player:
     async def _play(self, source: QueuePartition, found: Iterable[pa.RecordBatch]) -> None:
         name, partition = source
         partitions = len(self._target.queues[name].groups)
+        is_indexed = self._target.queues[name].config.get("index_keys")
         for block in found:
             self._played.bytes += int(np.ptp(blocks.boundaries(block["body"])))
-            if partitions == self._recording.queues[name].partitions:
+            if partitions == self._recording.queues[name].partitions and not is_indexed:
                 await self._publish(source, partition, block)
             else:
                 routed = blocks.route(block, partitions, partition)
