@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import chain, islice
 
 from raftq.errors import Corrupted
 from raftq.past.location import Location, open_file
@@ -68,7 +69,9 @@ def begin(
 ) -> Replay[AnyMachine]:
     """A replay positioned at `start`, which is one of `starts`. `machine` must be new."""
     if start.index:
-        machine.restore(snapshot(directory, replica, start))
+        # The file is opened first, because `restore` would report a deleted one as corrupted.
+        slices = snapshot(directory, replica, start)
+        machine.restore(chain(list(islice(slices, 1)), slices))
     return Replay(machine, start.index, start.log_time)
 
 

@@ -102,6 +102,7 @@ class Split(NamedTuple):
         with _reading(self.file.name), self.file.open() as file:
             source = self._parquet(file) if self.file.is_parquet else self._json(file, survey)
             for number, fields in enumerate(source, self.rows_before + 1):
+                fields.update(self.file.columns)
                 row = _row(fields, number, self.file.name)
                 survey.add(row)
                 yield row

@@ -1,6 +1,7 @@
 """Opens a ledger, in a file or in S3, so that any process can read any part of it."""
 
 import io
+import re
 import shutil
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -24,6 +25,8 @@ class LedgerFile(NamedTuple):
     size: int
     tail: bytes = b""
     """Its last bytes, which tell it from another file at the same path."""
+    columns: tuple[tuple[str, int], ...] = ()
+    """What the path in a partitioned Parquet directory says of all rows, as in `queue=7/`."""
 
     @property
     def is_parquet(self) -> bool:
@@ -48,6 +51,17 @@ def _local(name: str, path: Path) -> LedgerFile:
     return LedgerFile(name, path.resolve(), size, _tail(path, size))
 
 
+def _parts(directory: Path) -> list[LedgerFile]:
+    parts = []
+    for path in sorted(directory.rglob("*.parquet")):
+        below = path.relative_to(directory)
+        if path.is_file() and not any(name.startswith((".", "_")) for name in below.parts):
+            named = re.findall(r"([^/=]+)=(-?\d+)/", below.as_posix())
+            columns = tuple((name, int(value)) for name, value in named)
+            parts.append(_local(str(path), path)._replace(columns=columns))
+    return parts
+
+
 def find_files(given: str | Path, copies: list[IO[str]]) -> list[LedgerFile]:
     """The file, or the parts of a Parquet directory. Raises: OSError, and what a store raises.
 
@@ -57,8 +71,8 @@ def find_files(given: str | Path, copies: list[IO[str]]) -> list[LedgerFile]:
         found = _in_s3(str(given))
     elif (path := parse_path(given)).is_file():
         found = _local(str(path), path)
-    elif path.suffix.lower() == ".parquet" and (parts := sorted(path.rglob("[!._]*.parquet"))):
-        return [_local(str(each), each) for each in parts]
+    elif path.suffix.lower() == ".parquet" and (parts := _parts(path)):
+        return parts
     else:
         found = LedgerFile(str(path), path, 0)
     with found.open() as file:

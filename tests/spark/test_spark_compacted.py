@@ -14,8 +14,8 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_audits import audited, figures, scanned
-from spark_compacted import BODIES, PRODUCER, Replica, build, released_leader
-from spark_replicas import QUEUE, read, rows
+from spark_compacted import BODIES, PRODUCER, Leader, Replica, build, released_leader
+from spark_replicas import QUEUE, read, rows, write_replica
 from xxhash import xxh3_64_intdigest
 
 from raftq import batch
@@ -397,3 +397,12 @@ def test_the_verdict_says_how_far_history_goes(cluster, leader, tmp_path):
     assert note.detail.startswith(
         "checked only in the retained history: history begins at entry 25 on n2; "
     )
+
+
+def test_an_uncommitted_tail_says_nothing_about_truncated_entries(copy, leader, tmp_path):
+    for node in "n1", "n3":
+        shutil.rmtree(copy / node)
+    deposed = Leader()
+    deposed.noop()
+    write_replica(copy / "n1", deposed.entries, commit=deposed.entries[1])
+    assert told(auditor(copy, tmp_path, ledger_rows(leader))("acknowledged"))[0] == []

@@ -7,16 +7,18 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from spark_audits import audited
+from spark_audits import audited, scanned
 from spark_compacted import BODIES, PRODUCER, Leader, Replica
 from spark_replicas import QUEUE, Author, write_ledger
 
 from raftq.errors import Corrupted
+from raftq.past.events import LogEvent
 from raftq.past.record import BEGINNING, Start
 from raftq.queue import commands
 from raftq.raft.entry import Command
 from raftq.spark.audits import buckets, cuts
 from raftq.spark.audits.intervals import Summary, audit_intervals, check_interval
+from raftq.spark.audits.lifecycle import EventSummary
 from raftq.spark.ledger import read_ledgers
 from raftq.spark.logs.plan import plan
 from raftq.spark.report import AUDITS
@@ -145,3 +147,29 @@ def test_a_replica_is_replayed_from_several_snapshots(tmp_path, monkeypatch):
     assert len(cuts.cut_group(plan([tmp_path]), with_replays=True).replays) > 1
     found = audited(tmp_path, "settled")
     assert (found.checked, found.findings) == (17 * COUNT, ())
+
+
+def test_a_node_may_delete_its_snapshots_after_the_scan(tmp_path, monkeypatch):
+    Replica(tmp_path, Jobs(17)).end()
+    monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", 5)
+    logs = scanned(tmp_path)
+    for path in tmp_path.glob("group-1/snapshot-*"):
+        path.unlink()
+    found = audited(tmp_path, "settled", logs=logs)
+    assert (found.checked, found.findings) == (17 * COUNT, ())
+
+
+@pytest.mark.parametrize("boundary", [1, 2, 3, 4])
+@pytest.mark.parametrize(
+    ("between", "violations"),
+    [("discarded nacked", 1), ("dead redriven", 1), ("nacked dead redriven", 0)],
+)
+def test_a_nack_revives_nothing_and_a_redrive_ends_no_delivery(between, violations, boundary):
+    kinds = enumerate(["delivered", *between.split(), "delivered"], 1)
+    events = [LogEvent(kind, QUEUE, 0, 0, 1, index, 0, "default") for index, kind in kinds]
+    joined = EventSummary(1)
+    for after, last in pairwise((0, boundary, len(events))):
+        part = EventSummary(1, after, last, b"state", b"state")
+        part.check(events[after:last])
+        joined.append(part)
+    assert joined.tally.violations.total() == violations

@@ -100,3 +100,11 @@ def test_another_process_can_read_the_splits_of_a_ledger_in_s3(tmp_path, s3, mon
         assert [row for each in splits for row in each.rows(ledger.Survey())] == expected
     with pytest.raises(InvalidArgument, match="no such object"):
         read_ledgers([f"{s3}/absent"])
+
+
+def test_a_partitioned_parquet_ledger_has_columns_in_its_paths(tmp_path):
+    rows = [row | {"producer": 5} for row in ledger_rows(build_author(), 3)]
+    root = tmp_path / "ledger.parquet"
+    for place in root, root / "_temporary":
+        parquet.write_to_dataset(pa.Table.from_pylist(rows), place, ["queue", "producer"])
+    assert read_ledger(root) == read_ledger(write_ledger(tmp_path / "a.jsonl", rows))

@@ -62,7 +62,7 @@ class LogExtent:
     """Which entries the logs hold, and which may rightly be absent."""
 
     held: Mapping[int, RangeSet]
-    """The indexes that some replica has, by group."""
+    """The committed indexes that some replica has, by group."""
     loads: Collection[tuple[Any, ...]]
     """As in `StoredSummary`."""
     bounds: Mapping[tuple[int, int], Sequence[tuple[int, int, int]]]

@@ -10,16 +10,25 @@ from functools import partial
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from raftq.errors import Corrupted
+from raftq.errors import Busy, Corrupted
 from raftq.limits import MIB
 from raftq.past.directory import start_of
+from raftq.past.record import Start
+from raftq.past.replay import AppliedCommand, Replay
+from raftq.queue.machine import QueueMachine
 from raftq.spark.audits import replicas
 from raftq.spark.audits.buckets import send_batches
 from raftq.spark.audits.integrity import ReadEntry
 from raftq.spark.audits.lifecycle import Begin
 from raftq.spark.audits.stored import StoredCheck, StoredSummary
 from raftq.spark.logs.copies import Choice
-from raftq.spark.logs.events import earliest_start, group_replay, replay_from
+from raftq.spark.logs.events import (
+    earliest_start,
+    group_replay,
+    intact_entries,
+    replay_from,
+    steps_of,
+)
 from raftq.spark.logs.plan import Chunk, Planned, SegmentChunk, distinct_chunks, pack, within
 from raftq.spark.logs.rows import entry_rows, publishes
 from raftq.spark.shuffle import Output
@@ -114,9 +123,25 @@ def _replays(
     lasts = [*(start.index for _, start in starts[1:]), max(m.replica.last_index for m in members)]
     mark = max(one.marked_through for one in members)
     return [
-        partial(replay_from, one, start, within(chunks, start.index, last), min(last, mark))
-        for (one, start), last in zip(starts, lasts, strict=True)
+        partial(_begin, starts[:count], chunks, last, mark) for count, last in enumerate(lasts, 1)
     ]
+
+
+def _begin(
+    starts: Sequence[tuple[Planned, Start]], chunks: Sequence[SegmentChunk], last: int, mark: int
+) -> tuple[Replay[QueueMachine], Iterator[AppliedCommand]]:
+    """From the last start. If its node has deleted that snapshot, an earlier one gives the state."""
+    *earlier, (one, start) = starts
+    own, through = within(chunks, start.index, last), min(last, mark)
+    try:
+        return replay_from(one, start, own, through)
+    except (Busy, FileNotFoundError):
+        if not earlier:
+            raise
+    replay, steps = _begin(earlier, chunks, start.index, mark)
+    for _ in steps:
+        pass
+    return replay, steps_of(replay, intact_entries(own), through)
 
 
 def read_chunks(chunks: Iterable[Chunk]) -> Iterator[ReadEntry]:

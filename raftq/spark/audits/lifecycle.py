@@ -31,6 +31,7 @@ _ENDS_DELIVERY: Final = frozenset(("acked", "nacked", "expired", "requeued"))
 _FINISHES: Final = frozenset(("acked", "dead", "discarded", FINISHED))
 
 Begin = Callable[[], tuple[Replay[QueueMachine], Iterable[AppliedCommand]]]
+_Ranges = Iterable[tuple[int, int]]
 _Key = tuple[int, int, str | None]
 
 
@@ -41,18 +42,22 @@ class _Subscription:
     held: RangeSet = field(default_factory=RangeSet)
     finished: RangeSet = field(default_factory=RangeSet)
     assumed_free: RangeSet = field(default_factory=RangeSet)
-    """Delivered, so earlier intervals must have left them neither held nor finished."""
+    """Delivered, so earlier intervals must not have left them held."""
+    assumed_unfinished: RangeSet = field(default_factory=RangeSet)
+    redriven: RangeSet = field(default_factory=RangeSet)
     freed: RangeSet = field(default_factory=RangeSet)
-    """Redriven, or taken from a delivery of an earlier interval."""
+    """Taken from a delivery of an earlier interval."""
     deliveries: dict[int | None, RangeSet] = field(default_factory=dict)
     assumed_held: list[LogEvent] = field(default_factory=list)
     """Settlements that need a delivery in an earlier interval."""
 
-    def conflicts(self, start: int, stop: int) -> Iterator[tuple[int, int, str]]:
-        for part in self.held.covered(start, stop):
-            yield *part, "were delivered while an overlapping delivery still held them"
-        for part in self.finished.covered(start, stop):
-            yield *part, "were delivered after they were acked, dead-lettered or discarded"
+    def conflicts(self, free: _Ranges, unfinished: _Ranges) -> Iterator[tuple[int, int, str]]:
+        for each in free:
+            for part in self.held.covered(*each):
+                yield *part, "were delivered while an overlapping delivery still held them"
+        for each in unfinished:
+            for part in self.finished.covered(*each):
+                yield *part, "were delivered after they were acked, dead-lettered or discarded"
 
     def hold(self, delivery: int | None, start: int, stop: int) -> None:
         self.held.include(start, stop)
@@ -74,7 +79,7 @@ class _Subscription:
         return [] if taken == [(start, stop)] else list(union(taken).missing(start, stop))
 
     def append(self, later: "_Subscription") -> None:
-        for part in later.freed:
+        for part in later.redriven:
             self.finished.take(*part)
         for part in later.finished:
             self.finished.include(*part)
@@ -83,14 +88,16 @@ class _Subscription:
                 self.hold(delivery, *part)
 
     def plain(self) -> list[Any]:
-        sets = map(list, (self.held, self.finished, self.assumed_free, self.freed))
+        assumed = self.assumed_free, self.assumed_unfinished
+        sets = map(list, (self.held, self.finished, *assumed, self.redriven, self.freed))
         return [*sets, {key: list(own) for key, own in self.deliveries.items()}, self.assumed_held]
 
     @classmethod
     def from_plain(cls, values: list[Any]) -> "_Subscription":
-        held, finished, free, freed = map(union, values[:4])
-        deliveries = {key: union(own) for key, own in values[4].items()}
-        return cls(held, finished, free, freed, deliveries, list(map(LogEvent._make, values[5])))
+        held, finished, free, unfinished, redriven, freed = map(union, values[:6])
+        deliveries = {key: union(own) for key, own in values[6].items()}
+        settled = list(map(LogEvent._make, values[7]))
+        return cls(held, finished, free, unfinished, redriven, freed, deliveries, settled)
 
 
 @dataclass
@@ -144,11 +151,7 @@ class EventSummary:
     def _apply(self, key: _Key, event: LogEvent) -> None:
         model, kind, start, stop = self._model(key), event.event, event.offset, event.stop
         if kind == "delivered":
-            self.tally.checked["deliveries"] += event.count
-            for conflict in model.conflicts(start, stop):
-                self.violation("deliveries", event, *conflict)
-            for part in model.freed.missing(start, stop):
-                model.assumed_free.include(*part)
+            self._check_delivery(model, event)
         if kind in {"delivered", HELD}:
             model.hold(event.delivery, start, stop)
         elif kind in _ENDS_DELIVERY:
@@ -156,9 +159,19 @@ class EventSummary:
             self._settle(key, model, event)
         elif kind == "redriven":
             model.finished.take(start, stop)
-            model.freed.include(start, stop)
+            model.redriven.include(start, stop)
         if kind in _FINISHES:
             model.finished.include(start, stop)
+
+    def _check_delivery(self, model: _Subscription, event: LogEvent) -> None:
+        offsets = event.offset, event.stop
+        self.tally.checked["deliveries"] += event.count
+        for conflict in model.conflicts([offsets], [offsets]):
+            self.violation("deliveries", event, *conflict)
+        for part in model.freed.missing(*offsets):
+            model.assumed_free.include(*part)
+        for part in model.redriven.missing(*offsets):
+            model.assumed_unfinished.include(*part)
 
     def _settle(self, key: _Key, model: _Subscription, event: LogEvent) -> None:
         for start, stop in model.settle(event.delivery, event.offset, event.stop):
@@ -215,9 +228,8 @@ class EventSummary:
 
     def _check_assumptions(self, key: _Key, later: _Subscription, where: str) -> None:
         model = self._model(key)
-        for part in later.assumed_free:
-            for start, stop, text in model.conflicts(*part):
-                self._report("deliveries", key, start, f"{where}: {stop - start} messages {text}")
+        for start, stop, text in model.conflicts(later.assumed_free, later.assumed_unfinished):
+            self._report("deliveries", key, start, f"{where}: {stop - start} messages {text}")
         for event in later.assumed_held:
             self._settle(key, model, event)
 

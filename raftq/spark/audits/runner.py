@@ -144,7 +144,10 @@ class AuditRunner:
         joined.tally.extend(
             offsets.check_starts(one.group, joined.spans, base, self._bounds, is_passing=is_passing)
         )
-        self._tally.extend(integrity.check_replica(one, union(joined.held)))
+        held = union(joined.held)
+        self._tally.extend(integrity.check_replica(one, held))
+        # An uncommitted tail does not show what the other replicas had at its indexes.
+        joined.held = list(map(list, held.covered(0, one.marked_through + 1)))
         self._tally.merge(joined.tally, one.node)
         if check := joined.order_check(own):
             self._order_checks.append((one.node, check))

@@ -47,7 +47,7 @@ def replay_from(
 ) -> tuple[Replay[QueueMachine], Iterator[AppliedCommand]]:
     """Like `group_replay`, from a snapshot of `source`. The chunks must reach the index `through`."""
     replay = directories.begin(source.directory, source.replica, QueueMachine(), start)
-    return replay, steps_of(replay, _entries(chunks), through)
+    return replay, steps_of(replay, intact_entries(chunks), through)
 
 
 def steps_of(
@@ -82,7 +82,7 @@ def earliest_start(members: Sequence[Planned]) -> tuple[Planned, Start]:
     return min(starts, key=lambda each: each[1].index)
 
 
-def _entries(chunks: Iterable[SegmentChunk]) -> Iterator[Entry]:
+def intact_entries(chunks: Iterable[SegmentChunk]) -> Iterator[Entry]:
     for chunk in chunks:
         for row in entry_rows(chunk):
             if row.found is None or row.chain_ok is False:
