@@ -198,6 +198,40 @@ async def fetch(
                     yield block
 
 
+class OldGaps:
+    """Tells which gaps are no loss to a read of whatever is retained.
+
+    Compaction leaves a gap behind an old message, such as a dead letter. If all that was read since the
+    previous gap is still retained, a later read would return the same, so this one was not overtaken.
+    """
+
+    def __init__(self, client: PartitionClient, queue: QueueInfo, partition: int, end: int) -> None:
+        self._read_from = lambda start: client.batches(queue, partition, range(start, end))
+        self._run = range(0)
+        self._ahead: set[range] = set()
+
+    async def precedes(self, offsets: range) -> bool:
+        """Whether such a gap ends at these offsets. Pass each block, then an empty range at the end."""
+        run, gap = self._run, range(self._run.stop, offsets.start)
+        self._run = offsets if gap else range(run.start, offsets.stop)
+        return bool(run and gap) and (gap in self._ahead or await self._is_retained(run))
+
+    async def _is_retained(self, run: range) -> bool:
+        """Also records the later gaps in the last response, so that each needs no request."""
+        position, self._ahead = run.start, set()
+        async with aclosing(self._read_from(position)) as responses:
+            async for response in responses:
+                for each in response:
+                    if gap := range(position, each.base_offset):
+                        if position < run.stop:
+                            return False
+                        self._ahead.add(gap)
+                    position = each.base_offset + batch.read_header(each.data).count
+                if position >= run.stop:
+                    return True
+        return False
+
+
 def route(
     rows: pa.RecordBatch, partitions: int, keyless: int
 ) -> Iterator[tuple[int, pa.RecordBatch]]:

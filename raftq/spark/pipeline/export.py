@@ -247,7 +247,7 @@ async def _export(
     """One task. Returns where each partition ends, how many offsets were skipped, and what failed."""
     resume = {each.key: each.held.stop for each in _partitions(root, recording)}
     async with recording.client() as client:
-        cursor = Cursor(recording, client, resume, failures)
+        cursor = Cursor(recording, client, resume, failures, skips_old_gaps=True)
         for shard in recording.shards:
             writers = {key: archive.PartWriter(root, key) for key in shard.offsets}
             try:

@@ -228,17 +228,20 @@ class _Source:
     async def _read_range(
         self, client: PipelineClient, task: OffsetRange
     ) -> AsyncGenerator[pa.RecordBatch, None]:
-        def check(stop: int) -> None:
-            if position is not None and (gap := range(position, stop)):
+        async def check(offsets: range) -> None:
+            if task.from_earliest and await old_gaps.precedes(offsets):
+                return
+            if position is not None and (gap := range(position, offsets.start)):
                 self._data_loss(blocks.missing(task.queue.name, task.partition, gap, _ADVICE))
 
+        old_gaps = blocks.OldGaps(client, task.queue, task.partition, end := task.offsets.stop)
         position = None if task.from_earliest else task.offsets.start
         async with aclosing(
             blocks.fetch(client, task.queue, task.partition, task.offsets)
         ) as fetched:
             async for block in fetched:
                 offsets = blocks.offsets_of(block)
-                check(offsets.start)
+                await check(offsets)
                 position = offsets.stop
                 if task.since_us is not None:
                     block = block[int((blocks.micros(block["log_time"]) < task.since_us).sum()) :]
@@ -248,7 +251,7 @@ class _Source:
                     block = blocks.decrypt(block, client.keyring, task.queue)
                 arrays = [_column(field, block, task) for field in self._schema]
                 yield pa.RecordBatch.from_arrays(arrays, schema=self._schema)
-        check(task.offsets.stop)
+        await check(range(end, end))
 
 
 def _column(field: pa.Field, block: pa.RecordBatch, task: OffsetRange) -> pa.Array:

@@ -105,7 +105,8 @@ class Cursor:
     A partition starts at its first retained message, or at its offset in `resume`. Offsets that are
     missing after that raise OffsetOutOfRange, unless the recording allows gaps. In a live cluster
     the first retained message is the first one that a read returns, since retention goes on.
-    With `failures`, an error ends only its own queue.
+    With `failures`, an error ends only its own queue. With `skips_old_gaps`, a live partition that is
+    not resumed may have `blocks.OldGaps`.
     """
 
     def __init__(
@@ -114,8 +115,11 @@ class Cursor:
         client: PartitionClient | None,
         resume: Mapping[QueuePartition, int] | None = None,
         failures: Failures | None = None,
+        *,
+        skips_old_gaps: bool = False,
     ) -> None:
         self._failures = failures
+        self._skips_old_gaps = skips_old_gaps
         self.positions = dict(resume or {})
         self.skipped = 0
         """Offsets that the recording no longer has, before its start or in gaps."""
@@ -136,11 +140,33 @@ class Cursor:
         if all(map(self._has_failed, names)):
             return
         with isolated(min(names), self._failures if len(names) == 1 else None):
+            old_gaps = await self._old_gaps(known)
             async with aclosing(shard.read(self._client, dict(self.positions))) as windows:
                 async for window in windows:
+                    for key, gaps in old_gaps.items():
+                        [block] = window[key]
+                        await self._skip(key, gaps, blocks.offsets_of(block))
                     yield {key: list(self._unread(key, found)) for key, found in window.items()}
+            for key, gaps in old_gaps.items():
+                await self._skip(key, gaps, range(known[key].stop, known[key].stop))
         for key, offsets in known.items():
             self._advance(key, offsets.stop)
+
+    async def _old_gaps(
+        self, known: Mapping[QueuePartition, range]
+    ) -> dict[QueuePartition, blocks.OldGaps]:
+        if (client := self._client) is None or not self._skips_old_gaps:
+            return {}
+        return {
+            key: blocks.OldGaps(client, await client.queue_info(key[0]), key[1], offsets.stop)
+            for key, offsets in known.items()
+            if offsets and key not in self.positions
+        }
+
+    async def _skip(self, key: QueuePartition, gaps: blocks.OldGaps, offsets: range) -> None:
+        if not self._has_failed(key[0]) and await gaps.precedes(offsets):
+            self.skipped += offsets.start - self.positions[key]
+            self.positions[key] = offsets.start
 
     def _has_failed(self, name: str) -> bool:
         return name in (self._failures or ())
