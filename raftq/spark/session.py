@@ -149,15 +149,16 @@ def _is_submitted() -> bool:
 
     A subprocess of a job or a notebook inherits the variables too, but finds that JVM in use or gone.
     """
-    from py4j.protocol import Py4JError  # noqa: PLC0415
+    from py4j.protocol import Py4JAuthenticationError  # noqa: PLC0415
     from pyspark.java_gateway import launch_gateway  # noqa: PLC0415
 
     if not all(map(os.environ.get, _GATEWAY_VARIABLES)):
         return False
     try:
         with closing(launch_gateway()) as gateway:  # type: ignore[no-untyped-call]
-            return gateway.jvm.org.apache.spark.SparkEnv.get() is None
-    except (OSError, Py4JError):
+            companion = getattr(gateway.jvm, "org.apache.spark.SparkContext$")
+            return bool(getattr(companion, "MODULE$").getActive().isEmpty())
+    except (OSError, Py4JAuthenticationError):
         return False
 
 

@@ -203,6 +203,15 @@ def test_a_submitted_job_at_a_site(tmp_path):
     }
 
 
+@pytest.mark.spark
+def test_this_versions_spark_submit_is_recognized(tmp_path):
+    home, job, log = Path(pyspark.__file__).parent, tmp_path / "job.py", tmp_path / "driver.log"
+    job.write_text("from raftq.spark.session import _is_submitted\nassert _is_submitted()")
+    variables = {"SPARK_HOME": str(home), "PYSPARK_PYTHON": sys.executable}
+    with process(log, home / "bin" / "spark-submit", job, **variables) as driver:
+        assert driver.wait() == 0, log.read_text()[-5000:]
+
+
 def check_settings(found, expected):
     for name, value in expected.items():
         assert found[name].endswith(value), name  # Spark puts its own Java options first.
