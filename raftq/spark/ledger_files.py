@@ -27,10 +27,11 @@ class LedgerFile(NamedTuple):
     """Its last bytes, which tell it from another file at the same path."""
     columns: tuple[tuple[str, int], ...] = ()
     """What the path in a partitioned Parquet directory says of all rows, as in `queue=7/`."""
+    is_part: bool = False
 
     @property
     def is_parquet(self) -> bool:
-        return self.name.lower().endswith(".parquet")
+        return self.is_part or self.name.lower().endswith(".parquet")
 
     def open(self) -> io.BufferedReader:
         """Raises: OSError."""
@@ -53,12 +54,12 @@ def _local(name: str, path: Path) -> LedgerFile:
 
 def _parts(directory: Path) -> list[LedgerFile]:
     parts = []
-    for path in sorted(directory.rglob("*.parquet")):
+    for path in sorted(directory.rglob("*")):
         below = path.relative_to(directory)
         if path.is_file() and not any(name.startswith((".", "_")) for name in below.parts):
             named = re.findall(r"([^/=]+)=(-?\d+)/", below.as_posix())
             columns = tuple((name, int(value)) for name, value in named)
-            parts.append(_local(str(path), path)._replace(columns=columns))
+            parts.append(_local(str(path), path)._replace(columns=columns, is_part=True))
     return parts
 
 
