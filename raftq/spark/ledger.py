@@ -166,6 +166,12 @@ class Ledgers:
                     self._pinned[file.name] = pinned(file, self._open)
                     self._surveys[file.name] = Survey()
 
+    @property
+    def is_small(self) -> bool:
+        """Whether all of them together would fit one task."""
+        size = sum(each.file.size for each in self.splits)
+        return size <= SPLIT_BYTES and not any(each.start for each in self.splits)
+
     def numbered(self, split: Split) -> Split:
         """The next split, for this process. Its errors count lines and rows from the file's start."""
         before = self._surveys[split.file.name]

@@ -1,7 +1,8 @@
 """`audit`: what `raftq audit` does, from Python.
 
 Spark tasks check the intervals of the logs and read the ledgers. Message bodies never enter the JVM.
-With a local master, small local logs are scanned in this process while Spark starts.
+With a local master, small local logs are scanned in this process while Spark starts. They are
+checked here too, which is faster than starting Python workers; Spark then only sorts the shuffle.
 """
 
 import time
@@ -312,7 +313,9 @@ def _run(
     logs = logs or read_logs(nodes, tasks)
     planned, evidence = logs
     options = AuditOptions(chosen, ledgers, is_complete, machine_entries_max)
-    runner = AuditRunner(logs, options, Tasks(spark), tasks)
+    if ledgers and not ledgers.is_small:
+        tasks = Tasks(spark)
+    runner = AuditRunner(logs, options, tasks, spark)
     summaries = list(runner.run(lambda name: progress(name, chosen.index(name) + 2, steps)))
     progress("done", steps, steps)
     coverage = evidence.coverage

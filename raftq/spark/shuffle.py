@@ -14,7 +14,7 @@ from raftq.errors import RaftqError
 from raftq.spark.tasks import Tasks, task_errors, task_frame
 
 if TYPE_CHECKING:
-    from pyspark.sql import DataFrame
+    from pyspark.sql import DataFrame, SparkSession
 
 Result = TypeVar("Result")
 Key = tuple[int, int, int]
@@ -53,8 +53,9 @@ class Output:
 class Shuffle:
     """Keeps the items on the executors' disks until it is closed; without a session, in memory."""
 
-    def __init__(self, tasks: Tasks) -> None:
-        self._spark = tasks.spark
+    def __init__(self, tasks: Tasks, sorter: "SparkSession | None" = None) -> None:
+        """`sorter` sorts the items of tasks that run in this process. It starts no Python worker."""
+        self._spark, self._sorter = tasks.spark, sorter
         self._frames: list[DataFrame] = []
         self._blocks: list[_Block] = []
         self._count = 0
@@ -89,7 +90,7 @@ class Shuffle:
     def reduce(self, work: _Reducer[Result]) -> list[Result]:
         """Call `work` in each of several tasks, with some of the keys and all of their items."""
         if not self._frames:
-            return [work(_grouped(sorted(self._blocks)))]
+            return [work(_grouped(self._sorted()))]
         blocks = reduce(lambda one, other: one.union(other), self._frames).where("a >= 0")
         spread = blocks.repartition(1 + self._count // _ITEMS_PER_TASK, *_KEY)
 
@@ -99,6 +100,14 @@ class Shuffle:
 
         results = spread.sortWithinPartitions(*_KEY).mapInArrow(run, "data binary").collect()
         return [_loads(row.data) for row in results]
+
+    def _sorted(self) -> list[_Block]:
+        if self._sorter is None or not self._blocks:
+            return sorted(self._blocks)
+        keys = pa.Table.from_batches([_batch([(*each[:3], b"") for each in self._blocks])])
+        numbered = keys.append_column("at", pa.array(range(len(keys))))
+        frame = self._sorter.createDataFrame(numbered).coalesce(1).sortWithinPartitions(*_KEY)
+        return [self._blocks[row.at] for row in frame.collect()]
 
     def close(self) -> None:
         for frame in self._frames:

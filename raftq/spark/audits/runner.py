@@ -7,6 +7,8 @@ from contextlib import closing
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from pyspark.sql import SparkSession
+
 from raftq.ids import METADATA_GROUP
 from raftq.past.kept_checks import differences
 from raftq.queue.structures.ranges import RangeSet, union
@@ -43,14 +45,16 @@ class AuditOptions(NamedTuple):
 
 
 class AuditRunner:
-    """Runs audits on one set of logs. `tasks` runs the intervals, and `group_tasks` the rest."""
+    """Runs audits on one set of logs. `spark` sorts the shuffle, wherever the tasks run."""
 
-    def __init__(self, logs: Logs, options: AuditOptions, tasks: Tasks, group_tasks: Tasks) -> None:
+    def __init__(
+        self, logs: Logs, options: AuditOptions, tasks: Tasks, spark: SparkSession | None
+    ) -> None:
         self._logs, self._options = logs, options
-        self._tasks, self._group_tasks = tasks, group_tasks
+        self._tasks, self._spark = tasks, spark
         self._groups = by_group(logs.planned)
         self._moved = find_copies(
-            logs.planned, logs.evidence.catalog, group_tasks, with_digests="moves" in options.chosen
+            logs.planned, logs.evidence.catalog, tasks, with_digests="moves" in options.chosen
         )
         self._tally = Tally()
         self._stored: list[StoredSummary] = []
@@ -65,7 +69,7 @@ class AuditRunner:
     def run(self, begins: Callable[[str], None]) -> Iterator[AuditSummary]:
         """The time of the pass that the audits share counts for the first."""
         begun = time.monotonic()
-        with closing(Shuffle(self._tasks)) as shuffle:
+        with closing(Shuffle(self._tasks, self._spark)) as shuffle:
             self._check_intervals(shuffle)
             for name in self._options.chosen:
                 begins(name)
@@ -81,7 +85,7 @@ class AuditRunner:
     def _check_intervals(self, shuffle: Shuffle) -> None:
         chosen, ledgers, *_ = self._options
         replays = any(name in chosen for name in lifecycle.NAMES)
-        cuts = self._group_tasks.run(
+        cuts = self._tasks.run(
             [
                 partial(cut_group, members, with_replays=replays and group != METADATA_GROUP)
                 for group, members in self._groups.items()
@@ -99,7 +103,7 @@ class AuditRunner:
         work += [partial(check, task) for own in cuts for task in own.stored]
         results = iter(send_ledgers(shuffle, ledgers, work))
         named = list(ledgers.survey.offsets) if ledgers else []
-        self.history = read_history(self._logs.planned, named, self._group_tasks)
+        self.history = read_history(self._logs.planned, named, self._tasks)
         self._bounds = self.history.bounds_after({m.group: m.activations() for m in self._moved})
         for group, own in planned.items():
             self._join_replays(group, [next(results) for _ in own.replays])
@@ -188,7 +192,7 @@ class AuditRunner:
             for group, members in self._groups.items()
             if any(one.kept.ranges for one in members)
         }
-        results = self._group_tasks.run([partial(differences, each) for each in groups.values()])
+        results = self._tasks.run([partial(differences, each) for each in groups.values()])
         for group, found in zip(groups, results, strict=True):
             self._tally.extend(Finding(replicas.NAME, False, None, group, *each) for each in found)
 
@@ -209,7 +213,7 @@ class AuditRunner:
     def _check_moves(self) -> None:
         planned, evidence = self._logs
         unknown = evidence.unknown_majorities
-        found = moves(planned, self._moved, evidence.catalog, self._group_tasks, incomplete=unknown)
+        found = moves(planned, self._moved, evidence.catalog, self._tasks, incomplete=unknown)
         self._include("moves", *found)
 
     def _check_machines(self) -> None:
