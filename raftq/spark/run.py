@@ -109,7 +109,7 @@ def audit(
         with session(app_name="raftq audit", master=master, memory=memory, short_job=True) as spark:
             return archive.run(Tasks(spark), progress, allow_partial=allow_partial)
     if saved := _prepare_backup(directories, url, backup, only, *claims):
-        if saved.size < _SMALL_BACKUP_BYTES and is_local(master):
+        if saved.size < _SMALL_BACKUP_BYTES and saved.has_small_ledgers and is_local(master):
             return _run_backup(saved, IN_PROCESS, progress, allow_partial=allow_partial)
         progress("starting Spark", 0, 2)
         with session(app_name="raftq audit", master=master, memory=memory, short_job=True) as spark:

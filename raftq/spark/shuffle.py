@@ -68,11 +68,7 @@ class Shuffle:
         self._frames.append(frame.persist(StorageLevel.DISK_ONLY))
         rows = frame.where("a < 0").collect()
         self._count += sum(row.b for row in rows)
-        results = [_loads(row.data) for row in rows]
-        for result in results:
-            if isinstance(result, RaftqError):
-                raise result
-        return results
+        return _results(rows)
 
     def map_here(self, work: Callable[[Output], Result]) -> Result:
         """Run a function in this process, and hand its items to the executors."""
@@ -87,19 +83,19 @@ class Shuffle:
             self._frames.append(frame.localCheckpoint(storageLevel=StorageLevel.DISK_ONLY))
         return result
 
-    def reduce(self, work: _Reducer[Result]) -> list[Result]:
+    def reduce(self, work: _Reducer[Result], tasks_min: int = 1) -> list[Result]:
         """Call `work` in each of several tasks, with some of the keys and all of their items."""
         if not self._frames:
             return [work(_grouped(self._sorted()))]
         blocks = reduce(lambda one, other: one.union(other), self._frames).where("a >= 0")
-        spread = blocks.repartition(1 + self._count // _ITEMS_PER_TASK, *_KEY)
+        spread = blocks.repartition(max(tasks_min, 1 + self._count // _ITEMS_PER_TASK), *_KEY)
 
         def run(batches: Any) -> Any:
             rows = (tuple(row.values()) for batch in batches for row in batch.to_pylist())
-            yield pa.record_batch({"data": [pickle.dumps(work(_grouped(rows)))]})
+            yield pa.record_batch({"data": [_outcome(partial(work, _grouped(rows)))]})
 
         results = spread.sortWithinPartitions(*_KEY).mapInArrow(run, "data binary").collect()
-        return [_loads(row.data) for row in results]
+        return _results(results)
 
     def _sorted(self) -> list[_Block]:
         if self._sorter is None or not self._blocks:
@@ -124,12 +120,24 @@ def _batch(blocks: Sequence[_Block]) -> pa.RecordBatch:
 
 def _mapped(work: Callable[[Output], object]) -> Iterator[pa.RecordBatch]:
     output = Output()
+    outcome = _outcome(partial(work, output))
+    yield _batch([*output.pack(), (-1, output.count, 0, outcome)])
+
+
+def _outcome(work: Callable[[], object]) -> bytes:
     try:
         with task_errors():
-            result = work(output)
+            return pickle.dumps(work())
     except RaftqError as error:
-        result = error
-    yield _batch([*output.pack(), (-1, output.count, 0, pickle.dumps(result))])
+        return pickle.dumps(error)
+
+
+def _results(rows: Iterable[Any]) -> list[Any]:
+    results = [_loads(row.data) for row in rows]
+    for result in results:
+        if isinstance(result, RaftqError):
+            raise result
+    return results
 
 
 def _grouped(blocks: Iterable[_Block]) -> Iterator[tuple[Key, list[Any]]]:

@@ -303,6 +303,17 @@ def test_a_row_may_span_batches_and_a_missing_row_is_a_phantom(backups):
     assert figures(backups.audit(ledger_is_complete=True))["bodies_compared"] == SAVED + 5
 
 
+def test_splits_and_buckets_of_a_ledger_change_no_result(backups, monkeypatch):
+    backups.replace_last([*ORDERS[20:29], b"other"])
+    twice = [backups.ledger, shutil.copy(backups.ledger, backups.path.parent / "again")]
+    whole = backups.audit(ledger_is_complete=True)
+    monkeypatch.setattr(shares, "TASK_BYTES", 1)
+    monkeypatch.setattr("raftq.spark.ledger.SPLIT_BYTES", 300)
+    monkeypatch.setattr("raftq.spark.audits.buckets.BUCKET_OFFSETS", 3)
+    divided = audit_with(None, backups.path, ledger=twice, ledger_is_complete=True)
+    assert (divided.audits, figures(divided)["missing"]) == (whole.audits, 5)
+
+
 def test_a_ledger_of_another_cluster_fails(backups):
     backups.ledger.write_text(
         backups.ledger.read_text().replace(backups.repository.manifest().cluster, "1")

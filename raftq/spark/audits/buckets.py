@@ -12,7 +12,7 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 
 from raftq.errors import InvalidArgument
 from raftq.spark.audits.integrity import Decoded, ReadEntry
-from raftq.spark.ledger import Ledgers, Split, Survey
+from raftq.spark.ledger import Ledgers, Row, Split, Survey
 from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.rows import bodies_of
 from raftq.spark.shuffle import Output, Shuffle
@@ -21,6 +21,8 @@ from raftq.spark.tables import signed
 BUCKET_OFFSETS: Final = 1 << 15
 _ROW_BUCKETS_MAX: Final = 1 << 10
 """No entry holds that many messages, so a longer row is reported by its first bucket."""
+
+_Send = Callable[[Row, Output], None]
 
 
 class BatchRecord(NamedTuple):
@@ -101,8 +103,16 @@ def _whole(run: Sequence[Decoded]) -> tuple[int, int, int] | None:
     return run[0].stamp.base_offset, count, signed(hasher.intdigest())
 
 
+def _to_buckets(row: Row, output: Output) -> None:
+    for bucket in buckets_of(row.offset, row.offset + row.count)[:_ROW_BUCKETS_MAX]:
+        output.add((row.queue, row.partition, bucket), (True, tuple(row)))
+
+
 def send_ledgers(
-    shuffle: Shuffle, ledgers: Ledgers | None, beside: Sequence[Callable[[Output], Any]] = ()
+    shuffle: Shuffle,
+    ledgers: Ledgers | None,
+    beside: Sequence[Callable[[Output], Any]] = (),
+    send: _Send = _to_buckets,
 ) -> list[Any]:
     """Read and survey the ledgers. The tasks `beside` run in the same job; returns their results.
 
@@ -110,26 +120,25 @@ def send_ledgers(
     """
     splits = ledgers.splits if ledgers else []
     work = list(beside)
-    work += [partial(_try_rows, each) for each in splits]
+    work += [partial(_try_rows, send, each) for each in splits]
     results = shuffle.map(work)
     for split, survey in zip(splits, results[len(beside) :], strict=True):
         assert ledgers is not None
         # Only the driver may have the file, and only it can number the line of an error.
-        found = survey or shuffle.map_here(partial(_send_rows, ledgers.numbered(split)))
+        found = survey or shuffle.map_here(partial(_send_rows, send, ledgers.numbered(split)))
         ledgers.include(split, found)
     return results[: len(beside)]
 
 
-def _try_rows(split: Split, output: Output) -> Survey | None:
+def _try_rows(send: _Send, split: Split, output: Output) -> Survey | None:
     try:
-        return _send_rows(split, output)
+        return _send_rows(send, split, output)
     except InvalidArgument:
         return None
 
 
-def _send_rows(split: Split, output: Output) -> Survey:
+def _send_rows(send: _Send, split: Split, output: Output) -> Survey:
     survey = Survey()
     for row in split.rows(survey):
-        for bucket in buckets_of(row.offset, row.offset + row.count)[:_ROW_BUCKETS_MAX]:
-            output.add((row.queue, row.partition, bucket), (True, tuple(row)))
+        send(row, output)
     return survey

@@ -1,29 +1,28 @@
 """Audits one backup: plans the scans, runs them as tasks, and makes the report."""
 
 import time
-from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from raftq.backup.manifest import Manifest, SavedPartition
+from raftq.backup.manifest import Manifest
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.past.coverage import Coverage
-from raftq.queue.structures.ranges import union
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
+from raftq.spark.backups.receipts import check_receipts, scan_with_ledgers
 from raftq.spark.backups.scan import (
-    ExpectedOffsets,
-    LedgerReceipt,
     Needs,
     Scanned,
     ScanPieces,
     ScanState,
     run_scans,
 )
-from raftq.spark.backups.shares import BackupPartition
-from raftq.spark.backups.verdict import BACKUP_AUDITS, AuditTally, PartitionAudit, PartitionLedger
+from raftq.spark.backups.verdict import BACKUP_AUDITS, AuditTally, PartitionAudit
 from raftq.spark.report import AUDITS, AuditReport
+from raftq.spark.shuffle import Shuffle
 from raftq.spark.tasks import Tasks
 
 if TYPE_CHECKING:
@@ -77,37 +76,30 @@ class BackupAudit:
         self._location = location._replace(name=name)
         self._tally = AuditTally()
         self._manifest: Manifest | None = None
-        self._receipts: dict[Key, list[LedgerReceipt]] = {}
-        self._producers: dict[int, set[int]] = {}
-        """Those that the ledgers name, by queue."""
+        self._unsaved = Counter[Key]()
+        """The acknowledged messages of the partitions that the backup lacks."""
         self._tally.checked["integrity"] += 1
         try:
             self._manifest = self._repository.manifest(name)
         except Corrupted as error:
             self._tally.violation("integrity", None, None, str(error))
-        if claims.ledgers is not None and "acknowledged" in chosen:
-            self._read_receipts(claims.ledgers)
 
     @property
     def size(self) -> int:
         """The bytes that `run` reads."""
         return self._manifest.size if self._manifest else 0
 
-    def _read_receipts(self, ledgers: "Ledgers") -> None:
-        found: dict[Key, dict[LedgerReceipt, None]] = {}
-        for row in ledgers.rows():
-            if row.count:
-                receipt = LedgerReceipt(row.offset, row.offset + row.count, row.digest)
-                found.setdefault(row[:2], {})[receipt] = None
-            self._producers.setdefault(row.queue, set()).add(row.producer % (1 << 64))
-        self._receipts = {key: sorted(each, key=lambda r: r[:2]) for key, each in found.items()}
+    @property
+    def has_small_ledgers(self) -> bool:
+        return self._claims.ledgers is None or self._claims.ledgers.is_small
 
     def run(self, tasks: Tasks) -> AuditReport:
         """Raises: UnsupportedVersion, NotInstalled, OSError."""
         manifest, messages, coverage = self._manifest, 0, Coverage()
         if manifest is not None:
             self._check_users(manifest)
-            messages = self._check_partitions(manifest, tasks)
+            with closing(Shuffle(tasks)) as shuffle:
+                messages = self._check_partitions(manifest, tasks, shuffle)
             coverage = self._coverage(manifest)
         if "integrity" not in self._chosen and self._tally.violations["integrity"]:
             unread = "some files are missing or damaged; the audit `integrity` lists them"
@@ -140,56 +132,43 @@ class BackupAudit:
         except Corrupted as error:
             self._tally.violation("integrity", None, None, f"the users cannot be read: {error}")
 
-    def _scans_of(
-        self, place: BackupPartition, saved: SavedPartition, named: set[int]
-    ) -> Iterator[ScanPieces]:
-        receipts = self._receipts.get((place.queue, place.partition), [])
-        # Where the ledgers name no producer of a queue, they stand for all.
-        is_anonymous = self._producers.get(place.queue) == {0}
-        acked = None
-        if self._claims.is_complete and (named or is_anonymous):
-            acked = union(each[:2] for each in receipts)
-        producers = () if is_anonymous else named
-        for share in shares.split(place, saved):
-            bounds = (
-                (share.pieces[0].ranges[0][0], share.pieces[-1].stop) if share.pieces else (0, 0)
-            )
-            first, stop = (bisect_left(receipts, at, key=lambda r: r.start) for at in bounds)
-            digested = [each for each in receipts[first:stop] if each.digest is not None]
-            expected = (
-                None if acked is None else ExpectedOffsets(producers, list(acked.covered(*bounds)))
-            )
-            yield ScanPieces(share, digested, expected)
-
-    def _check_partitions(self, manifest: Manifest, tasks: Tasks) -> int:
+    def _check_partitions(self, manifest: Manifest, tasks: Tasks, shuffle: Shuffle) -> int:
         """Returns the number of intact messages."""
         scans: list[ScanPieces | ScanState] = []
         weights, partitions = [], []
-        named = set[int]().union(*self._producers.values()) - {0}
         for place, saved in shares.partitions_of(manifest.queues):
-            pieces = list(self._scans_of(place, saved, named))
+            pieces = list(map(ScanPieces, shares.split(place, saved)))
             partitions.append((place, saved, len(pieces)))
             scans += [ScanState(place, saved.state), *pieces]
             weights += [saved.state_bytes * _STATE_WEIGHT, *(each.share.weight for each in pieces)]
-        work = [partial(run_scans, self._location, scans[part]) for part in shares.pack(weights)]
-        results = (each for found in tasks.run(work) for each in found)
-        messages = 0
+        ledgers = self._claims.ledgers if "acknowledged" in self._chosen else None
+        if ledgers is None:
+            work = [partial(run_scans, self._location, scans[at]) for at in shares.pack(weights)]
+            found = [each for some in tasks.run(work) for each in some]
+        else:
+            found = scan_with_ledgers(
+                shuffle,
+                self._location,
+                scans,
+                weights,
+                ledgers,
+                is_complete=self._claims.is_complete,
+            )
+        results, messages, contents = iter(found), 0, {}
         for place, saved, count in partitions:
             state = cast("Needs | str", next(results))
             scanned = [cast("Scanned", next(results)) for _ in range(count)]
             partition = PartitionAudit(self._tally, place, saved, state, scanned)
-            partition.run(self._ledger_of(place))
+            partition.run(has_ledger=ledgers is not None)
             messages += partition.messages
+            contents[place.queue, place.partition] = partition.contents()
+        check = partial(check_receipts, contents, are_before_cut=self._claims.is_before_cut)
+        for tally, unsaved in shuffle.reduce(check):
+            self._tally.merge(tally)
+            self._unsaved += unsaved
         return messages
 
-    def _ledger_of(self, place: BackupPartition) -> PartitionLedger | None:
-        if self._claims.ledgers is None:
-            return None
-        receipts = self._receipts.pop((place.queue, place.partition), [])
-        return PartitionLedger(receipts, self._claims.is_before_cut)
-
     def _coverage(self, manifest: Manifest) -> Coverage:
-        """Call it last: the receipts that are left name partitions that the backup lacks."""
         missing = [shares.lacking(manifest, name) for name in manifest.incomplete]
         if (ledgers := self._claims.ledgers) is None:
             return Coverage(tuple(missing), (), (_LIMITS, _WITHOUT_LEDGER))
@@ -200,9 +179,9 @@ class BackupAudit:
                 "backup. A ledger has no times: if it was complete before the backup began, "
                 "--before-cut makes them violations"
             )
-        for (queue, partition), receipts in sorted(self._receipts.items()):
+        for (queue, partition), count in sorted(self._unsaved.items()):
             (missing if self._claims.is_before_cut else notes).append(
-                f"{sum(stop - start for start, stop, _ in receipts):,} acknowledged messages were "
+                f"{count:,} acknowledged messages were "
                 f"not checked: the backup has no partition {partition} of queue {queue}, which may "
                 "not have existed at the cut"
             )

@@ -72,9 +72,9 @@ class ScanPieces(NamedTuple):
     """Verifies a share, and compares its bodies with receipts."""
 
     share: BackupShare
-    receipts: Sequence[LedgerReceipt]
-    """Those with a digest that begin in the share, by offset."""
-    expected: ExpectedOffsets | None
+    receipts: Sequence[LedgerReceipt] = ()
+    """Those with a digest that overlap the share, by offset."""
+    expected: ExpectedOffsets | None = None
 
     def run(self, repository: Repository) -> Scanned:
         found = Scanned()

@@ -1,11 +1,11 @@
 """Checks each partition of a backup against what the scans of its pieces and its state found."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from raftq.backup.manifest import SavedPartition
-from raftq.queue.structures.ranges import union
+from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.backups.scan import LedgerReceipt, Needs, Scanned, SequenceRun
 from raftq.spark.backups.shares import BackupPartition
 from raftq.spark.report import FINDINGS_MAX, AuditSummary, Finding, Question
@@ -19,13 +19,6 @@ BACKUP_AUDITS: Final = {
 }
 
 
-class PartitionLedger(NamedTuple):
-    """What the ledgers say about one partition."""
-
-    receipts: Sequence[LedgerReceipt]
-    are_before_cut: bool
-
-
 class AuditTally:
     """The results of all audits so far."""
 
@@ -33,7 +26,7 @@ class AuditTally:
         self.checked = Counter[str]()
         self.figures = {name: Counter[str]() for name in BACKUP_AUDITS}
         self.violations = Counter[str]()
-        self._findings: dict[str, list[Finding]] = {name: [] for name in BACKUP_AUDITS}
+        self.findings: dict[str, list[Finding]] = {name: [] for name in BACKUP_AUDITS}
 
     def violation(
         self, audit: str, place: BackupPartition | None, offset: int | None, detail: str
@@ -42,7 +35,14 @@ class AuditTally:
         if self.violations[audit] <= FINDINGS_MAX:
             queue, _, partition, group = place or (None, None, None, None)
             found = Finding(audit, False, None, group, queue, partition, offset, detail)
-            self._findings[audit].append(found)
+            self.findings[audit].append(found)
+
+    def merge(self, other: "AuditTally") -> None:
+        self.checked.update(other.checked)
+        self.violations.update(other.violations)
+        for name, found in self.findings.items():
+            self.figures[name].update(other.figures[name])
+            found.extend(other.findings[name][: FINDINGS_MAX - len(found)])
 
     def summary(self, name: str, skipped: str = "") -> AuditSummary:
         return AuditSummary(
@@ -54,9 +54,47 @@ class AuditTally:
             notes=0,
             seconds=0.0,
             figures=dict(self.figures[name]),
-            findings=tuple(self._findings[name]),
+            findings=tuple(self.findings[name]),
             skipped=skipped,
         )
+
+
+class PartitionContents(NamedTuple):
+    """What the scans found of a partition, for the tasks that check its receipts."""
+
+    place: BackupPartition
+    end: int
+    intact: RangeSet
+    needed: RangeSet
+    lost: RangeSet
+    altered: Collection[LedgerReceipt]
+
+    def check(
+        self, receipts: Iterable[LedgerReceipt], tally: AuditTally, *, are_before_cut: bool
+    ) -> None:
+        figures = tally.figures["acknowledged"]
+        for receipt in receipts:
+            start, stop, _ = receipt
+            if start >= self.end and not are_before_cut:
+                figures["after_cut"] += stop - start
+                continue
+            tally.checked["acknowledged"] += stop - start
+            absent = list(self.intact.missing(start, stop))
+            if stop > self.end:
+                problem = f"the partition ends at offset {self.end}"
+            elif receipt in self.altered:
+                problem = "the bodies are not those that were sent"
+            elif any(self.needed.overlaps(*each) for each in absent):
+                problem = "they are neither saved nor settled"
+            elif any(self.lost.overlaps(*each) for each in absent):
+                problem = "a recovery gave them up"
+            else:
+                released = sum(high - low for low, high in absent)
+                figures.update(present=stop - start - released, released=released)
+                continue
+            figures["missing"] += stop - start
+            detail = f"missing: {stop - start} messages from here on were acknowledged: {problem}"
+            tally.violation("acknowledged", self.place, start, detail)
 
 
 class PartitionAudit:
@@ -82,14 +120,13 @@ class PartitionAudit:
     def _violation(self, audit: str, offset: int | None, detail: str) -> None:
         self._tally.violation(audit, self._place, offset, detail)
 
-    def run(self, ledger: PartitionLedger | None) -> None:
+    def run(self, *, has_ledger: bool) -> None:
         self._integrity()
         self._offsets()
         self._needed_messages()
         self._duplicates()
-        if ledger is not None:
-            self._acknowledged(ledger)
-            self._phantoms()
+        if has_ledger:
+            self._acknowledged()
 
     def _integrity(self) -> None:
         self._tally.checked["integrity"] += len(self._saved.pieces) + len(self._saved.state)
@@ -139,34 +176,15 @@ class PartitionAudit:
             if run.stop > furthest.stop:
                 furthest = run
 
-    def _acknowledged(self, ledger: PartitionLedger) -> None:
-        figures = self._tally.figures["acknowledged"]
-        figures["bodies_compared"] += sum(scan.compared for scan in self._scans)
+    def contents(self) -> PartitionContents:
         altered = {receipt for scan in self._scans for receipt in scan.altered}
-        for receipt in ledger.receipts:
-            start, stop, _ = receipt
-            if start >= self._end and not ledger.are_before_cut:
-                figures["after_cut"] += stop - start
-                continue
-            self._tally.checked["acknowledged"] += stop - start
-            absent = list(self._intact.missing(start, stop))
-            if stop > self._end:
-                problem = f"the partition ends at offset {self._end}"
-            elif receipt in altered:
-                problem = "the bodies are not those that were sent"
-            elif any(self._needed.overlaps(*each) for each in absent):
-                problem = "they are neither saved nor settled"
-            elif any(self._lost.overlaps(*each) for each in absent):
-                problem = "a recovery gave them up"
-            else:
-                released = sum(high - low for low, high in absent)
-                figures.update(present=stop - start - released, released=released)
-                continue
-            figures["missing"] += stop - start
-            detail = f"missing: {stop - start} messages from here on were acknowledged: {problem}"
-            self._violation("acknowledged", start, detail)
+        return PartitionContents(
+            self._place, self._end, self._intact, self._needed, self._lost, altered
+        )
 
-    def _phantoms(self) -> None:
+    def _acknowledged(self) -> None:
+        compared = sum(scan.compared for scan in self._scans)
+        self._tally.figures["acknowledged"]["bodies_compared"] += compared
         for start, stop in (each for scan in self._scans for each in scan.phantoms):
             detail = f"phantom: {stop - start} messages from here on were never acknowledged"
             self._violation("acknowledged", start, detail)

@@ -1,0 +1,121 @@
+"""Compares ledgers with a backup on the executors.
+
+A receipt goes to the scans that read its messages, which compare the bodies. It also goes to the bucket
+of its first offset, where it is checked once all scans have ended.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from itertools import accumulate
+from typing import Any, Final
+
+from raftq.spark.audits.buckets import buckets_of, send_ledgers
+from raftq.spark.backups import shares
+from raftq.spark.backups.location import BackupLocation
+from raftq.spark.backups.scan import (
+    ExpectedOffsets,
+    LedgerReceipt,
+    Needs,
+    Scanned,
+    ScanPieces,
+    ScanState,
+)
+from raftq.spark.backups.verdict import AuditTally, PartitionContents
+from raftq.spark.ledger import Ledgers, Row, Survey
+from raftq.spark.shuffle import Key, Output, Shuffle
+
+_SCAN: Final = 1 << 62
+"""In place of a queue, which is always lower, it marks the key of a scan."""
+
+_Partition = tuple[int, int]
+_Scans = Sequence[ScanPieces | ScanState]
+_Items = Iterable[tuple[Key, list[Any]]]
+
+
+def scan_with_ledgers(
+    shuffle: Shuffle,
+    location: BackupLocation,
+    scans: _Scans,
+    weights: Iterable[int],
+    ledgers: Ledgers,
+    *,
+    is_complete: bool,
+) -> list[Scanned | Needs | str]:
+    """Send the ledgers to `shuffle`, and run each scan with its receipts."""
+    send_ledgers(shuffle, ledgers, [partial(_list_scans, len(scans))], _ReceiptRouter(scans).send)
+    work = partial(_scan, location, scans, ledgers.survey if is_complete else Survey())
+    found = dict(each for some in shuffle.reduce(work, len(shares.pack(weights))) for each in some)
+    return [found[number] for number in range(len(scans))]
+
+
+class _ReceiptRouter:
+    """Finds the scans that read some offsets. In a damaged backup, pieces may overlap."""
+
+    def __init__(self, scans: _Scans) -> None:
+        found = defaultdict[_Partition, list[tuple[int, int, int]]](list)
+        for number, scan in enumerate(scans):
+            if isinstance(scan, ScanPieces):
+                place, pieces = scan.share
+                own = ((*each, number) for piece in pieces for each in piece.ranges)
+                found[place.queue, place.partition].extend(own)
+        self._ranges = {key: sorted(each) for key, each in found.items()}
+        self._reach = {
+            key: list(accumulate((stop for _, stop, _ in each), max))
+            for key, each in self._ranges.items()
+        }
+
+    def send(self, row: Row, output: Output) -> None:
+        if not row.count:
+            return
+        key, start, stop = row[:2], row.offset, row.offset + row.count
+        receipt = start, stop, row.digest
+        output.add((*key, buckets_of(start, stop).start), receipt)
+        if ranges := self._ranges.get(key):
+            near = ranges[bisect_right(self._reach[key], start) : bisect_left(ranges, (stop,))]
+            for number in {number for _, end, number in near if start < end}:
+                output.add((_SCAN, number, 0), receipt)
+
+
+def _list_scans(count: int, output: Output) -> None:
+    """A scan runs even if it gets no receipt."""
+    for number in range(count):
+        output.add((_SCAN, number, 0), None)
+
+
+def _distinct(items: Iterable[Any]) -> list[LedgerReceipt]:
+    return sorted(map(LedgerReceipt._make, set(items) - {None}), key=lambda each: each[:2])
+
+
+def _scan(
+    location: BackupLocation, scans: _Scans, complete: Survey, keys: _Items
+) -> list[tuple[int, Scanned | Needs | str]]:
+    """The producers in `complete` sent nothing without a receipt."""
+    repository, found = location.open(), list[tuple[int, Scanned | Needs | str]]()
+    named = {producer % (1 << 64) for producer in complete.producers}
+    for (queue, number, _), items in keys:
+        if queue != _SCAN:
+            continue
+        scan = scans[number]
+        if isinstance(scan, ScanPieces):
+            receipts = _distinct(items)
+            is_anonymous = complete.speaks_for(scan.share.place.queue, None)
+            acked = ExpectedOffsets(() if is_anonymous else named, [each[:2] for each in receipts])
+            digested = [each for each in receipts if each.digest is not None]
+            scan = ScanPieces(scan.share, digested, acked if named or is_anonymous else None)
+        found.append((number, scan.run(repository)))
+    return found
+
+
+def check_receipts(
+    saved: Mapping[_Partition, PartitionContents], keys: _Items, *, are_before_cut: bool
+) -> tuple[AuditTally, Counter[_Partition]]:
+    """One task. Also counts the messages of the partitions that the backup lacks."""
+    tally, unsaved = AuditTally(), Counter[_Partition]()
+    for key, items in keys:
+        if contents := saved.get(key[:2]):
+            contents.check(_distinct(items), tally, are_before_cut=are_before_cut)
+        elif key[0] != _SCAN:
+            unsaved[key[:2]] += sum(stop - start for start, stop, _ in _distinct(items))
+    return tally, unsaved
