@@ -352,6 +352,14 @@ def stages(tmp_path_factory):
     return root, groups
 
 
+def test_the_sizes_of_tasks_change_no_result_of_the_audit(journey, without_bodies, monkeypatch):
+    whole = audited(journey.root), audited(without_bodies)
+    monkeypatch.setattr("raftq.storage.reader._RANGE_UNITS", 3)
+    monkeypatch.setattr("raftq.spark.logs.plan.PORTION_ENTRIES", 1)
+    monkeypatch.setattr("raftq.spark.audits.buckets.BUCKET_OFFSETS", 2)
+    assert (audited(journey.root), audited(without_bodies)) == whole
+
+
 def test_a_move_in_progress_has_no_findings(stages):
     assert audited(stages[0] / "during")[0] == []
 
@@ -368,7 +376,7 @@ def test_a_log_that_ends_before_a_switch_is_convicted(stages, tmp_path, stage, s
     planned, evidence = read_logs(local_nodes(data_directories([tmp_path / "copy"])), IN_PROCESS)
 
     def violations(planned=planned, catalog=evidence.catalog, **options):
-        copies = find_copies(planned, catalog, with_digests=True)
+        copies = find_copies(planned, catalog)
         found, _, _ = moves_audit.moves(planned, copies, catalog, **options)
         return [each.detail for each in found if not each.is_note]
 

@@ -221,6 +221,17 @@ def test_a_body_that_is_gone_while_its_message_is_needed_is_found(leader, tmp_pa
     assert "are gone, and were not settled" in finding.detail
 
 
+def test_compacted_bodies_are_read_in_portions(leader, tmp_path, monkeypatch):
+    Replica(tmp_path / "n1", leader).pack(lambda _, __, start, stop, ___: [(start, stop)]).end()
+    (one,) = plan([tmp_path])
+    whole = read_history([one])
+    chunks = [c._replace(only=range(at, at + 1)) for c in one.chunks() for at in c.indexes]
+    monkeypatch.setattr(type(one), "chunks", lambda _: chunks)
+    monkeypatch.setattr("raftq.spark.logs.plan.PORTION_ENTRIES", 1)
+    assert whole.groups[0].findings
+    assert read_history([one]) == whole
+
+
 def test_entries_that_are_gone_without_a_command_are_found(tmp_path):
     """Seeded by a replica that drops what no command has released."""
     leader = build()

@@ -11,7 +11,9 @@ the check at the commit mark is checked again at the end of the log.
 This module does not import Spark.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -25,8 +27,9 @@ from raftq.past.moves import EVERYTHING, state_of
 from raftq.queue.commands import layout
 from raftq.queue.commands.losses import read_discard_lost
 from raftq.queue.machine import QueueMachine
+from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.logs.machine_replay import starts, states
-from raftq.spark.logs.plan import Planned, by_group, distinct_chunks
+from raftq.spark.logs.plan import Chunk, Planned, by_group, distinct_chunks, pack
 from raftq.spark.logs.rows import KINDS, batch_rows, entry_rows
 from raftq.spark.report import Finding
 from raftq.spark.tasks import IN_PROCESS, Tasks
@@ -35,6 +38,7 @@ from raftq.storage.reader import commands
 AUDIT: Final = "released"
 
 Partitions = Sequence[tuple[int, int]]
+_Arrival = tuple[QueueId, Partition, int]
 _finding = partial(Finding.about, AUDIT)
 
 
@@ -103,19 +107,20 @@ def _unkept(machine: QueueMachine, members: list[Planned]) -> Iterator[tuple[int
         if state := state_of(machine, queue, number):
             for part in state.gone(start, stop).missing(start, stop):
                 yield queue, number, *part
-    yield from sorted(set(_given_up(machine, members)))
-
-
-def _given_up(machine: QueueMachine, members: list[Planned]) -> Iterator[tuple[int, int, int, int]]:
-    """The state records a loss until its offsets are released, and the log until its entry is."""
     for kept in machine.kept():
         if state := state_of(machine, kept.queue, kept.partition):
             yield from ((kept.queue, kept.partition, *each) for each in state.lost)
-    for row in (row for chunk in distinct_chunks(members) for row in entry_rows(chunk)):
+
+
+def _given_up(chunks: Iterable[Chunk]) -> list[tuple[int, int, int, int]]:
+    """The state records a loss until its offsets are released, and the log until its entry is."""
+    found: list[tuple[int, int, int, int]] = []
+    for row in (row for chunk in chunks for row in entry_rows(chunk)):
         if row.found and row.chain_ok and KINDS[row.found.entry.kind] == "commands":
             for header, _ in commands(row.found.entry):
                 if header and header[0] == layout.DISCARD_LOST:
-                    yield from read_discard_lost(header).ranges
+                    found += read_discard_lost(header).ranges
+    return found
 
 
 def _bounds(
@@ -197,41 +202,100 @@ def _limit(audit: str, begun: list[LogStart]) -> Finding:
     return _finding(None, begun[0].group, detail, is_note=True)._replace(audit=audit)
 
 
+@dataclass
+class _GoneBodies:
+    """The messages of a replica whose bodies are gone."""
+
+    messages: int = 0
+    offsets: dict[_Arrival, RangeSet] = field(default_factory=lambda: defaultdict(RangeSet))
+
+    @classmethod
+    def read(cls, chunks: Iterable[Chunk]) -> "_GoneBodies":
+        found = cls()
+        for stamp in _stamps_without_body(chunks):
+            found.messages += stamp.count
+            offsets = found.offsets[stamp.queue, stamp.partition, stamp.arrival]
+            offsets.include(stamp.base_offset, stamp.base_offset + stamp.count)
+        return found
+
+    def merge(self, other: "_GoneBodies") -> None:
+        self.messages += other.messages
+        for key, ranges in other.offsets.items():
+            for each in ranges:
+                self.offsets[key].include(*each)
+
+    def are_settled(self, machine: QueueMachine) -> bool:
+        return all(
+            _may_go(machine, key, *each) for key, own in self.offsets.items() for each in own
+        )
+
+
+def _may_go(machine: QueueMachine, key: _Arrival, start: int, stop: int) -> bool:
+    queue, partition, arrival = key
+    current = machine.transit(queue, partition) or state_of(machine, queue, partition)
+    if current is not None and arrival < current.arrival:
+        return True
+    return machine.is_settled(queue, partition, Offset(start), Offset(stop))
+
+
 def read_history(
     planned: Sequence[Planned], partitions: Partitions = (), tasks: Tasks = IN_PROCESS
 ) -> CompactionHistory:
-    """Examine each compacted queue group in a task. `partitions` are those that a ledger names.
+    """Examine each compacted queue group. `partitions` are those that a ledger names.
 
     A truncated metadata log limits no audit: its snapshot has all that they need.
     """
-    compacted = [
-        members
+    compacted = {
+        group: members
         for group, members in by_group(planned).items()
         if group != METADATA_GROUP and any(one.replica.replayed_from for one in members)
-    ]
-    found = tasks.run([partial(_examine, members, partitions) for members in compacted])
+    }
+    gone = {group: {one.node: _GoneBodies() for one in own} for group, own in compacted.items()}
+    work = [each for own in compacted.values() for one in own for each in pack(_not_whole(one))]
+    results = tasks.run([partial(_GoneBodies.read, each) for each in work])
+    for portion, bodies in zip(work, results, strict=True):
+        gone[portion[0].group][portion[0].node].merge(bodies)
+    found = tasks.run(
+        [partial(_examine, own, gone[group], partitions) for group, own in compacted.items()]
+    )
     beginnings = tuple(each for shorter, _ in found for each in shorter)
-    groups = tuple(group for _, group in found if group is not None)
+    groups = _with_losses([group for _, group in found if group is not None], compacted, tasks)
     return CompactionHistory(beginnings, groups, sum(each.bodies_released for each in beginnings))
 
 
+def _with_losses(
+    groups: Sequence[GroupHistory], members: Mapping[int, list[Planned]], tasks: Tasks
+) -> tuple[GroupHistory, ...]:
+    unkept = {each.group: set(each.unkept) for each in groups if each.unkept is not None}
+    work = [each for group in unkept for each in pack(distinct_chunks(members[group]))]
+    results = tasks.run([partial(_given_up, each) for each in work])
+    for portion, lost in zip(work, results, strict=True):
+        unkept[portion[0].group].update(lost)
+    return tuple(
+        each._replace(unkept=sorted(unkept[each.group])) if each.group in unkept else each
+        for each in groups
+    )
+
+
 def _examine(
-    members: list[Planned], partitions: Partitions
+    members: list[Planned], gone: dict[str, _GoneBodies], partitions: Partitions
 ) -> tuple[list[LogStart], GroupHistory | None]:
-    gone = {one.node: list(_stamps_without_body(one)) for one in members}
     begun = [_log_start(one, gone[one.node]) for one in members]
     shorter = [found for found in begun if found.first_index > 1 or found.bodies_released]
     return shorter, _verify_group(members, gone, partitions) if shorter else None
 
 
-def _stamps_without_body(one: Planned) -> Iterator[Stamp]:
-    """The stamps of a replica's batches whose bodies are gone."""
-    for chunk in one.chunks():
-        for row in entry_rows(chunk) if chunk.live.not_whole else ():
+def _not_whole(one: Planned) -> Iterator[Chunk]:
+    return (chunk for chunk in one.chunks() if chunk.live.not_whole)
+
+
+def _stamps_without_body(chunks: Iterable[Chunk]) -> Iterator[Stamp]:
+    for chunk in chunks:
+        for row in entry_rows(chunk):
             yield from (each.stamp for each in batch_rows(row, check=False) if each.body_released)
 
 
-def _log_start(one: Planned, gone: list[Stamp]) -> LogStart:
+def _log_start(one: Planned, gone: _GoneBodies) -> LogStart:
     base = one.replica.base
     return LogStart(
         node=one.node,
@@ -239,7 +303,7 @@ def _log_start(one: Planned, gone: list[Stamp]) -> LogStart:
         first_index=one.replica.first_index,
         until=_timestamp(base.log_time) if base.index and base.log_time else None,
         is_released=bool(base.index) and one.replica.released == base.index,
-        bodies_released=sum(stamp.count for stamp in gone),
+        bodies_released=gone.messages,
     )
 
 
@@ -248,7 +312,7 @@ def _timestamp(micros: int) -> str:
 
 
 def _verify_group(
-    members: list[Planned], gone: dict[str, list[Stamp]], partitions: Partitions
+    members: list[Planned], gone: dict[str, _GoneBodies], partitions: Partitions
 ) -> GroupHistory:
     """Verify all replicas with the first that can be replayed, trying the highest commit mark first."""
     group = members[0].group
@@ -281,7 +345,7 @@ def _verify_with(
     one: Planned,
     start: int,
     members: list[Planned],
-    gone: dict[str, list[Stamp]],
+    gone: dict[str, _GoneBodies],
     partitions: Partitions,
 ) -> GroupHistory:
     """Verify with the state of one replica at its commit mark, and after a failure at its last entry."""
@@ -289,7 +353,7 @@ def _verify_with(
     end = max(mark, one.replica.last_index)
     found: list[Finding] = []
     for index, machine in states(one.directory, one.replica, start=start, stop=end):
-        if index in {mark, end}:
+        if index == end or (index == mark and all(g.are_settled(machine) for g in gone.values())):
             found = [
                 finding
                 for member in members
@@ -302,7 +366,7 @@ def _verify_with(
     raise AssertionError("states end at their stop, or raise")
 
 
-def _unauthorized(machine: QueueMachine, one: Planned, gone: list[Stamp]) -> Iterator[Finding]:
+def _unauthorized(machine: QueueMachine, one: Planned, gone: _GoneBodies) -> Iterator[Finding]:
     """A finding for everything that a replica has compacted without being allowed to."""
     through, chain = machine.released
     base = one.replica.released
@@ -315,18 +379,15 @@ def _unauthorized(machine: QueueMachine, one: Planned, gone: list[Stamp]) -> Ite
             f"the release of entries up to {through} names a different chain value than the log has"
         )
         yield _finding(one.node, one.group, detail)
-    needed: dict[tuple[QueueId, Partition], list[Stamp]] = {}
-    for stamp in gone:
-        queue, partition, start = stamp.queue, stamp.partition, stamp.base_offset
-        current = machine.transit(queue, partition) or state_of(machine, queue, partition)
-        if current is not None and stamp.arrival < current.arrival:
-            continue
-        if not machine.is_settled(queue, partition, start, Offset(start + stamp.count)):
-            needed.setdefault((queue, partition), []).append(stamp)
-    for (queue, partition), stamps in sorted(needed.items()):
-        count = sum(stamp.count for stamp in stamps)
+    needed: dict[tuple[QueueId, Partition], tuple[int, int]] = {}
+    # The batches are read again only to say which of them are needed.
+    for stamp in () if gone.are_settled(machine) else _stamps_without_body(_not_whole(one)):
+        key, start = (stamp.queue, stamp.partition), stamp.base_offset
+        if not _may_go(machine, (*key, stamp.arrival), start, start + stamp.count):
+            first, count = needed.get(key, (start, 0))
+            needed[key] = min(first, start), count + stamp.count
+    for (queue, partition), (first, count) in sorted(needed.items()):
         detail = f"the bodies of {count} messages, the first here, are gone, and were not settled"
-        first = min(stamp.base_offset for stamp in stamps)
         yield _finding(one.node, one.group, detail)._replace(
             queue=queue, partition=partition, offset=first
         )

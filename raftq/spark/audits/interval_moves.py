@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -15,11 +15,13 @@ from raftq.past.moves import MoveStep, steps_in
 from raftq.queue.commands.move import ABORT, ACTIVATE, BEGIN, DEPART, FENCE, FOLLOW, UNFENCE
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.audits import moves
+from raftq.spark.audits.copied_batches import send_digests
 from raftq.spark.audits.integrity import Decoded
 from raftq.spark.audits.offsets import Spans
 from raftq.spark.audits.tally import Tally
 from raftq.spark.logs.copies import GroupCopies, Series, Stored, note
 from raftq.spark.logs.rows import entry_publishes
+from raftq.spark.shuffle import Output, Shuffle
 from raftq.spark.tasks import Tasks
 from raftq.storage.reader import Entry
 
@@ -87,8 +89,10 @@ def join_moves(parts: Sequence[tuple[_Entries, Spans, MoveSummary]], tasks: Task
         for entries, spans, summary in parts
         if (wanted := _within(copied, spans))
     ]
-    copies = [each._replace(steps=steps_of[each.group]) for each in tasks.run(work)]
-    altered, batches = moves.check_batches(copies)
+    with closing(Shuffle(tasks)) as shuffle:
+        read = shuffle.map([partial(each, part) for part, each in enumerate(work)])
+        copies = [each._replace(steps=steps_of[each.group]) for each in read]
+        altered, batches = moves.check_batches(shuffle, copies)
     tally.extend(altered)
     states = len(fenced.keys() & opened.keys())
     tally.count(moves.NAME, len(steps), states_compared=states, batches_compared=batches)
@@ -120,7 +124,9 @@ def _within(copied: _Offsets, spans: Spans) -> _Offsets:
     }
 
 
-def _digests(group: int, entries: _Entries, wanted: _Offsets) -> GroupCopies:
+def _digests(
+    group: int, entries: _Entries, wanted: _Offsets, part: int, output: Output
+) -> GroupCopies:
     def is_wanted(queue: int, partition: int, offset: int, count: int) -> bool:
         offsets = wanted.get((queue, partition))
         return offsets is not None and offsets.overlaps(offset, offset + count)
@@ -129,5 +135,6 @@ def _digests(group: int, entries: _Entries, wanted: _Offsets) -> GroupCopies:
     for entry in entries():
         with suppress(RaftqError):  # `integrity` reports it.
             if batches := [each for each in entry_publishes(entry) if is_wanted(*each[0][:4])]:
-                note(found, entry.index, entry, batches, with_digests=True)
+                note(found, entry.index, entry, batches)
+                send_digests(part, group, batches, output)
     return found

@@ -12,6 +12,7 @@ A move between clusters has one side here, so only 2 applies to it.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
@@ -42,10 +43,12 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.totals import totals_digest
 from raftq.queue.state.partition import Partition
 from raftq.spark.audits import owners
+from raftq.spark.audits.copied_batches import compare_copies, send_portion
 from raftq.spark.logs.copies import GroupCopies, Series
 from raftq.spark.logs.events import group_replay
-from raftq.spark.logs.plan import Planned, by_group
+from raftq.spark.logs.plan import Planned, by_group, portions
 from raftq.spark.report import Finding
+from raftq.spark.shuffle import Shuffle
 from raftq.spark.tasks import IN_PROCESS, Tasks
 
 NAME: Final = "moves"
@@ -113,7 +116,7 @@ def moves(
     *,
     incomplete: Collection[int] = (),
 ) -> tuple[list[Finding], int, dict[str, int]]:
-    """Findings, the number of moves of partitions, and figures. `copies` must have digests.
+    """Findings, the number of moves of partitions, and figures.
 
     The groups in `incomplete` may lack replicas, and so the end of their logs.
     """
@@ -133,7 +136,14 @@ def moves(
             wrong += _check_owners(key, switches[key], taken, ends, unknown_ends, catalog=catalog)
         states = check_state(key, taken, fenced.get(key), opened.get(key))
         found += wrong + [each for each in states if not (wrong and each.is_note)]
-    altered, batches = check_batches(copies)
+    work = [
+        partial(send_portion, part, log, portion)
+        for part, log in enumerate(copies)
+        for portion in portions(members[log.group], once=True)
+    ]
+    with closing(Shuffle(tasks)) as shuffle:
+        shuffle.map(work)
+        altered, batches = check_batches(shuffle, copies)
     figures = {"states_compared": len(fenced.keys() & opened.keys()), "batches_compared": batches}
     return found + altered, len(steps), figures
 
@@ -366,25 +376,11 @@ def _check_owners(
             yield key.finding(group, text)
 
 
-def check_batches(copies: Sequence[GroupCopies]) -> tuple[list[Finding], int]:
-    """Compare each imported batch with the earliest copy at its offset."""
-    series = [item for each in copies for item in each.activated().items()]
-    series.sort(key=lambda item: (item[0].queue, item[0].partition, item[1].move))
-    found, compared = [], 0
-    first: dict[int, tuple[int, int, int]] = {}
-    for position, (key, stored) in enumerate(series):
-        if position and series[position - 1][0][1:3] != key[1:3]:
-            first.clear()
-        altered = []
-        for offset, count, digest in stored.batches():
-            compared += key.is_imported and offset in first
-            known = first.setdefault(offset, (count, digest, key.group))
-            if known[:2] != (count, digest):
-                altered.append((offset, known[2]))
-        if altered:
-            offset, group = altered[0]
-            text = f"{len(altered)} batches, the first here, differ from those in group {group}"
-            found.append(
-                Key(stored.move, key.queue, key.partition).finding(key.group, text, offset)
-            )
+def check_batches(shuffle: Shuffle, copies: Sequence[GroupCopies]) -> tuple[list[Finding], int]:
+    """`shuffle` has the digests of the batches in `copies`."""
+    altered, compared = compare_copies(shuffle, copies)
+    found = []
+    for (move, series), (offset, group, count) in sorted(altered.items()):
+        text = f"{count} batches, the first here, differ from those in group {group}"
+        found.append(Key(move, series.queue, series.partition).finding(series.group, text, offset))
     return found, compared

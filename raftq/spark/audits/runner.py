@@ -53,9 +53,7 @@ class AuditRunner:
         self._logs, self._options = logs, options
         self._tasks, self._spark = tasks, spark
         self._groups = by_group(logs.planned)
-        self._moved = find_copies(
-            logs.planned, logs.evidence.catalog, tasks, with_digests="moves" in options.chosen
-        )
+        self._moved = find_copies(logs.planned, logs.evidence.catalog, tasks)
         self._tally = Tally()
         self._stored: list[StoredSummary] = []
         self._order_checks: list[tuple[str, Callable[[], Tally]]] = []

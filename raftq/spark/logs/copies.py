@@ -6,13 +6,10 @@ before a compacted one. Batches of an import that was not activated are never ch
 This takes one pass over the logs of the groups involved. It does not import Spark.
 """
 
-from array import array
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
-
-from xxhash import xxh3_128_digest
 
 from raftq.batch import Stamp
 from raftq.errors import RaftqError
@@ -21,7 +18,7 @@ from raftq.past.catalog import Catalog
 from raftq.past.moves import MoveStep, steps_in
 from raftq.queue.commands.move import ABORT, ACTIVATE, BATCHES, FOLLOW
 from raftq.queue.structures.ranges import RangeSet
-from raftq.spark.logs.plan import Planned, by_group, portions
+from raftq.spark.logs.plan import LogPortion, Planned, by_group, portions
 from raftq.spark.logs.rows import Publish, entry_rows, publishes
 from raftq.spark.tasks import IN_PROCESS, Tasks
 from raftq.storage.reader import Entry
@@ -50,11 +47,13 @@ class Stored:
     indexes: range
     whole: RangeSet = field(default_factory=RangeSet)
     compacted: RangeSet = field(default_factory=RangeSet)
-    digests: "array[int]" = field(default_factory=partial(array, "Q"))
-    """If requested, for each batch: its offset, its count, and 64 bits of the digest of its bytes."""
 
-    def batches(self) -> Iterator[tuple[int, int, int]]:
-        return zip(self.digests[::3], self.digests[1::3], self.digests[2::3], strict=True)
+    def append(self, later: "Stored") -> None:
+        self.move = self.move or later.move
+        self.indexes = range(min(self.indexes.start, later.indexes.start), later.indexes.stop)
+        for own, more in (self.whole, later.whole), (self.compacted, later.compacted):
+            for each in more:
+                own.include(*each)
 
 
 class GroupCopies(NamedTuple):
@@ -65,6 +64,11 @@ class GroupCopies(NamedTuple):
     steps: list[MoveStep]
     moved: Collection[tuple[int, int]] | None
     """The partitions that were looked for; None for all."""
+
+    def append(self, later: "GroupCopies") -> None:
+        self.steps.extend(later.steps)
+        for key, stored in later.series.items():
+            self.series.setdefault(key, Stored(0, stored.indexes)).append(stored)
 
     def covers(self, queue: int, partition: int) -> bool:
         return self.moved is None or (queue, partition) in self.moved
@@ -118,47 +122,38 @@ class Choice(NamedTuple):
 
 
 def find_copies(
-    planned: Sequence[Planned],
-    catalog: Catalog,
-    tasks: Tasks = IN_PROCESS,
-    *,
-    with_digests: bool = False,
+    planned: Sequence[Planned], catalog: Catalog, tasks: Tasks = IN_PROCESS
 ) -> list[GroupCopies]:
     """Read the groups that took part in a move. Without the metadata, that can be any group."""
     moved = catalog.moved if catalog.groups else None
     involved = catalog.groups_in_moves
-    work = [
-        partial(_read_group, members, moved, with_digests=with_digests)
+    groups = {
+        group: members
         for group, members in by_group(planned).items()
         if group != METADATA_GROUP and (moved is None or group in involved)
-    ]
-    found = tasks.run(work)
+    }
+    joined = {group: GroupCopies(group, {}, [], moved) for group in groups}
+    work = [each for members in groups.values() for each in portions(members, once=True)]
+    for part in tasks.run([partial(_read_portion, each, moved) for each in work]):
+        joined[part.group].append(part)
+    found = list(joined.values())
     has_moves = any(each.steps or any(key.arrival for key in each.series) for each in found)
     return found if has_moves or moved else []
 
 
-def _read_group(
-    members: Sequence[Planned], moved: Collection[tuple[int, int]] | None, *, with_digests: bool
-) -> GroupCopies:
-    found = GroupCopies(members[0].group, {}, [], moved)
-    for chunk in (each for portion in portions(members, once=True) for each in portion):
+def _read_portion(portion: LogPortion, moved: Collection[tuple[int, int]] | None) -> GroupCopies:
+    found = GroupCopies(portion[0].group, {}, [], moved)
+    for chunk in portion:
         for row in entry_rows(chunk):
             try:
                 entry = row.found.entry if row.found else None
-                note(found, row.index, entry, publishes(row), with_digests=with_digests)
+                note(found, row.index, entry, publishes(row))
             except RaftqError:  # The read that follows reports the damage.
                 continue
     return found
 
 
-def note(
-    found: GroupCopies,
-    index: int,
-    entry: Entry | None,
-    batches: Iterable[Publish],
-    *,
-    with_digests: bool,
-) -> None:
+def note(found: GroupCopies, index: int, entry: Entry | None, batches: Iterable[Publish]) -> None:
     """Add an entry's steps, and these batches of it. Raises: ProtocolError."""
     importing = {}
     for step in steps_in(entry) if entry else ():
@@ -166,7 +161,7 @@ def note(
             importing[step.command.queue, step.command.partition] = step.command.move
         else:
             found.steps.append(step)
-    for stamp, body, is_compacted in batches:
+    for stamp, _, is_compacted in batches:
         partition = stamp.queue, stamp.partition
         if not found.covers(*partition):
             continue
@@ -179,9 +174,6 @@ def note(
         stored.indexes = range(min(stored.indexes.start, index), index + 1)
         offsets = stored.compacted if is_compacted else stored.whole
         offsets.include(stamp.base_offset, stamp.base_offset + stamp.count)
-        if with_digests:
-            digest = bytes(body) if is_compacted else xxh3_128_digest(body)
-            stored.digests.extend((stamp.base_offset, stamp.count, int.from_bytes(digest[:8])))
 
 
 def choose(groups: Iterable[GroupCopies]) -> Choice:
