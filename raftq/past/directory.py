@@ -55,7 +55,7 @@ def entries(directory: Location, replica: Replica, start: Start) -> Iterator[Ent
         if live.last_index <= start.index:
             continue
         with closing(open_file(directory, live.name)) as file:
-            for found in entries_in(file, live):
+            for found in entries_in(file, live, start.index):
                 if found.entry.index <= start.index:
                     continue
                 if found.entry.index != before + 1 or not found.proved:
@@ -80,7 +80,9 @@ def entry_at(directory: Location, replica: Replica, index: int) -> Entry | None:
     for live in replica.ranges:
         if live.first_index <= index <= live.last_index:
             with closing(open_file(directory, live.name)) as file:
-                found = (entry for entry, *_ in entries_in(file, live) if entry.index == index)
+                found = (
+                    entry for entry, *_ in entries_in(file, live, index) if entry.index == index
+                )
                 return next(found, None)
     return None
 
