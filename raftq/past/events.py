@@ -40,6 +40,8 @@ ARRIVED: Final = "arrived"
 """A move has put the partition into service. Its state follows, as `HELD` and `FINISHED` ranges."""
 HELD: Final = "held"
 FINISHED: Final = "finished"
+IMPORTED: Final = "imported"
+"""A batch was copied into this log. `published_at` is the time of its original."""
 
 DECLARED: Final = {"commit_publish": "published", "commit_ack": "acked"}
 """What a transaction's COMMIT declares, and the event that must follow from it."""
@@ -111,7 +113,7 @@ def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[
             members = range(position, position + 1 + len(commit.stamps))
             found = _declared(commit) + found
         elif kind == PUBLISH and not found:
-            times.imported(step.header)
+            yield from times.imported(step)
         elif (moved := transitions.after(step)) and moved.command.action != FENCE:
             yield from _arrived(moved.partition, step)
         for change in found:
@@ -188,10 +190,13 @@ class _PublishTimes:
     def __init__(self) -> None:
         self._partitions: dict[tuple[int, int], tuple[array[int], array[int]]] = {}
 
-    def imported(self, header: bytes) -> None:
-        stamp = read_stamp(header)
+    def imported(self, step: AppliedCommand) -> Iterator[LogEvent]:
+        stamp, meta = read_stamp(step.header), step.meta
         if stamp.is_imported:
             self._note((stamp.queue, stamp.partition), stamp.base_offset, stamp.appended_at)
+            yield LogEvent(
+                IMPORTED, *stamp[:4], meta.index, meta.log_time, published_at=stamp.appended_at
+            )
 
     def _note(self, key: tuple[int, int], offset: int, log_time: int) -> None:
         offsets, times = self._of(key)

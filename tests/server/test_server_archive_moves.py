@@ -10,8 +10,10 @@ from archive_world import archive, intervals
 from server_world import World
 from test_server_archive_audit import audit
 from test_server_move_history import (
+    groups_of,
     importing,
     lose_dead_letters,
+    move,
     moved_once,
     sending_state,
     settle_one,
@@ -32,6 +34,21 @@ def archived_move():
 
 def moves_of(report):
     return next(each for each in report.audits if each.name == "moves")
+
+
+def test_a_message_that_is_delivered_after_a_move_has_its_time_in_queue():
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", b"waits")
+        await move(client, "q", group=3 - (await groups_of(client, "q"))[0])
+        assert await client.receive("q")
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)
+        archive(world, whole := MemoryStore())
+        archive(world, divided := MemoryStore(), sizes=Sizes(interval_micros=0))
+    assert audit(whole).activity[0]["time_in_queue_ms"]
+    assert audit(divided).activity == audit(whole).activity
 
 
 def test_a_clean_move_passes_and_a_gap_in_it_is_no_violation():

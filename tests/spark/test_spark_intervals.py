@@ -17,6 +17,7 @@ from raftq.past.record import BEGINNING, Start
 from raftq.queue import commands
 from raftq.raft.entry import Command
 from raftq.spark.audits import buckets, cuts
+from raftq.spark.audits.activity import Activity
 from raftq.spark.audits.intervals import Summary, audit_intervals, check_interval
 from raftq.spark.audits.lifecycle import EventSummary
 from raftq.spark.ledger import read_ledgers
@@ -93,6 +94,44 @@ def test_boundaries_change_no_figure(tmp_path, monkeypatch):
     assert whole["settled"].checked == whole["acknowledged"].checked == 3 * COUNT
     assert activity[0]["time_in_queue_ms"]
     assert divided_activity == activity
+
+
+def test_a_late_subscription_counts_for_the_time_in_queue():
+    jobs = Jobs(0)
+    jobs.send()
+    jobs.deliver(1)
+    by = jobs.session, 0, 2, 2
+    jobs.add(Command(commands.encode_subscribe(by, queue=QUEUE, partition=0, subscription="late")))
+    taker = commands.Taker(jobs.session, 0, 3, 3, QUEUE, "late", COUNT)
+    jobs.add(Command(commands.encode_deliver([taker])))
+    (whole,) = join(jobs.parts())[1]
+    assert whole["time_in_queue_ms"]["max"] > whole["time_in_queue_ms"]["p50"]
+    assert join(jobs.parts(5))[1] == (whole,)
+
+
+def test_imported_messages_count_for_the_time_in_queue():
+    imported = LogEvent("imported", QUEUE, 0, 0, 5, 1, 9000, published_at=2000)
+    delivered = LogEvent("delivered", QUEUE, 0, 0, 5, 3, 10_000, "default", delivery_count=1)
+    joined = Activity()
+    for event in imported, imported, delivered:
+        part = Activity()
+        part.add(event)
+        part.finish(event.log_time, {(QUEUE, 0): 0})
+        joined.merge(part)
+    assert joined.waits == {(QUEUE, 0): {8000: 5}}
+
+
+def test_the_publish_times_of_a_long_backlog_stay_few_and_precise():
+    joined, step, count = Activity(), 10_000, 60_000
+    for first in range(0, count, 200):
+        part = Activity()
+        for offset in range(first, first + 200):
+            part.add(LogEvent("published", QUEUE, 0, offset, 1, offset, offset * step))
+        part.finish(offset * step, {(QUEUE, 0): 0})
+        joined.merge(part)
+    ranges = joined.publishes[QUEUE, 0]
+    assert len(ranges) < 10_000
+    assert all(stop - 1 - time / step <= (count - stop) / 100 for _, stop, time in ranges)
 
 
 def test_a_summary_does_not_grow_with_its_interval_and_shows_damage():

@@ -8,13 +8,14 @@ from itertools import accumulate
 from typing import Any, Final
 
 from raftq.limits import SECOND
-from raftq.past.events import KINDS, LogEvent
+from raftq.past.events import IMPORTED, KINDS, LogEvent
 
 _HOUR_SECONDS: Final = 3600
 _HOUR: Final = _HOUR_SECONDS * SECOND
 _PERCENTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}
 _SIGNIFICANT_BITS: Final = 8
 """Times are rounded down to this precision, which is within 1%."""
+_COARSEN_EVERY_RANGES: Final = 8192
 
 
 class Activity:
@@ -31,12 +32,15 @@ class Activity:
         self.publishes = defaultdict[tuple[int, int], list[list[int]]](list)
         """By queue and partition: a range of offsets, and its log time."""
         self.waiting: Mapping[tuple[int, int], int] = {}
-        """The first offset of each partition that is still to be delivered."""
+        """The first offset of each partition that may still be delivered."""
         self.unpaired = defaultdict[tuple[int, int, str | None], list[list[int]]](list)
         """Like `publishes`, by subscription: first deliveries of messages from before `since`."""
 
     def add(self, event: LogEvent) -> None:
         kind, queue, partition, start, count, _, time = event[:7]
+        if kind == IMPORTED and event.published_at:
+            _cut(self.publishes[queue, partition], start)
+            _extend(self.publishes[queue, partition], [start, start + count, event.published_at], 0)
         if kind not in KINDS:
             return
         counts = self.counts[queue, time // _HOUR]
@@ -62,9 +66,7 @@ class Activity:
         """End an interval, and keep only the publishes that a later one may need."""
         self._forget(waiting)
         for key, ranges in self.publishes.items():
-            self.publishes[key] = []
-            for each in ranges:
-                _extend(self.publishes[key], each, until - each[2])
+            self.publishes[key] = _coarsened(ranges, until)
 
     def _forget(self, waiting: Mapping[tuple[int, int], int]) -> None:
         self.waiting = waiting
@@ -84,7 +86,12 @@ class Activity:
                 for low, high, published in known[first : bisect_left(known, [stop])]:
                     self._wait(queue, published, time, min(high, stop) - max(low, start))
         for key, ranges in later.publishes.items():
-            self.publishes[key] += ranges
+            known = self.publishes[key]
+            if ranges:
+                _cut(known, ranges[0][0])
+                if len(known) % _COARSEN_EVERY_RANGES + len(ranges) >= _COARSEN_EVERY_RANGES:
+                    known[:] = _coarsened(known, ranges[-1][2])
+                known += ranges
         self._forget(later.waiting)
 
     def add_totals(self, other: "Activity") -> None:
@@ -119,11 +126,25 @@ class Activity:
         )
 
 
+def _cut(ranges: list[list[int]], offset: int) -> None:
+    """A partition that returns, or an import that starts again, stores its offsets again."""
+    del ranges[bisect_left(ranges, [offset]) :]
+    if ranges and ranges[-1][1] > offset:
+        ranges[-1] = [ranges[-1][0], offset, ranges[-1][2]]
+
+
+def _coarsened(ranges: list[list[int]], until: int) -> list[list[int]]:
+    found: list[list[int]] = []
+    for each in ranges:
+        _extend(found, each.copy(), until - each[2])
+    return found
+
+
 def _extend(ranges: list[list[int]], new: list[int], least_wait: int) -> None:
     """Append a range, or widen the last one if their times differ too little to matter."""
     if ranges:
         _, stop, time = ranges[-1]
-        is_close = new[2] - time <= least_wait >> _SIGNIFICANT_BITS
+        is_close = abs(new[2] - time) <= least_wait >> _SIGNIFICANT_BITS
         if stop == new[0] and is_close and time // _HOUR == new[2] // _HOUR:
             ranges[-1][1] = new[1]
             return

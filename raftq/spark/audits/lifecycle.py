@@ -14,11 +14,8 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq.errors import Corrupted
-from raftq.ids import Offset
 from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, LogEvent, changes, open_deliveries
-from raftq.past.moves import EVERYTHING
 from raftq.past.replay import AppliedCommand, Replay
-from raftq.queue.administration.queries import DELAYED, READY
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits.activity import Activity
@@ -267,18 +264,21 @@ def replay_interval(group: int, begin: Begin) -> EventSummary:
         finally:
             summary.last = replay.index
         summary.last_digest = replay.machine.digest()
-        summary.activity.finish(replay.log_time, dict(_first_waiting(replay.machine)))
+        summary.activity.finish(replay.log_time, _deliverable_from(replay.machine))
     except Corrupted as error:
         summary.tell_all(f"the log cannot be replayed: {error}")
         summary.activity.finish(0, {})
     return summary
 
 
-def _first_waiting(machine: QueueMachine) -> Iterator[tuple[tuple[int, int], int]]:
-    for queue, partition, _ in machine.partitions():
-        found = machine.standings(queue, partition, Offset(0), EVERYTHING).values()
-        if starts := [s.start for each in found for s in each if s.state in {READY, DELAYED}]:
-            yield (queue, partition), min(starts)
+def _deliverable_from(machine: QueueMachine) -> dict[tuple[int, int], int]:
+    """A later subscription may start at any retained message, and a moving partition may bring any."""
+    found: dict[tuple[int, int], int] = dict.fromkeys(machine.transits, 0)
+    for queue in {each[0] for each in machine.partitions()}:
+        for partition in machine.partitions_of(queue):
+            if partition.needed_from < partition.next_offset:
+                found[queue, partition.number] = partition.needed_from
+    return found
 
 
 def _check_transaction(events: list[LogEvent], summary: EventSummary) -> None:
