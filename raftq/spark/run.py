@@ -103,7 +103,7 @@ def audit(
         )
     directories, claims = _listed(directories), (ledger, ledger_is_complete, ledger_is_before_cut)
     if archive := _prepare_archive(directories, url, backup, only, full, passphrase, *claims):
-        if archive.size < _SMALL_ARCHIVE_BYTES and is_local(master):
+        if archive.size < _SMALL_ARCHIVE_BYTES and archive.has_small_ledgers and is_local(master):
             return archive.run(IN_PROCESS, progress, allow_partial=allow_partial)
         progress("starting Spark", 0, 2)
         with session(app_name="raftq audit", master=master, memory=memory, short_job=True) as spark:

@@ -92,6 +92,10 @@ class ArchiveAudit:
         parts = self._parts.values() if self._ledgers else [part for part, _ in self._pending]
         return sum(file.size for each in parts for file in each.interval.files)
 
+    @property
+    def has_small_ledgers(self) -> bool:
+        return self._ledgers is None or self._ledgers.is_small
+
     def run(
         self, tasks: Tasks, progress: Callable[[str, int, int], None], *, allow_partial: bool
     ) -> AuditReport:
