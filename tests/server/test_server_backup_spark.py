@@ -309,7 +309,7 @@ def test_splits_and_buckets_of_a_ledger_change_no_result(backups, monkeypatch):
     whole = backups.audit(ledger_is_complete=True)
     monkeypatch.setattr(shares, "TASK_BYTES", 1)
     monkeypatch.setattr("raftq.spark.ledger.SPLIT_BYTES", 300)
-    monkeypatch.setattr("raftq.spark.audits.buckets.BUCKET_OFFSETS", 3)
+    monkeypatch.setattr("raftq.spark.logs.offset_buckets.BUCKET_OFFSETS", 3)
     divided = audit_with(None, backups.path, ledger=twice, ledger_is_complete=True)
     assert (divided.audits, figures(divided)["missing"]) == (whole.audits, 5)
 

@@ -356,7 +356,7 @@ def test_the_sizes_of_tasks_change_no_result_of_the_audit(journey, without_bodie
     whole = audited(journey.root), audited(without_bodies)
     monkeypatch.setattr("raftq.storage.reader._RANGE_UNITS", 3)
     monkeypatch.setattr("raftq.spark.logs.plan.PORTION_ENTRIES", 1)
-    monkeypatch.setattr("raftq.spark.audits.buckets.BUCKET_OFFSETS", 2)
+    monkeypatch.setattr("raftq.spark.logs.offset_buckets.BUCKET_OFFSETS", 2)
     assert (audited(journey.root), audited(without_bodies)) == whole
 
 

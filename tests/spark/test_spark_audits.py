@@ -29,7 +29,7 @@ from raftq.past.coverage import Evidence
 from raftq.raft import Membership
 from raftq.raft.entry import MEMBERSHIP, Command
 from raftq.raft.membership import encode
-from raftq.spark.audits import buckets, cuts
+from raftq.spark.audits import cuts
 from raftq.spark.tables import signed
 from raftq.storage.recovered import encode_recovered
 
@@ -38,7 +38,7 @@ from raftq.storage.recovered import encode_recovered
 def _boundaries(request, monkeypatch):
     if request.param == "divided":
         monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", 1)
-        monkeypatch.setattr(buckets, "BUCKET_OFFSETS", 3)
+        monkeypatch.setattr("raftq.spark.logs.offset_buckets.BUCKET_OFFSETS", 3)
 
 
 def auditor(root, rows=None):

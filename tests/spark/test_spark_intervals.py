@@ -16,7 +16,7 @@ from raftq.past.events import LogEvent
 from raftq.past.record import BEGINNING, Start
 from raftq.queue import commands
 from raftq.raft.entry import Command
-from raftq.spark.audits import buckets, cuts
+from raftq.spark.audits import cuts
 from raftq.spark.audits.activity import Activity
 from raftq.spark.audits.intervals import Summary, audit_intervals, check_interval
 from raftq.spark.audits.lifecycle import EventSummary
@@ -85,7 +85,7 @@ def test_boundaries_change_no_figure(tmp_path, monkeypatch):
     jobs = Jobs(3)
     ledger = write_ledger(tmp_path / "ledger", jobs.rows)
     whole, activity = join(jobs.parts(), ledger)
-    monkeypatch.setattr(buckets, "BUCKET_OFFSETS", 4)
+    monkeypatch.setattr("raftq.spark.logs.offset_buckets.BUCKET_OFFSETS", 4)
     divided, divided_activity = join(jobs.parts(*range(1, 12)), ledger)
     assert failed(whole) == failed(divided) == set()
     assert divided.pop("machine").figures == {"digests_compared": 11, "covered": 11, "unchecked": 1}

@@ -2,7 +2,7 @@
 
 A task checks one interval of a group's log and returns a summary, and the driver joins the summaries.
 `stored` does that for what the entries hold, and `lifecycle` for what a replay makes of them. Only
-`acknowledged` needs a shuffle. `machine`, `released` and `moves` take a group at a time.
+`acknowledged` and `moves` need a shuffle. `machine`, `released` and `moves` replay a group at a time.
 
 `runner` audits replicas, which `cuts` divides into intervals. `intervals` audits a single copy, such as
 a log archive. `history` finds what compaction has removed, and `html_report` renders the result.

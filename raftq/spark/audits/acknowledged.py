@@ -33,11 +33,12 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.queue.structures.ranges import RangeSet, union
-from raftq.spark.audits.buckets import BatchRecord, offsets_of
+from raftq.spark.audits.buckets import BatchRecord
 from raftq.spark.audits.history import CompactionBound
 from raftq.spark.audits.stored import StoredSummary
 from raftq.spark.audits.tally import Tally
 from raftq.spark.ledger import Row, Survey
+from raftq.spark.logs.offset_buckets import offsets_of
 from raftq.spark.report import Finding
 from raftq.spark.shuffle import Key, Shuffle
 

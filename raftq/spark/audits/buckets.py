@@ -1,28 +1,16 @@
-"""Sends ledger rows and stored batches to the task that compares them.
+"""Sends stored batches to the buckets in which they meet the rows of ledgers."""
 
-A *bucket* is a fixed range of one partition's offsets, so its size does not depend on the length of the
-log. Copies of a batch in other groups, replicas or kept files fall into the same bucket.
-"""
-
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from raftq.errors import InvalidArgument
 from raftq.spark.audits.integrity import Decoded, ReadEntry
-from raftq.spark.ledger import Ledgers, Row, Split, Survey
 from raftq.spark.logs.copies import Choice
+from raftq.spark.logs.offset_buckets import buckets_of
 from raftq.spark.logs.rows import bodies_of
-from raftq.spark.shuffle import Output, Shuffle
+from raftq.spark.shuffle import Output
 from raftq.spark.tables import signed
-
-BUCKET_OFFSETS: Final = 1 << 15
-_ROW_BUCKETS_MAX: Final = 1 << 10
-"""No entry holds that many messages, so a longer row is reported by its first bucket."""
-
-_Send = Callable[[Row, Output], None]
 
 
 class BatchRecord(NamedTuple):
@@ -43,14 +31,6 @@ class BatchRecord(NamedTuple):
     digest: int | None
     run: tuple[int, int, int] | None
     """The offset, count and digest of its entry's consecutive batches, if there are several."""
-
-
-def buckets_of(start: int, stop: int) -> range:
-    return range(start // BUCKET_OFFSETS, max(start, stop - 1) // BUCKET_OFFSETS + 1)
-
-
-def offsets_of(bucket: int) -> range:
-    return range(bucket * BUCKET_OFFSETS, (bucket + 1) * BUCKET_OFFSETS)
 
 
 def send_batches(
@@ -101,44 +81,3 @@ def _whole(run: Sequence[Decoded]) -> tuple[int, int, int] | None:
         hasher.update(bodies_of(each.data, each.header))
     count = sum(each.stamp.count for each in run)
     return run[0].stamp.base_offset, count, signed(hasher.intdigest())
-
-
-def _to_buckets(row: Row, output: Output) -> None:
-    for bucket in buckets_of(row.offset, row.offset + row.count)[:_ROW_BUCKETS_MAX]:
-        output.add((row.queue, row.partition, bucket), (True, tuple(row)))
-
-
-def send_ledgers(
-    shuffle: Shuffle,
-    ledgers: Ledgers | None,
-    beside: Sequence[Callable[[Output], Any]] = (),
-    send: _Send = _to_buckets,
-) -> list[Any]:
-    """Read and survey the ledgers. The tasks `beside` run in the same job; returns their results.
-
-    Raises: InvalidArgument.
-    """
-    splits = ledgers.splits if ledgers else []
-    work = list(beside)
-    work += [partial(_try_rows, send, each) for each in splits]
-    results = shuffle.map(work)
-    for split, survey in zip(splits, results[len(beside) :], strict=True):
-        assert ledgers is not None
-        # Only the driver may have the file, and only it can number the line of an error.
-        found = survey or shuffle.map_here(partial(_send_rows, send, ledgers.numbered(split)))
-        ledgers.include(split, found)
-    return results[: len(beside)]
-
-
-def _try_rows(send: _Send, split: Split, output: Output) -> Survey | None:
-    try:
-        return _send_rows(send, split, output)
-    except InvalidArgument:
-        return None
-
-
-def _send_rows(send: _Send, split: Split, output: Output) -> Survey:
-    survey = Survey()
-    for row in split.rows(survey):
-        send(row, output)
-    return survey

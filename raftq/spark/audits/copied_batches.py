@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 from xxhash import xxh3_128_digest
 
 from raftq.errors import RaftqError
-from raftq.spark.audits.buckets import buckets_of
 from raftq.spark.logs.copies import GroupCopies, Series
+from raftq.spark.logs.offset_buckets import buckets_of
 from raftq.spark.logs.plan import LogPortion
 from raftq.spark.logs.rows import Publish, entry_rows, publishes
 from raftq.spark.shuffle import Key, Output, Shuffle

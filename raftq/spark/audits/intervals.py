@@ -24,7 +24,7 @@ from raftq.queue.structures.ranges import union
 from raftq.spark.audits import integrity, moves, offsets
 from raftq.spark.audits.acknowledged import LogExtent, acknowledged
 from raftq.spark.audits.activity import Activity
-from raftq.spark.audits.buckets import send_batches, send_ledgers
+from raftq.spark.audits.buckets import send_batches
 from raftq.spark.audits.history import CompactionBound
 from raftq.spark.audits.integrity import ReadEntry
 from raftq.spark.audits.interval_moves import MoveSummary, join_moves
@@ -34,6 +34,7 @@ from raftq.spark.audits.tally import Tally, skipped
 from raftq.spark.ledger import Ledgers, Survey
 from raftq.spark.logs.copies import choose
 from raftq.spark.logs.events import steps_of
+from raftq.spark.logs.offset_buckets import send_ledgers
 from raftq.spark.report import AuditSummary, Finding
 from raftq.spark.shuffle import Output, Shuffle
 from raftq.spark.tasks import Tasks

@@ -15,7 +15,6 @@ from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits import integrity, lifecycle, offsets, replicas
 from raftq.spark.audits.acknowledged import LogExtent, acknowledged
 from raftq.spark.audits.activity import Activity
-from raftq.spark.audits.buckets import send_ledgers
 from raftq.spark.audits.cuts import Compared, ReplicaInterval, check_copies, cut_group, read_chunks
 from raftq.spark.audits.history import CompactionBound, CompactionHistory, read_history
 from raftq.spark.audits.machine import machine
@@ -26,6 +25,7 @@ from raftq.spark.audits.stored import StoredSummary
 from raftq.spark.audits.tally import Tally, skipped
 from raftq.spark.ledger import Ledgers
 from raftq.spark.logs.copies import Choice, choose, find_copies
+from raftq.spark.logs.offset_buckets import send_ledgers
 from raftq.spark.logs.plan import Planned, by_group
 from raftq.spark.report import AuditSummary, Finding
 from raftq.spark.shuffle import Output, Shuffle

@@ -11,7 +11,6 @@ from functools import partial
 from itertools import accumulate
 from typing import Any, Final
 
-from raftq.spark.audits.buckets import buckets_of, send_ledgers
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.backups.scan import (
@@ -24,6 +23,7 @@ from raftq.spark.backups.scan import (
 )
 from raftq.spark.backups.verdict import AuditTally, PartitionContents
 from raftq.spark.ledger import Ledgers, Row, Survey
+from raftq.spark.logs.offset_buckets import buckets_of, send_ledgers
 from raftq.spark.shuffle import Key, Output, Shuffle
 
 _SCAN: Final = 1 << 62
