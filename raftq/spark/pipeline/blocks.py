@@ -7,6 +7,7 @@ each batch's columns and builds the arrays once per block, so small batches cost
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -206,7 +207,7 @@ class OldGaps:
     """
 
     def __init__(self, client: PartitionClient, queue: QueueInfo, partition: int, end: int) -> None:
-        self._read_from = lambda start: client.batches(queue, partition, range(start, end))
+        self._read, self._end = partial(client.batches, queue, partition), end
         self._run = range(0)
         self._ahead: set[range] = set()
 
@@ -219,7 +220,7 @@ class OldGaps:
     async def _is_retained(self, run: range) -> bool:
         """Also records the later gaps in the last response, so that each needs no request."""
         position, self._ahead = run.start, set()
-        async with aclosing(self._read_from(position)) as responses:
+        async with aclosing(self._read(range(position, self._end))) as responses:
             async for response in responses:
                 for each in response:
                     if gap := range(position, each.base_offset):
