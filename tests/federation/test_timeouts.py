@@ -89,7 +89,7 @@ class Subject:
         """A value for each required parameter. A new parameter name needs an entry here."""
         is_cluster = name.endswith("_cluster")
         values = {
-            **dict.fromkeys(("queue", "queues", "name"), "a" if is_cluster else self.queue),
+            **dict.fromkeys(("queue", "queues", "name", "log"), "a" if is_cluster else self.queue),
             **dict.fromkeys(("user", "subscription", "cursor", "region", "names"), "x"),
             **dict.fromkeys(("kind", "error", "trace")),
             "body": b"", "bodies": [b""], "messages": self.message, "seconds": 5, "changes": {},
@@ -97,6 +97,7 @@ class Subject:
             "password": "a long password", "permissions": ["send"], "token_id": "rqt_0",
             "access_key_id": "RQ0", "date": "20260101", "group": 1, "groups": 1, "to": "b",
             "url": "raftq://a:7400", "wait": WAIT, "partition": 0, "to_group": 1, "key": b"k",
+            "before": 0,
         }  # fmt: skip
         positional, named = [], {}
         for key, each in inspect.signature(method).parameters.items():
