@@ -102,7 +102,7 @@ class Subject:
         positional, named = [], {}
         for key, each in inspect.signature(method).parameters.items():
             if each.kind == each.VAR_POSITIONAL:
-                positional.append(values[key])
+                positional += [] if key.startswith("_") else [values[key]]
             elif key == "wait" or (each.default is each.empty and each.kind != each.VAR_KEYWORD):
                 named[key] = values[key]
         return positional, named

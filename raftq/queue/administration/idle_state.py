@@ -13,6 +13,7 @@ from raftq.machine import Bound
 from raftq.queue.administration import folding
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.cleanup import CleanUp, encode_clean_up
+from raftq.queue.state.activity import IDS_MIN
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -20,10 +21,8 @@ from raftq.queue.state.partition import Partition
 _ROUND_MICROS: Final = 10 * SECOND
 _RETRY_MICROS: Final = 60 * SECOND
 """Expired ids stay this long, because the response to a retried send names its duplicates."""
-_IDS_MIN: Final = 64
-"""Fewer expired ids in a partition are not worth a command."""
 _ACTIVATING_IDS: Final = 250_000
-"""This many in a group are worth the feature level."""
+"""This many expired ids in a group are worth the feature level."""
 _SEARCHED_RECORDS: Final = 400
 _STEP_WORK: Final = 200
 _SEARCH_WORK: Final = 50
@@ -43,7 +42,8 @@ class IdleScan:
     def next_command(self, state: State, now: int) -> bytes | None:
         """What the leader should propose at this log time, in a cluster that has `levels.CLEANUP`."""
         if not self._round and now >= self._next_round:
-            self._round, self._next_round = list(state.partitions), now + _ROUND_MICROS
+            self._round = [*state.activity.active, *state.activity.resting_with_ids]
+            self._next_round = now + _ROUND_MICROS
             self._offsets = {
                 key: at for key, at in self._offsets.items() if key in state.partitions
             }
@@ -71,7 +71,7 @@ class IdleScan:
 def _expired_ids(partition: Partition, now: int) -> int:
     """The number of its dedup ids if all have expired, and otherwise 0."""
     ids, since = len(partition.dedup), now - partition.config.dedup_window_us - _RETRY_MICROS
-    return 0 if ids < _IDS_MIN or partition.dedup.stored_bytes(after=since) else ids
+    return 0 if ids < IDS_MIN or partition.dedup.stored_bytes(after=since) else ids
 
 
 def drop(state: State, partition: Partition, fold_from: int, now: int) -> None:

@@ -12,17 +12,20 @@ from raftq.queue.state.partition import Partition
 
 _Key = tuple[int, int]
 _UNREAD_MIN: Final = 1_000
+IDS_MIN: Final = 64
+"""Fewer dedup ids in a partition are not worth a command to drop them."""
 
 
 class Activity:
     """Invariant: each partition in service is either in `active` or at rest."""
 
-    __slots__ = ("_readers", "_resting", "active", "changed")
+    __slots__ = ("_readers", "_resting", "active", "changed", "resting_with_ids")
 
     def __init__(self) -> None:
         self.active: dict[_Key, Partition] = {}
         self._resting: dict[int, dict[Partition, None]] = {}
         """By audit retention, which is all that the log still needs to know of them."""
+        self.resting_with_ids: dict[_Key, None] = {}
         self._readers: dict[str, dict[QueueId, None]] = {}
         self.changed: list[dict[QueueId, None]] = []
         """The values of `_readers`: the queues that have changed since each last asked."""
@@ -43,12 +46,15 @@ class Activity:
     def rest(self, partition: Partition) -> None:
         if self.active.pop((partition.queue, partition.number), None) is not None:
             self._resting.setdefault(partition.config.audit_retention_us, {})[partition] = None
+            if len(partition.dedup) >= IDS_MIN:
+                self.resting_with_ids[partition.queue, partition.number] = None
 
     def wake(self, partition: Partition) -> None:
         """Call it before the partition's configuration changes."""
         retention = partition.config.audit_retention_us
         if partition in (alike := self._resting.get(retention, {})):
             del alike[partition]
+            self.resting_with_ids.pop((partition.queue, partition.number), None)
             if not alike:
                 del self._resting[retention]
             self.active[partition.queue, partition.number] = partition
