@@ -276,9 +276,9 @@ async def _asks_for_end_again(original: Function, reader: Reader[Any]) -> object
         return await original(reader)
 
 
-def _drops_batch(take: Function, partition: PartitionReader[Any], stored: object) -> None:
+def _drops_batch(take: Function, partition: PartitionReader[Any], stored: object) -> bool:
     try:
-        take(partition, stored)
+        return bool(take(partition, stored))
     except ProtocolError:
         partition._next += 1
         raise
