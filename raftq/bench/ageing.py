@@ -17,6 +17,7 @@ from raftq.bench.brokers.job_queue import Features
 from raftq.bench.brokers.ours_wire import WireLink, WireRaftq
 from raftq.bench.clusters import cluster
 from raftq.bench.extra import library
+from raftq.bench.metering import until_idle
 from raftq.bench.neighbours import QUIET, sends_for
 from raftq.bench.results import Row, percentile
 from raftq.bench.tasks import receive_and_ack
@@ -39,8 +40,6 @@ _PRODUCERS: Final = 8
 _STEP: Final = 2_000
 _KEPT: Final = "*.kept*"
 _POLL_SECONDS: Final = 0.2
-_IDLE_SHARE: Final = 0.05
-_IDLE_POLLS_MAX: Final = 300
 _QUIET_POLLS: Final = 15
 
 Progress = Callable[[str], None]
@@ -96,15 +95,6 @@ async def _single_sends(node: WireRaftq, message_bytes: int) -> AsyncIterator[Se
         await together(link.close() for link in links)
 
 
-async def _until_idle(node: WireRaftq) -> None:
-    for _ in range(_IDLE_POLLS_MAX):
-        before = node.costs()
-        await asyncio.sleep(_POLL_SECONDS)
-        if node.costs().since(before).cpu_seconds < _IDLE_SHARE * _POLL_SECONDS:
-            return
-    raise NotMeasured("the node stays busy without clients")
-
-
 async def _grow(node: WireRaftq, name: str, count: int, progress: Progress) -> Row:
     """The figures of "twin", "aged" or "log", at `count` messages and at ten times as many."""
     sent, stretch, row = 0, count // 2, Row()
@@ -121,7 +111,7 @@ async def _grow(node: WireRaftq, name: str, count: int, progress: Progress) -> R
                 if name == "aged":
                     await client.send("events", bytes(EVENT_BYTES))
                 sent += step
-        await _until_idle(node)
+        await until_idle(node)
 
     for factor in (1, GROWTH):
         disk, memory, restart = [], [], []
@@ -132,7 +122,7 @@ async def _grow(node: WireRaftq, name: str, count: int, progress: Progress) -> R
         for done in range(1, _RESTARTS + 1):
             await advance(factor * count + stretch * done // _RESTARTS)
             await node.restart()
-            await _until_idle(node)
+            await until_idle(node)
             restart.append(node.costs().cpu_seconds)
         for figure, values in zip(_FIGURES, (disk, memory, restart), strict=True):
             row[f"{name}_{factor}x_{figure}"] = round(fmean(values), 3)

@@ -7,7 +7,7 @@ from typing import Final
 from raftq.bench.brokers import load
 from raftq.bench.brokers.driver import Driver, NotMeasured, Work, queue_name
 from raftq.bench.brokers.ours import Raftq
-from raftq.bench.metering import CaseResult, metered
+from raftq.bench.metering import CaseResult, metered, until_idle
 from raftq.bench.results import Measured, Stopwatch
 from raftq.bench.tasks import in_batches
 from raftq.bench.workloads import WARM_UP_SHARE, publish
@@ -71,6 +71,7 @@ async def key_reads(broker: Driver, work: Work, seconds: float) -> CaseResult:
             await broker.prepare_log()
             await _fill(client, work, keys * KEY_MESSAGES, keys)
             first = await _read(client, work, keys, 0)
+            await until_idle(broker)  # The index is still being merged.
             result = await metered(broker, _read(client, work, keys, seconds))
         medians.append(median(result.measured.latencies))
     return result.adding(

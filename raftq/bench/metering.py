@@ -1,11 +1,16 @@
 """The result of a workload, with what it cost the nodes."""
 
+import asyncio
 from collections.abc import Awaitable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from raftq.bench.brokers.driver import Driver
+from raftq.bench.brokers.driver import Driver, NotMeasured
 from raftq.bench.brokers.processes import Costs
 from raftq.bench.results import NODES, Measured, Row, row_of
+
+_POLL_SECONDS: Final = 0.2
+_IDLE_SHARE: Final = 0.05
+_IDLE_POLLS_MAX: Final = 300
 
 
 class CaseResult(NamedTuple):
@@ -42,6 +47,15 @@ def costs_row(spent: Costs, messages: int) -> Row:
         "node_cpu_seconds_per_million": round(spent.cpu_seconds / messages * 1e6, 2),
         "node_rss_megabytes_max": round(spent.resident_bytes / 1e6, 1),
     }
+
+
+async def until_idle(broker: Driver) -> None:
+    for _ in range(_IDLE_POLLS_MAX):
+        before = broker.costs()
+        await asyncio.sleep(_POLL_SECONDS)
+        if broker.costs().since(before).cpu_seconds < _IDLE_SHARE * _POLL_SECONDS:
+            return
+    raise NotMeasured("a node stays busy without clients")
 
 
 async def metered(broker: Driver, work: Awaitable[Measured], **fields: Any) -> CaseResult:
