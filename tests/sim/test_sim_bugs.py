@@ -15,7 +15,11 @@ from raftq.sim.progress.conditions import Conditions
 SEEDS_MAX = 30
 """The weakest scenarios find their bug with about one seed in three."""
 
-FIRST_SEEDS = {"older-replies-counted": 10, "recovered-tail-not-synced": 3}
+FIRST_SEEDS = {
+    "failures-pass-for-slowness": 5,
+    "older-replies-counted": 19,
+    "recovered-tail-not-synced": 3,
+}
 """Where to begin in costly scenarios. This only saves time."""
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(400)]
