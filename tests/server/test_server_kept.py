@@ -18,9 +18,9 @@ TUNING = Tuning(
 EVENTS = [b"event %03d" % number for number in range(60)]
 
 
-async def age(client):
+async def age(client, retain="log"):
     await client.create_queue("jobs", audit_retention=0)
-    await client.create_queue("events", retain="log")
+    await client.create_queue("events", retain=retain)
     await client.send("jobs", b"old")
     await client.nack(await client.receive("jobs", wait=5), reject=True)
     for event in EVENTS:
@@ -35,7 +35,7 @@ async def check_all_is_there(client):
     assert [each.body for each in await client.receive("jobs", wait=5)] == [b"old"]
 
 
-def check_as_leader(world, name):
+def check_as_leader(world, name, check=check_all_is_there):
     def has_caught_up():
         group = world.nodes[name].host.groups.get(1)
         return group and group.raft.may_vote and group.lag.progress(group) is None
@@ -44,7 +44,7 @@ def check_as_leader(world, name):
     world.run(2)
     world.group(world.leader(1), 1).transfer(name)
     world.leader(1, among=[name])
-    world.carry_out(check_all_is_there)
+    world.carry_out(check)
     assert world.group(name, 1).leading
     assert not world.failures
 
@@ -252,3 +252,25 @@ def test_a_damaged_message_within_audit_retention_does_not_read_as_a_gap():
         disk = world.machines[world.leader(1)].disk
         disk.flip_bit(*find(disk, bodies[1]))
         world.carry_out(read)
+
+
+def test_a_replica_that_is_alone_does_not_give_up_messages_within_audit_retention():
+    async def settle(client):
+        await age(client, retain="until_settled")
+        await client.redrive("jobs")
+        for name in "jobs", "events":
+            await client.ack(await client.receive(name, max_messages=100, wait=5))
+
+    async def read(client):
+        assert [each.body async for each in client.reader("events", follow=False)] == EVENTS
+
+    with World(groups=1, tuning=replace(TUNING, log_entries=1)) as world:
+        world.carry_out(settle)
+        world.run(5)
+        for name in world.names:
+            world.kill(name)
+        LOSSES["file"](world.machines["n1"].disk)
+        world.start("n1")
+        world.run(5)
+        world.start("n2")
+        check_as_leader(world, "n1", read)

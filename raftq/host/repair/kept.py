@@ -5,7 +5,8 @@ remaining gaps with the state machine. A peer may have dropped a message that is
 so a pass that still lacks one is repeated, for ever.
 
 Messages that only a mirror holds cannot be required, because a hold can be set below messages that are gone.
-They are given up when all voters have responded, or a majority after a timeout.
+They are given up when all voters have responded, or a majority after a timeout. Messages that only audits need
+are given up when one peer has responded. Until then the replica could not be elected, so waiting costs nothing.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -50,6 +51,8 @@ class KeptFetcher:
         self._response: BatchesResponse | None = None
         self._failed: set[ReplicaId] = set()
         """The peers that did not respond fully in this pass."""
+        self._unreachable: set[ReplicaId] = set()
+        """Those of them that left a request unanswered."""
         self.lacks = ""
         """The first needed message that the last pass did not find."""
 
@@ -99,6 +102,7 @@ class KeptFetcher:
         passed = store.begin_check()
         yield from store.reread_damage()
         self._failed.clear()
+        self._unreachable.clear()
         # Followers first, to spare the leader.
         for peer in sorted(group.nodes, key=lambda each: (each == group.raft.leader, each)):
             if peer != group.replica:
@@ -126,6 +130,9 @@ class KeptFetcher:
             self.lacks = f"waiting for the other replicas, which may have {held}"
             if 2 * len(silent) >= len(voters) or self._now - began < _HELD_MICROS:
                 return
+        if (others := voters - replaced) and others <= self._unreachable:
+            self.lacks = "waiting for another replica, which may have settled messages"
+            return
         if held:
             _log.warning(
                 "settled messages that a mirror may need are gone", group=group.group, first=held
@@ -173,6 +180,7 @@ class KeptFetcher:
                 if response is None or not response.is_whole:
                     self._failed.add(peer)
                 if response is None:
+                    self._unreachable.add(peer)
                     return
                 yield key, list(map(StoredBatch._make, response.batches))
                 gaps = [
