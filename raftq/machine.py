@@ -278,6 +278,8 @@ class Kept(NamedTuple):
     end: Offset = Offset(0)
     """The next offset. In an import, the end of what has arrived; once it has left, `passed`."""
     arrival: int = 0
+    is_moving: bool = False
+    """It needs all its batches for now, and `audit_micros` says nothing about the time after its move."""
 
 
 class Bound(NamedTuple):

@@ -63,6 +63,8 @@ class History:
     def start(self, kept: Kept) -> Offset:
         """The first offset of a partition that is within its audit retention."""
         key, log = (kept.queue, kept.partition, kept.arrival), self._log
+        if kept.is_moving:  # It may be in service before the pass ends.
+            return kept.released
         if log.is_pressed or not kept.audit_micros:
             return NO_END
         if key not in self._starts:
@@ -71,15 +73,10 @@ class History:
         return max(self._starts[key], kept.released)
 
     def _by_age(self, kept: Kept) -> Offset:
-        log, queue, partition, audit_micros = (
-            self._log,
-            kept.queue,
-            kept.partition,
-            kept.audit_micros,
-        )
-        found = log.below.first_since(queue, partition, Micros(self._now - audit_micros + 1))
+        log, queue, partition = self._log, kept.queue, kept.partition
+        found = log.below.first_since(queue, partition, Micros(self._now - kept.audit_micros + 1))
         if found is None:
-            young = self.first_young(audit_micros) or log.compaction.base.index + 1
+            young = self.first_young(kept.audit_micros) or log.compaction.base.index + 1
             found = log.extent.first_offset_after(queue, partition, Index(young - 1))
         return kept.end if found is None else found
 

@@ -1,10 +1,12 @@
 """Moves, backups, standbys and readers of a group that has kept files and folded state."""
 
 import asyncio
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
 from backup_world import new_repository
+from server_moves import cancel, finished, groups_of, held_at_fence, start_move
 from server_world import World
 from standby_world import Sites, sync
 from test_server_kept import EVENTS, TUNING, age, check_all_is_there, find
@@ -12,6 +14,7 @@ from test_server_kept import EVENTS, TUNING, age, check_all_is_there, find
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.errors import Corrupted
+from raftq.host.snapshots.retention import Retention
 
 
 async def churn(client, jobs=40):
@@ -94,6 +97,48 @@ def test_a_partition_moves_away_and_back():
         world.carry_out(scenario)
         assert all(each.machine.passing for each in groups(world))
         check_unharmed(world)
+
+
+@pytest.mark.parametrize("log_entries", [1, TUNING.log_entries], ids=["passed", "in the log"])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_compaction_that_outlasts_a_move_keeps_audit_retention(
+    is_cancelled, log_entries, monkeypatch
+):
+    passable, moving = Retention._passable, []
+
+    def slowly(*arguments):
+        """After listing the partitions, a pass waits for the end of the move."""
+        while moving:
+            yield 0
+        return (yield from passable(*arguments))
+
+    async def scenario(client):
+        await client.create_queue("audited", partitions=1, dedup_window="1h")
+        for number in range(20):
+            await client.send("audited", bytes(16_000), dedup_id=str(number // 2))
+        await client.nack(await client.receive("audited", max_messages=1, wait=5), reject=True)
+        await client.ack(await client.receive("audited", max_messages=20, wait=5))
+        [source] = await groups_of(client, "audited")
+        await client.create_queue("jobs", partitions=1, audit_retention=0)
+        if await groups_of(client, "jobs") != [group := source if is_cancelled else 3 - source]:
+            await client.cluster.move_partition("jobs", 0, group)
+        with held_at_fence() as hold:
+            move = await start_move(client, "audited", group=3 - source)
+            await hold.fenced()
+            moving.append(move)
+            await churn(client)
+            if is_cancelled:
+                await cancel(client, move)
+        await finished(client, move)
+        assert await groups_of(client, "audited") == [group]
+        moving.clear()
+        await asyncio.sleep(5)
+        reader = client.reader("audited", start=0, follow=False)
+        assert [each.duplicate async for each in reader] == [False, True] * 10
+
+    monkeypatch.setattr(Retention, "_passable", slowly)
+    with World("n1", groups=2, tuning=replace(TUNING, log_entries=log_entries)) as world:
+        world.carry_out(scenario)
 
 
 def test_a_backup_fails_without_a_good_copy_and_the_group_goes_on(sites):

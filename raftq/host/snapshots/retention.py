@@ -231,7 +231,7 @@ class Retention:
             queue: QueueId, partition: Partition, start: Offset, stop: Offset, last: Index, /
         ) -> list[tuple[int, int]]:
             found = kept.get((queue, partition))
-            if found is None and last > listed_at and not is_pressed:
+            if not is_pressed and (last > listed_at if found is None else found[0].is_moving):
                 return []  # Its audit retention is not known.
             if found is not None and not is_pressed:
                 young = history.first_young(found[0].audit_micros)

@@ -109,6 +109,7 @@ def _kept_in_transit(state: State, transit: Transit) -> Kept:
         Offset(max(transit.passed, released)),
         Offset(end),
         transit.arrival,
+        is_moving=saved is None and transit.phase != GONE,
     )
 
 
