@@ -118,7 +118,7 @@ def by_target(ranges: Iterable[SourceRange]) -> Runs:
 
 
 def by_batch(ranges: Iterable[SourceRange]) -> Runs:
-    """Group offset ranges by target, with each within one batch. For nacks that count as failures.
+    """Group offset ranges by target, with each within one batch. For the application's nacks.
 
     A range fails as a whole: it has one jitter, and no message in it is requeued behind its key's first.
     """
@@ -250,7 +250,7 @@ class Settling:
         ranges = ranges_of(failed)
         try:
             await self.settle(
-                by_batch(ranges) if count else by_target(ranges),
+                by_batch(ranges),
                 NACK,
                 time_us=delay_us,
                 count=count,
