@@ -1,9 +1,9 @@
 """The bulk paths of the state machine decide exactly as the message-by-message ones did."""
 
-import tracemalloc
 from random import Random
 
 import pytest
+from allocations import traced
 from queue_scattered import fingerprint
 
 from raftq.queue.state import dedup
@@ -79,11 +79,8 @@ def test_dedup_ids_survive_hash_collisions_and_serial_wraparound(monkeypatch, ha
 
 def test_a_dedup_id_takes_less_than_45_bytes():
     column, known = memoryview(Random(3).randbytes(16 * 10_000)), DedupIndex()
-    tracemalloc.start()
-    try:
+    with traced(__file__) as kept:
         for at in range(0, 10_000, 100):
             known.publish(column[16 * at : 16 * (at + 100)], at, now=1, window=9)
-        size, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
+        size = kept()
     assert size < 45 * len(known)

@@ -1,9 +1,9 @@
 """Idle partitions share their empty structures, and periodic work leaves them out."""
 
-import tracemalloc
 from itertools import islice, pairwise
 
 import pytest
+from allocations import traced
 from queue_world import QUEUE, Client, World, copy_of
 
 from raftq.errors import InvalidArgument
@@ -38,14 +38,11 @@ def idle_machine(queues):
 def test_an_idle_partition_takes_under_3_kb(is_loaded):
     slices = list(idle_machine(100).snapshot())
     QueueMachine().restore(iter(slices))
-    tracemalloc.start()
-    try:
+    with traced(__file__) as kept:
         machine = QueueMachine() if is_loaded else idle_machine(100)
         if is_loaded:
             machine.restore(iter(slices))
-        size, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
+        size = kept()
     assert len(machine.partitions()) == 100
     assert size < 100 * 3_000
 

@@ -1,12 +1,11 @@
 """The batch and entry indexes agree with a plain list, however they came to what they hold."""
 
-import gc
 import random
-import tracemalloc
 from collections import Counter
 from typing import NamedTuple
 
 import pytest
+from allocations import traced
 from storage_world import Writer, publish
 
 from raftq.batch import encode, encode_stamp
@@ -209,12 +208,9 @@ def test_a_batch_in_a_patch_takes_about_twenty_bytes():
     for _ in range(1_000):
         model.append([3] * 4)
     heads = [(entry.vectors[0], 1_000 * at) for at, entry in model.entries.items()]
-    tracemalloc.start()
-    index.patch(PATCH, heads, [])
-    gc.collect()  # Empties Python's free lists.
-    used, _ = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert used < 25 * 4_000
+    with traced(__file__) as kept:
+        index.patch(PATCH, heads, [])
+        assert 15 * 4_000 < kept() < 25 * 4_000
 
 
 def test_bytes_are_counted_by_segments_and_not_by_batches(monkeypatch):
