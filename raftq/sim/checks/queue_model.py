@@ -149,6 +149,7 @@ class QueueModel:
         where = (command.queue, command.partition)
         if not isinstance(reply, DropWaits) and self.partitions.pop(where, None) is not None:
             del self._homes.partitions[where], self._homes.limits[where]
+            self._moved.pop(where, None)
 
     def _publish(self, meta: Meta, stamp_header: bytes, body: Buffer, reply: object) -> None:
         assert isinstance(reply, Published), "a publish that is in the log is not refused"
