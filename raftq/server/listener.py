@@ -278,7 +278,8 @@ class ClientConnection(BufferedProtocol):
         iteration starts only `CONTROLS_PER_ITERATION` of them.
         """
         self._controls_left = CONTROLS_PER_ITERATION
-        self._sessions: dict[tuple[int, int], int] = {}
+        self._sessions: dict[int, dict[int, int]] = {}
+        """By group and session, the attachment."""
         self._goodbye = False
         self._marks_forwarded = False
         self._takes_alerts = False
@@ -643,15 +644,19 @@ class ClientConnection(BufferedProtocol):
         session = reply.get("session", fields.get("session"))
         assert isinstance(group, int)
         assert isinstance(session, int)
-        self._sessions[group, session] = reply["attachment"]
+        sessions = self._sessions.setdefault(group, {})
+        sessions[session] = reply["attachment"]
+        while self._disconnect_handler.has_ended(group, first := next(iter(sessions)), session):
+            del sessions[first]
         if self._transport is None:
             self._release()  # The client disconnected while its session was opening.
 
     def _release(self) -> None:
         """Requeue the unacknowledged messages of this client's sessions, unless they reattached."""
-        sessions, self._sessions = self._sessions, {}
-        for (group, session), attachment in sessions.items():
-            self._disconnect_handler.release(group, session, attachment, goodbye=self._goodbye)
+        by_group, self._sessions = self._sessions, {}
+        for group, sessions in by_group.items():
+            for session, attachment in sessions.items():
+                self._disconnect_handler.release(group, session, attachment, goodbye=self._goodbye)
 
     # --- Output ---------------------------------------------------------------------------------
 
@@ -757,5 +762,5 @@ class ClientConnection(BufferedProtocol):
             self._release()
         else:
             reconnect = _RECONNECT_ROUND_TRIPS * min(self._round_trip_millis * 1_000, 2 * SECOND)
-            reattach = self._disconnect_handler.reattach_micros(each for each, _ in self._sessions)
+            reattach = self._disconnect_handler.reattach_micros(self._sessions)
             self._disconnect_handler.later((reattach + reconnect) / SECOND, self._release)

@@ -16,7 +16,7 @@ from raftq.host import Group
 from raftq.ids import GroupId, SessionId
 from raftq.limits import RELEASE_DELAY_MICROS
 from raftq.queue import commands
-from raftq.server.context import NodeContext
+from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.relay.releases import release_guests
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.routing.calls import Calls
@@ -54,6 +54,17 @@ class DisconnectHandler:
         """How long a client has to attach its sessions again, which takes a handshake and a commit."""
         needed = [node for group in groups for node in self._calls.needed_by(GroupId(group))]
         return RELEASE_DELAY_MICROS + 2 * self._context.host.delays.commit_micros(needed)
+
+    def has_ended(self, group: int, session: int, newer: int) -> bool:
+        """Whether `session` is known to need no release.
+
+        Session ids ascend with the log, so a replica that has a `newer` one has seen this one open.
+        """
+        replica = self._context.host.groups.get(GroupId(group))
+        if replica is None or session >= newer:
+            return False
+        exists = machine_of(replica).session_exists
+        return exists(SessionId(newer)) and not exists(SessionId(session))
 
     def later(self, seconds: float, release: Callable[[], None]) -> None:
         """Call `release` after `seconds`, unless the node has stopped."""

@@ -70,6 +70,10 @@ class NeighbourWatch:
         led = self._recent_led.get(queue, 0.0)
         return led / total if 0 < led < total else 1.0
 
+    def queues(self) -> list[int]:
+        """Those that it keeps counters for."""
+        return list(self._operations)
+
     def forget(self, queue: int) -> None:
         """The queue was deleted."""
         for counters in self._bytes, self._led_bytes, self._operations:

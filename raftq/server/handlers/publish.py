@@ -65,8 +65,8 @@ class PublishHandler:
 
     def _forget_deleted(self) -> None:
         view = self._context.metadata
-        for queue in view.changed or ():
-            if view.machine is not None and view.machine.was_deleted(queue):
+        for queue in self.neighbours.queues() if view.changed is None else view.changed:
+            if view.machine is not None and view.machine.was_deleted(QueueId(queue)):
                 self.neighbours.forget(queue)
 
     def handle(self, request: Request) -> None:
@@ -144,7 +144,10 @@ def _usage(context: NodeContext) -> Iterator[PartitionUse]:
         changed = machine.take_changed("neighbours")
         queues |= dict.fromkeys(machine.active_queues() if changed is None else changed)
     for queue in queues:
-        for machine, is_led in () if queue in system else machines:
+        # A replica that lags may still have a deleted queue, and nothing would forget it again.
+        if queue in system or (metadata and metadata.was_deleted(queue)):
+            continue
+        for machine, is_led in machines:
             for partition in machine.partitions_of(queue):
                 consumed = sum(
                     2 * each.settled + each.in_flight_messages
