@@ -7,7 +7,7 @@ from typing import Final
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.message import Message
 from raftq.client.options import Start
-from raftq.errors import RaftqError, StaleReceipt
+from raftq.errors import InvalidArgument, RaftqError, StaleReceipt
 from raftq.ids import Micros
 from raftq.sim.checks.prefetch import PrefetchLimit
 from raftq.sim.environment.loop import MICROS
@@ -160,8 +160,16 @@ class TemporarySubscriber(ReceivingWorker):
         if not await self.call_ok("subscribe", subscribing, plan.refusals):
             return
         receiving = self.client.receive(plan.name, subscription=name, max_messages=20, wait=0.5)
-        # If the subscription has expired, this recreates it, and its backlog may not fit the queue.
-        messages = await self.call("receive", receiving, plan.refusals)
+        try:
+            messages = await receiving
+        except RaftqError as error:
+            # If the subscription expired before the receive, it is recreated, and its backlog may not
+            # fit the queue. If it expires while a fault keeps the receive away, the receive fails.
+            ended = (InvalidArgument,) if loop.now - begun > EXPIRES_SECONDS * MICROS else ()
+            self.failed("receive", error, plan.refusals + ended)
+            messages = []
+        else:
+            self.succeeded("receive")
         if messages:
             self.workload.delivered(messages)
             await self._ack(messages)
