@@ -187,3 +187,33 @@ def test_a_first_receive_subscribes_to_partitions_that_its_client_does_not_know(
 
     with World() as world:
         world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_a_client_beside_a_node_that_is_cut_off_acks_leases_of_new_partitions(is_recreated):
+    async def scenario(_client):
+        near, far = (
+            AsyncClient(f"{name}:70", outside=world.client_environment)
+            for name in (stale, min(set(world.names) - {stale}))
+        )
+        async with near, far:
+            await asyncio.sleep(1)
+            await near.ack_leases("q", [])
+            world.isolate(stale)
+            if is_recreated:
+                await far.delete_queue("q")
+                await far.create_queue("q", partitions=3)
+            else:
+                await far.update_queue("q", partitions=3)
+            await asyncio.sleep(0.5)
+            receipts = await far.send_many("q", KEYS, keys=KEYS)
+            assert {each.partition for each in receipts} == {0, 1, 2}
+            handles = []
+            while found := await far.lease("q", max_messages=10):
+                handles += [each.handle for each in found]
+            assert await near.ack_leases("q", handles) == ["ok"] * len(KEYS)
+
+    with World("n1", "n2", "n3") as world:
+        world.connect().create("q", partitions=3 if is_recreated else 1)
+        stale = next(name for name in world.names if name != world.leader(0))
+        world.carry_out(scenario)

@@ -266,13 +266,14 @@ class Leasing:
         }
         handles = {position: leases.read(row) for position, row in rows.items()}
         info = await self._router.queue(queue, self.timeout)
-        if any(
-            each.queue != info.id
-            or each.partition >= len(info.groups)
-            or info.groups[each.partition] in self._router.dead_groups
+        if any(each.partition >= len(info.groups) for each in handles.values()):
+            # Only the metadata leader can tell an invalid handle from one of an added partition.
+            info = await self._router.current_queue(queue, self.timeout)
+        elif any(
+            each.queue != info.id or info.groups[each.partition] in self._router.dead_groups
             for each in handles.values()
         ):
-            info = await self._router.queue(queue, self.timeout, refresh=True)
+            info = await self._router.recent_queue(queue, self.timeout)
         by_group: dict[GroupId, list[int]] = {}
         for position, handle in handles.items():
             # A handle from before a move between clusters has the queue's old id.
