@@ -2,13 +2,13 @@
 
 import asyncio
 import random
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
-from allocations import traced
 
 from raftq import Client, batch
 from raftq.batch.format import checksum
@@ -186,13 +186,16 @@ def test_a_held_message_keeps_little_of_its_response(headers):
     data = batch.encode([bytes(1_000)], queue=7, partition=0, headers=[headers])
     rows = tuple(reading.StoredBatch(0, offset, NOW, data) for offset in range(600))
     reply = requests.Delivered((requests.Delivery(0, 9, 0, (requests.Range(0, 600, 1),)),), rows)
-    with traced(__file__) as kept:
+    tracemalloc.start()
+    try:
         found = receive(reply, new_clock(), {})
         assert runs_of(found) == {TARGET: [(0, 9, 0, 600)]}
         found = found[300:301]
-        while_held = kept()
+        while_held, _ = tracemalloc.get_traced_memory()
         found.clear()
-        assert 1_000 < while_held - kept() < 6_000
+        assert 1_000 < while_held - tracemalloc.get_traced_memory()[0] < 6_000
+    finally:
+        tracemalloc.stop()
 
 
 def test_threads_that_share_a_blocking_reader_get_each_message_once(tmp_path):
