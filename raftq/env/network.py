@@ -141,13 +141,13 @@ def reserved_port(port: int) -> Iterator[None]:
 class _SocketSetup(asyncio.BufferedProtocol):
     """Prepares a new connection's socket, then hands the transport to the real protocol."""
 
-    def __init__(self, factory: ProtocolFactory) -> None:
+    def __init__(self, factory: ProtocolFactory, cancelled: asyncio.Event) -> None:
         self._factory = factory
         self.stream: asyncio.Transport | None = None
-        self.is_cancelled = False
+        self.cancelled = cancelled
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        if self.is_cancelled:
+        if self.cancelled.is_set():
             transport.close()
             return
         stream = self.stream = cast("asyncio.Transport", transport)
@@ -163,14 +163,14 @@ async def _open(factory: ProtocolFactory, **target: Any) -> None:
 
     uvloop would close the socket without telling the protocol, whose next write would raise.
     """
-    setup = _SocketSetup(factory)
+    setup = _SocketSetup(factory, asyncio.Event())
     opening = asyncio.create_task(
         asyncio.get_running_loop().create_connection(lambda: setup, **target)
     )
     try:
         await asyncio.shield(opening)
     except asyncio.CancelledError:
-        setup.is_cancelled = True
+        setup.cancelled.set()
         if setup.stream is None:
             opening.cancel()
         elif not setup.stream.is_closing():
@@ -211,9 +211,10 @@ class _ProactorSocket(socket.socket):
 class RealListener:
     """A listening socket of the loop."""
 
-    __slots__ = ("_address", "_server")
+    __slots__ = ("_address", "_closed", "_server")
 
-    def __init__(self, server: asyncio.Server) -> None:
+    def __init__(self, server: asyncio.Server, closed: asyncio.Event) -> None:
+        self._closed = closed
         self._server = server
         host, port = server.sockets[0].getsockname()[:2]
         self._address = (str(host), int(port))
@@ -223,7 +224,13 @@ class RealListener:
         return self._address
 
     def close(self) -> None:
+        self._closed.set()
         self._server.close()
+        if isinstance(self._server, asyncio.Server):
+            # asyncio creates a transport one iteration after it accepts. If the server has closed by
+            # then, counting the transport fails an assertion, and the socket stays open.
+            # Only `wait_closed` needs the count.
+            vars(self._server).update(_attach=lambda *_: None, _detach=lambda *_: None)
 
 
 class RealNetwork:
@@ -273,7 +280,8 @@ class RealNetwork:
         where: dict[str, Any] = {"host": host, "port": port, "reuse_address": True}
         if _is_every_family(host):  # The loop would turn IPv4 off.
             where = {"sock": listening_socket(host, port, backlog=LISTEN_BACKLOG)}
+        closed = asyncio.Event()
         server = await loop.create_server(
-            lambda: _SocketSetup(factory), backlog=LISTEN_BACKLOG, **where
+            lambda: _SocketSetup(factory, closed), backlog=LISTEN_BACKLOG, **where
         )
-        return RealListener(server)
+        return RealListener(server, closed)
