@@ -159,8 +159,11 @@ class _Forward(BaseHTTPRequestHandler):
         step = rate // 100 if rate else max(size, 1)
         for start in range(0, size, step):
             if rate:
-                with self.server.link:
-                    time.sleep(min(step, size - start) / rate)
+                with self.server.link:  # A lock is not fair, so it only hands out turns.
+                    now = time.monotonic()
+                    end = max(self.server.free_at, now) + min(step, size - start) / rate
+                    self.server.free_at = end
+                time.sleep(end - now)
             yield start, min(start + step, size)
 
 
@@ -188,7 +191,7 @@ def proxy(endpoint="", tls=None):
             server.url = server.url.replace("http", "https")
         server.requests, server.ended = [], threading.Event()
         server.takes_checksums, server.bytes_per_second = None, 0
-        server.link = threading.Lock()
+        server.link, server.free_at = threading.Lock(), 0
         server.fault = lambda *_: None if endpoint else "close"
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
