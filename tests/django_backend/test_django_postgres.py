@@ -39,7 +39,9 @@ def shop(postgres, cluster, tmp_path):
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": url.username}
     database |= {"PASSWORD": url.password, "HOST": url.hostname, "PORT": url.port}
     database["CONN_MAX_AGE"] = None  # Connections are kept, and nothing asks for health checks.
-    shop = Shop(tmp_path, database, url=cluster.url, queue_options={"delivery_limit": 1000})
+    shop = Shop(
+        tmp_path, database, url=cluster.url, timeout=10, queue_options={"delivery_limit": 1000}
+    )
     shop.manage("migrate", "--run-syncdb")
     return shop
 
