@@ -83,4 +83,4 @@ def test_a_dedup_id_takes_less_than_45_bytes():
         for at in range(0, 10_000, 100):
             known.publish(column[16 * at : 16 * (at + 100)], at, now=1, window=9)
         size = kept()
-    assert size < 45 * len(known)
+    assert 16 * len(known) < size < 45 * len(known)

@@ -44,7 +44,7 @@ def test_an_idle_partition_takes_under_3_kb(is_loaded):
             machine.restore(iter(slices))
         size = kept()
     assert len(machine.partitions()) == 100
-    assert size < 100 * 3_000
+    assert 100 * 1_500 < size < 100 * 3_000
 
 
 @pytest.mark.parametrize("is_loaded", [False, True])
