@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import hashlib
 import logging
 import math
 import os
@@ -12,6 +13,7 @@ from collections import Counter, defaultdict
 from functools import cache
 
 import pytest
+import seeds
 import tiers
 import timings
 import typer.main
@@ -35,6 +37,11 @@ def pytest_addoption(parser):
             f"--{name}", dest="tier", action="store_const", const=name, help="see tools/test --help"
         )
     parser.addoption(
+        "--seed-offset", type=int, default=0, metavar="N", help="add N to every seed of the tests"
+    )
+    parser.addoption("--sample", type=int, metavar="N", help="run only N of the selected tests")
+    parser.addoption("--sample-seed", default="", metavar="TEXT", help="draw another sample")
+    parser.addoption(
         "--record-times",
         action="store_true",
         help=f"merge the times of the tests that pass into tests/{timings.FILE.name}",
@@ -45,6 +52,15 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "together(name): tests with one name share a worker")
     if config.getoption("record_times"):
         config.pluginmanager.register(timings.Recorder())
+    if offset := config.getoption("seed_offset"):
+        patch = pytest.MonkeyPatch()
+        config.add_cleanup(patch.undo)
+        seeds.shift_all(patch, offset)
+
+
+def pytest_report_header(config):
+    offset = config.getoption("seed_offset")
+    return [f"seed offset: {offset}"] if offset else []
 
 
 @pytest.hookimpl(wrapper=True)
@@ -75,6 +91,7 @@ def pytest_collection_modifyitems(config, items):
     items.sort(key=lambda item: not item.get_closest_marker("spark"))
     soak = {item for item in items if item.get_closest_marker("soak")}
     yield  # pytest applies -m and -k here.
+    left_out |= outside_sample(config, [item for item in items if item not in left_out])
     dropped = [item for item in items if item in left_out]
     if config.getoption("tier"):
         lines = config.stash[LEFT_OUT] = list(describe(items, dropped, soak.difference(items)))
@@ -115,6 +132,25 @@ def outside_half(config, items):
         for item in items
         if item.path.parent.name != "env" and zlib.crc32(item.name.encode()) % 2 != half
     }
+
+
+def outside_sample(config, items):
+    """Take one case of each function before a second, or the largest campaigns would fill it."""
+    size = config.getoption("sample")
+    if size is None:
+        return set()
+    seed = config.getoption("sample_seed")
+
+    def draw(item):
+        return hashlib.sha256(f"{seed} {timings.key_of_test(item)}".encode()).digest()
+
+    cases = Counter()
+    rank = {}
+    for item in sorted(items, key=draw):
+        function = item.nodeid.partition("[")[0]
+        cases[function] += 1
+        rank[item] = cases[function]
+    return set(sorted(rank, key=rank.get)[size:])
 
 
 def mark_campaigns(items):
@@ -230,6 +266,12 @@ def _restore_logging():
     log.handlers[:], log.propagate = handlers, propagate
     if log.level != level:
         log.setLevel(level)
+
+
+@pytest.fixture(scope="session")
+def seed_offset(pytestconfig):
+    """What to add to a seed that goes to a child process; see seeds.py."""
+    return pytestconfig.getoption("seed_offset")
 
 
 @pytest.fixture(scope="session")

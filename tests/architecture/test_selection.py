@@ -39,8 +39,9 @@ TIMES = {
 
 def write_project(folder, files, times):
     (folder / "tests").mkdir()
-    for name in ("pyproject.toml", "tests/conftest.py", "tests/tiers.py", "tests/timings.py"):
-        shutil.copy(ROOT / name, folder / name)
+    shutil.copy(ROOT / "pyproject.toml", folder)
+    for module in (ROOT / "tests").glob("*.py"):
+        shutil.copy(module, folder / "tests")
     for name, text in {**files, "timings.json": json.dumps(times)}.items():
         (folder / "tests" / name).write_text(text)
 
@@ -78,6 +79,40 @@ def test_a_tier_says_what_it_leaves_out(tmp_path, options, passed, said):
     assert re.findall(r"PASSED .*::test_(\S+)", output) == passed.split()
     assert said in output
     assert f"{len(passed.split())} passed" in output.splitlines()[-1]
+
+
+def test_a_sample_takes_each_function_before_a_second_case(tmp_path):
+    sample = """
+import pytest
+
+@pytest.mark.parametrize("seed", range(100))
+def test_many(seed): pass
+
+def test_one(): pass
+"""
+    write_project(tmp_path, {"test_a.py": sample}, {})
+    drawn = []
+    for seed in "ab":
+        output = run_pytest(tmp_path, "-rp", "--sample", "3", "--sample-seed", seed)
+        drawn.append(re.findall(r"PASSED .*::test_(\S+)", output))
+        assert len(drawn[-1]) == 3
+        assert "one" in drawn[-1]
+    assert drawn[0] != drawn[1]
+
+
+def test_a_seed_offset_gives_the_draws_of_the_later_seed(tmp_path):
+    sample = """
+import random
+from raftq.sim.environment.entropy import SimEntropy, generator
+
+def test_draws():
+    print("drawn", random.Random({0}).random(), generator({0}, "a").random(), SimEntropy({0}).bits(60))
+"""
+    files = {"test_early.py": sample.format(1), "test_late.py": sample.format(8)}
+    write_project(tmp_path, files, {})
+    early, late = re.findall("drawn.*", run_pytest(tmp_path, "-s"))
+    shifted, _ = re.findall("drawn.*", run_pytest(tmp_path, "-s", "--seed-offset", "7"))
+    assert early != shifted == late
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")

@@ -30,7 +30,8 @@ def in_another_process(seed, hash_seed, *, script=TOY):
 
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [1, 2])
-def test_two_processes_give_one_trace(seed):
+def test_two_processes_give_one_trace(seed, seed_offset):
+    seed += seed_offset
     first = in_another_process(seed, "random")
     assert len(first.split()) == 3
     assert first == in_another_process(seed, "12345")
@@ -40,8 +41,9 @@ def test_two_processes_give_one_trace(seed):
 @pytest.mark.timeout(120)
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [5, 9])
-def test_a_run_of_the_cluster_is_the_same_in_every_process(seed):
+def test_a_run_of_the_cluster_is_the_same_in_every_process(seed, seed_offset):
     """Whatever order sets of str have there: nothing that the nodes do may depend on it."""
+    seed += seed_offset
     first = in_another_process(seed, "1", script=SEED)
     assert first == in_another_process(seed, "2", script=SEED)
     assert first.split()[0] == str(seed)
