@@ -14,7 +14,7 @@ import time
 import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 
 ROOT = Path(__file__).resolve().parents[1]
 PINS = ROOT / "tools" / "constraints.txt"
@@ -23,7 +23,9 @@ PINS_HEADER = (
 )
 
 EXTRAS = ("spark", "bench", "dev")
-DEMO_EXTRAS = ("spark",)
+NOT_FOR_THE_DEMO = ("matplotlib",)
+"""The demo needs the extra `spark`, but draws no plots."""
+
 INSTALL_TOOLS = ("uv", "editables", "setuptools")
 """Pinned too: hatchling needs editables for a checkout, and PySpark is built with setuptools."""
 
@@ -69,6 +71,19 @@ IRRELEVANT_SETTINGS = {
 
 class OnlyPipError(Exception):
     """uv cannot be used here. The message says why."""
+
+
+def list_pip_settings() -> str:
+    """Return the output of `pip config list`. It can hold passwords, so it stays out of the log.
+
+    Raises:
+        OnlyPipError: if that command fails.
+    """
+    command = [sys.executable, "-m", "pip", "config", "list"]
+    listing = subprocess.run(command, capture_output=True, text=True, check=False)
+    if listing.returncode != 0:
+        raise OnlyPipError("pip's settings cannot be read")
+    return listing.stdout
 
 
 def parse_pip_settings(listing: str) -> dict[str, str]:
@@ -122,6 +137,17 @@ def uv_environment(settings: Mapping[str, str], inherited: Mapping[str, str]) ->
     return variables
 
 
+def read_project() -> dict[str, Any]:
+    return tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+
+
+def requirements_of(task: str) -> list[str]:
+    if task == "all":
+        return ["--editable", f".[{','.join(EXTRAS)}]"]
+    spark = read_project()["project"]["optional-dependencies"]["spark"]
+    return ["--editable", ".", *(each for each in spark if not each.startswith(NOT_FOR_THE_DEMO))]
+
+
 def say(text: str) -> None:
     print(f"raftq: {text}", file=sys.stderr, flush=True)
 
@@ -145,7 +171,7 @@ class Installer:
 
     def update_pins(self) -> bool:
         """Pin the newest versions that work on the oldest supported Python."""
-        project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+        project = read_project()
         oldest_python = project["project"]["requires-python"].removeprefix(">=")
         tools = [*INSTALL_TOOLS, *project["build-system"]["requires"]]
         command = [*UV, "pip", "compile", "pyproject.toml", "-", "--no-header", "--no-annotate"]
@@ -192,16 +218,7 @@ class Installer:
         Raises:
             OnlyPipError: if uv would not follow pip's settings, or cannot be installed.
         """
-        # The listing can hold passwords, so it stays out of the log.
-        listing = subprocess.run(
-            [sys.executable, "-m", "pip", "config", "list"],
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if listing.returncode != 0:
-            raise OnlyPipError("pip's settings cannot be read")
-        variables = uv_environment(parse_pip_settings(listing.stdout), self._variables)
+        variables = uv_environment(parse_pip_settings(list_pip_settings()), self._variables)
         # Building uv from source would need Rust, and take longer than it saves.
         command = [*PIP, "install", "--progress-bar", "off", "--only-binary", "uv", *pip_options]
         if not self._run([*command, "uv"], self._variables):
@@ -245,8 +262,7 @@ def main() -> None:
             except OnlyPipError as reason:
                 sys.exit(f"raftq: updating the pins needs uv, but {reason}")
         else:
-            extras = DEMO_EXTRAS if options.task == "demo" else EXTRAS
-            succeeded = installer.install(["--editable", f".[{','.join(extras)}]"])
+            succeeded = installer.install(requirements_of(options.task))
     sys.exit(not succeeded)
 
 

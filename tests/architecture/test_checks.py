@@ -48,7 +48,9 @@ def test_an_unknown_verb_is_refused():
     assert "no verb 'spelling'" in report
 
 
-@pytest.mark.parametrize("tool", ["setup", "demo", "test", "check", "generate-reference"])
+@pytest.mark.parametrize(
+    "tool", ["setup", "demo", "test", "check", "generate-reference", "release-check"]
+)
 def test_every_tool_explains_itself(tool):
     done = subprocess.run(
         [ROOT / "tools" / tool, "--help"], capture_output=True, text=True, check=True
