@@ -12,6 +12,7 @@ import zlib
 from collections import Counter, defaultdict
 from functools import cache
 
+import clean_start
 import pytest
 import seeds
 import tiers
@@ -64,8 +65,9 @@ def pytest_report_header(config):
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection():
+def pytest_collection(session):
     """Hide the imported modules from the garbage collector; scanning them took a seventh of the time."""
+    clean_start.reset(session.config)
     gc.disable()
     try:
         return (yield)
