@@ -211,7 +211,7 @@ class _Run:
                     f"queue {target.name!r} could not be placed with the queues that transactions "
                     "used it with; move it to their groups with `raftq queue move`"
                 )
-            if count < _QUEUES_AT_ONCE and target.saved.name not in bases:
+            if target.move is None and count < _QUEUES_AT_ONCE and target.saved.name not in bases:
                 await self._begin(target)
 
     async def _find_related(self, targets: list[_Target]) -> None:
@@ -234,21 +234,33 @@ class _Run:
         self._total = sum(each.saved.size for each in targets)
         for first in range(0, len(targets), _QUEUES_AT_ONCE):
             some = targets[first : first + _QUEUES_AT_ONCE]
-            copies = [copy for each in some for copy in await self._copies(each)]
-            await copy_partitions(copies)
-            for target in some:
-                link = self._link(target, _FORWARDING)
-                if (
-                    link
-                    and not keeps_dead_letter_queue
-                    and await self._is_shared(target, _FORWARDING)
-                ):
-                    self._warn(
-                        target, _FORWARDING, _SHARED.format(target.saved.name, *link.values())
-                    )
-                    link = {}
-                await self._configure(target, link)
+            unfilled = some
+            while unfilled:
+                try:
+                    await self._fill(unfilled, keeps_dead_letter_queue=keeps_dead_letter_queue)
+                    break
+                except InvalidArgument:
+                    # The last request of an interrupted restore can arrive after this one has
+                    # begun. It completes its queue, which then refuses to be filled again.
+                    still_open = await self._not_switched(unfilled)
+                    if len(still_open) == len(unfilled):
+                        raise
+                    unfilled = still_open
             await self._switch(some)
+
+    async def _fill(self, targets: list[_Target], *, keeps_dead_letter_queue: bool) -> None:
+        copies = [copy for each in targets for copy in await self._copies(each)]
+        await copy_partitions(copies)
+        for target in targets:
+            link = self._link(target, _FORWARDING)
+            if link and not keeps_dead_letter_queue and await self._is_shared(target, _FORWARDING):
+                self._warn(target, _FORWARDING, _SHARED.format(target.saved.name, *link.values()))
+                link = {}
+            await self._configure(target, link)
+
+    async def _not_switched(self, targets: list[_Target]) -> list[_Target]:
+        switched = {move["move"] for move in await self._moves() if move["phase"] == "switched"}
+        return [each for each in targets if each.move is None or each.move["move"] not in switched]
 
     def _link(self, target: _Target, option: str) -> dict[str, str]:
         """The option that names another queue, if it is set, with that queue's new name."""

@@ -180,6 +180,38 @@ def test_a_restore_that_is_interrupted_at_any_request_can_be_repeated(node, monk
     assert run(node, scenario) > 20
 
 
+@pytest.mark.parametrize("step", ["create", "_copies", "_configure"])
+def test_the_last_request_of_an_interrupted_restore_may_arrive_late(node, monkeypatch, step):
+    repository, names = new_repository(), {"p": "p2", "q": "q2"}
+    take_step = getattr(restoring._Run, step)
+    delayed = []
+
+    async def interrupted(run, targets):
+        delayed.append(targets[0].move["move"])
+        raise InterruptedError
+
+    async def overtaken(run, *args):
+        if delayed:
+            await run._cluster.call(ops.END_MOVE(move=delayed.pop(), switch=True))
+        return await take_step(run, *args)
+
+    async def scenario(client):
+        for name in names:
+            await client.create_queue(name)
+            await client.send(name, b"m")
+        manifest = await create(client, repository)
+        with monkeypatch.context() as patch:
+            patch.setattr(restoring._Run, "_switch", interrupted)
+            with pytest.raises(InterruptedError):
+                await restore(client, repository, manifest, names=names)
+        monkeypatch.setattr(restoring._Run, step, overtaken)
+        assert (await restore(client, repository, manifest, names=names)).queues == names
+        return [await drain(client, name) for name in names.values()]
+
+    assert run(node, scenario) == [[b"m"], [b"m"]]
+    assert not delayed
+
+
 def test_an_unfinished_restore_is_reported_and_can_be_deleted(node, monkeypatch, capsys):
     repository, moves = new_repository(), []
 
