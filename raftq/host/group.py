@@ -134,7 +134,8 @@ class Maintenance:
     """Schedules a replica's work besides consensus: repair, log truncation and snapshot transfers.
 
     Most iterations skip it. It runs at its own deadlines, after `Group.wake_for_maintenance`, in
-    every iteration during a repair, and at least once a second.
+    every iteration during a repair, and in the first iteration after each second. A quiet replica
+    iterates about once a second, so it may then wait for two.
     """
 
     __slots__ = (

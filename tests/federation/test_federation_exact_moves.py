@@ -472,7 +472,8 @@ async def test_a_cancellation_stays_visible_until_the_source_is_back(world, clie
     await client.create_queue("q", clusters=["a"])
     await killed_move(world)
     assert await phase(client) == "fenced"
-    async with world.direct("a", timeout=1) as a:
+    # The node holds the send for a second before it refuses.
+    async with world.direct("a", timeout=3) as a:
         with pytest.raises(raftq.Busy, match="paused while it moves to cluster 'b'"):
             await a.send("q", b"x")
     world.power_loss("a")

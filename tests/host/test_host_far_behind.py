@@ -41,6 +41,8 @@ def fall_behind(world):
     leader = world.led()
     other, late = (name for name in world.names if name != leader)
     world.isolate(late)
+    # An open connection would keep the entries, and deliver them once the network heals.
+    world.until(lambda: not world.nodes[leader].host.links.link(late).is_up)
     write(world, leader, 3 * EVERY + 5)
     world.run(0.5)
     for name in (leader, other):
@@ -135,9 +137,10 @@ def test_a_slow_transfer_ends_although_newer_snapshots_are_taken(world, monkeypa
     index = incoming.incoming.index
     number = 0
     while world.group(late).log.snapshot.index == 0:
-        write(world, leader, EVERY // 2, prefix=b"d%d-" % number)
+        # One at a time, because the replica soon follows the installed snapshot with its own.
+        write(world, leader, 1, prefix=b"d%d-" % number)
         number += 1
-        assert number < 200
+        assert number < 100 * EVERY
     assert world.group(late).log.snapshot.index == index
     assert world.group(leader).log.snapshot.index >= index + 3 * EVERY
     world.until(lambda: equal(world, world.names), 30)

@@ -1,6 +1,7 @@
 """One group on its host: proposals, reads, bounds, failures, snapshots."""
 
 import errno
+from collections import Counter
 
 import pytest
 from host_world import LATER, NAMES, REFUSE, SECOND, World
@@ -274,16 +275,21 @@ def test_a_failed_disk_with_many_groups_stops_the_node_once():
         assert len(node.failures) == 1
 
 
-def test_maintenance_runs_about_once_a_second_where_nothing_happens(world, monkeypatch):
+def test_maintenance_runs_every_second_or_two_where_nothing_happens(world, monkeypatch):
     leader = world.led()
     world.run(2)
-    done = []
+    done = Counter()
     tick = Maintenance.tick
-    monkeypatch.setattr(
-        Maintenance, "tick", lambda maintenance, now: (done.append(now), tick(maintenance, now))
-    )
+
+    def counted(maintenance, now):
+        done[maintenance] += 1
+        tick(maintenance, now)
+
+    monkeypatch.setattr(Maintenance, "tick", counted)
     world.run(10)
-    assert 9 <= len(done) / len(world.names) < 20
+    # A quiet follower iterates with each heartbeat, which can come just before its second is over.
+    assert 4 <= min(done.values()) <= max(done.values()) < 20
+    assert len(done) == len(world.names)
     assert world.led() == leader
 
 

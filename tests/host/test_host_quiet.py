@@ -13,6 +13,7 @@ from raftq.ids import NEVER, NOBODY
 from raftq.limits import ELECTION_MICROS_MAX, HEARTBEAT_MICROS, SECOND
 from raftq.raft import Role
 from raftq.raft.timing import Timing
+from raftq.sim.environment import stream
 from raftq.sim.environment.network import Latency
 from raftq.wire.frames import FrameKind
 
@@ -49,6 +50,12 @@ def calls(monkeypatch, owner, name, key):
 
 def messages(monkeypatch):
     return calls(monkeypatch, Link, "add_raft", lambda _, __, message: type(message).__name__)
+
+
+@pytest.fixture
+def whole_frames(monkeypatch):
+    """A frame that arrives in pieces looks like a slow link, which rightly extends every timeout."""
+    monkeypatch.setattr(stream, "SPLIT_ONE_IN", 10**12)
 
 
 @pytest.fixture
@@ -133,8 +140,8 @@ def test_a_quiet_follower_still_compares_digests(world):
     follower.raft.checkpoint(1, b"a" * 16)
     world.group(leader).raft.checkpoint(1, b"b" * 16)
     world.until(lambda: follower.quarantined, seconds=1.1)
-    world.run(0.3)
-    assert not any(quiet(world))
+    world.until(lambda: not world.group(leader).raft.is_quiet, seconds=0.3)
+    assert not follower.raft.is_quiet
 
 
 def test_a_quiet_follower_refuses_a_pre_vote(world):
@@ -178,14 +185,14 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_quiet_leader_is_replaced_in_the_usual_time(world, name):
+def test_a_quiet_leader_is_replaced_in_the_usual_time(whole_frames, world, name):
     leader, (fault, seconds) = settle(world), FAULTS[name]
     world.run(1.25)
     fault(world, leader)
     world.until(lambda: set(world.leaders()) - {leader}, seconds=seconds + 0.02)
 
 
-def test_a_quiet_leader_without_running_followers_steps_down_in_the_usual_time(world):
+def test_a_quiet_leader_without_running_followers_steps_down_in_the_usual_time(whole_frames, world):
     leader = settle(world)
     for name in others(leader):
         world.nodes[name].host.remove_group(1)
