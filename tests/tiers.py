@@ -35,7 +35,7 @@ DEFAULT = Tier(
         "tests/architecture/test_checks.py",
         "tests/architecture/test_style.py",
         "tests/cluster/test_cluster_kills.py::test_killed_nodes_lose_and_double_nothing",
-        "tests/compat/test_compat_later_releases.py::test_a_rolling_upgrade_from_level_4",
+        "tests/compat/test_compat_later_releases.py::test_a_rolling_upgrade_from_level_5",
         "tests/docs/test_first_hour.py::test_the_tutorial",
         "tests/sim/test_sim_bugs.py::test_a_planted_bug_is_found",
         "tests/spark/test_spark_audit_run.py::test_the_whole_audit_fails",

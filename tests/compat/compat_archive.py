@@ -1,7 +1,8 @@
 """The stored data of a release from 0.2.0 on: two clusters, a Spark checkpoint, an export and backups.
 
 Everything in them exists twice, in a snapshot and only in the log. From 0.4.0 on, there are also the
-clusters of `compat_registry.py` and `compat_patches.py`. Under the release, with Java:
+clusters of `compat_registry.py` and `compat_patches.py`, and from 0.5.0 on the files of `compat_kept.py` and
+`compat_results.py`. Under the release, with Java:
 
     python compat_archive.py ARCHIVE
 """
@@ -17,9 +18,10 @@ from pathlib import Path
 from unittest import mock
 
 import compat_features
+import compat_kept
 import compat_patches
 import compat_registry
-from compat_processes import clock_set_to, run_django
+from compat_processes import clock_set_to, run_django, run_script
 from compat_services import services
 from compat_site import PASSWORD, Site, command, drain, numbered
 
@@ -34,6 +36,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.storage import small_file
 
 PHASES = ("snapshot", "log")
+TREE = Path(raftq.__file__).parents[1]
 
 
 def unpack(archive, root):
@@ -76,6 +79,11 @@ def queue_features(action, url, phase):
             await action(client, f"{phase}-")
 
     asyncio.run(main())
+
+
+def run_results(tree, action, url, root):
+    """Runs `compat_results.py` with the wall clock of this process."""
+    run_script(tree, "compat_results.py", action, url, time.time_ns(), root / "results")
 
 
 @contextmanager
@@ -136,7 +144,7 @@ def _fill(spark, site, root, phase):
     if FEATURE_LEVEL == 2:
         _fill_interrupted_mirror(site, f"interrupted-{phase}")
     if FEATURE_LEVEL >= 4:
-        run_django(Path(raftq.__file__).parents[1], "enqueue", site.east_url, f"django-{phase}-")
+        run_django(TREE, "enqueue", site.east_url, f"django-{phase}-")
     pairs = services(FEATURE_LEVEL)
     kept = {name: fill(site, f"{name}-{phase}") for name, (fill, _) in pairs.items()}
     queue_features(compat_features.fill, site.east_url, phase)
@@ -163,6 +171,8 @@ def _write(spark, root):
                 client.create_queue("boundary", partitions=8)
             site.east.update_queue("snapshot-alone", visibility_timeout=45)
             kept["log"] = _fill(spark, site, root, "log")
+            if FEATURE_LEVEL >= 5:
+                run_results(TREE, "fill", east.url, root)
             if FEATURE_LEVEL >= 3:
                 _back_up(site)
         east.kill()
@@ -171,6 +181,8 @@ def _write(spark, root):
         sharded = compat_registry.fill(root / "registry")
         groups |= {f"registry/{name}": {0: own[0]} for name, own in sharded.items()}
         compat_patches.fill(root / "patched")
+    if FEATURE_LEVEL >= 5:
+        kept["aged"] = compat_kept.fill(root / "aged")
     digests = {
         name: {n: [group.applied_index, group.machine.digest().hex()] for n, group in own.items()}
         for name, own in groups.items()

@@ -14,6 +14,7 @@ from compat_processes import wait_for
 from compat_site import PASSWORD, command, fetch, gateway, sqs, take
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftq.batch.format import key_hash
 from raftq.client.blocking.bridge import Bridge
 from raftq.embedded import Cluster, Node
 from raftq.federation.member import ClusterClient
@@ -62,6 +63,10 @@ THIRD_COMMANDS = """
 SHARD_COMMANDS = """
     federation add shard {shard} | federation create sharded --cluster shard
     federation shard add shard | federation status
+"""
+LOG_COMMANDS = """
+    queue describe events | tail events --key k --no-follow | queue trim events --before 1
+    archive {archive} | queue history events --offset 1 --data {archive}
 """
 STANDBY_COMMANDS = "queue describe fair --url {west} | queue promote fair --url {west}"
 
@@ -246,6 +251,22 @@ def _fourth_release(recorder, home, shard):
     recorder.commands(home.url, "federation shard remove shard")
 
 
+def _fifth_release(recorder, node, archive):
+    """An indexed log is read by key, trimmed and archived."""
+    with node.client(timeout=60) as client:
+        client.create_queue("events", retain="log", index_keys=True)
+        client.append("events", [b"first", b"second"], keys=b"k")
+        with client.reader("events", cursor="mark") as reader:
+            next(reader)
+            reader.commit()
+    call = recorder.operations(node.url)
+    page = {"partition": 0, "start": 0, "stop": 2, "limit": 1, "reverse": False}
+    call("read_key", name="events", key_hash=key_hash(b"k"), **page)
+    call("queue_names", prefix="", after="", limit=1)
+    call("log_lease", lease=1, holder="compat", ttl_us=0)
+    recorder.commands(node.url, LOG_COMMANDS, archive=archive)
+
+
 def _add_a_node(recorder, node, data):
     recorder.commands(node.url, "cluster configure --replication-factor 1 --no-auto-rebalance")
     recorder.enter_context(Node("n2", data=data, join=node.url)).ready()
@@ -309,6 +330,10 @@ def observe(root):
             ):
                 _fourth_release(recorder, home, shard)
             recorder.commands(cluster.url, "cluster wait-to-stop n3")
+        if FEATURE_LEVEL >= 5:
+            with Node(data=root / "logs") as logs:
+                logs.ready()
+                _fifth_release(recorder, logs, root / "archive")
         _add_a_node(recorder, west, root / "joined")
         _secure(recorder, west, root / "password")
         tls = "tls init {tls} --hosts 127.0.0.1 | tls renew {tls}"

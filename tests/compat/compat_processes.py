@@ -14,13 +14,18 @@ from raftq.embedded.address import format_address, free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 
-FIRST, SECOND, THIRD, FOURTH = RELEASES = ("94e7496", "8541a1b", "4ecd4dd1", "3ae7be90")
-"""The commits of the releases 0.1.0 to 0.4.0."""
-LEVELS = {FIRST: 1, SECOND: 2, THIRD: 3, FOURTH: 4}
-"""The highest feature level of each."""
+LEVELS = {"94e7496": 1, "8541a1b": 2, "4ecd4dd1": 3, "3ae7be90": 4, "6ac28c56": 5}
+"""The commit of each release from 0.1.0 on, with its highest feature level."""
+FIRST, SECOND, THIRD, FOURTH, FIFTH = RELEASES = tuple(LEVELS)
+LAST_TWO = RELEASES[-2:]
 HERE = Path(__file__).resolve().parent
 CURRENT = HERE.parents[1]
 WAIT_SECONDS = 90
+
+
+def since(commit):
+    """That release and all later ones."""
+    return RELEASES[RELEASES.index(commit) :]
 
 
 def spawn(tree, *arguments, **options):

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import compat_features
 import kombu
+from compat_fifth_services import FIFTH_SERVICES
 from compat_site import DAY, PASSWORD, Site, command, drain, numbered, refuses, sqs, take
 from compat_third_services import THIRD_SERVICES
 
@@ -198,7 +199,8 @@ SERVICES = {
 
 def services(level):
     """The pairs of `fill` and `check` for the release of this feature level, by name."""
-    return SERVICES | THIRD_SERVICES if level >= 3 else SERVICES
+    added = {2: SERVICES, 3: THIRD_SERVICES, 5: FIFTH_SERVICES}
+    return {name: pair for first in added if first <= level for name, pair in added[first].items()}
 
 
 def use(east_url, west_url, root, level):

@@ -3,6 +3,7 @@
 from subprocess import PIPE
 
 import pytest
+from compat_aged import SMALL_FILES
 from compat_load import check_healthy, restart, under_load, wait_for_level
 from compat_processes import CURRENT, FOURTH, Nodes, spawn, wait_for
 
@@ -10,13 +11,6 @@ import raftq
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
-SMALL_FILES = """
-import runpy
-from raftq import limits
-limits.SEGMENT_BYTES_FIRST = limits.SEGMENT_BYTES_MAX = 65_536
-limits.SNAPSHOT_EVERY_ENTRIES = 50
-runpy.run_module("raftq", run_name="__main__")
-"""
 READ = """
 import sys, raftq
 with raftq.Client(sys.argv[1], timeout=60) as client:

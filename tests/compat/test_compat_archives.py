@@ -3,13 +3,16 @@
 import json
 import time
 
+import compat_aged
 import compat_features
+import compat_kept
 import compat_registry
 import pytest
-from compat_archive import PHASES, clusters, queue_features, replayed, stream, unpack
+from compat_archive import PHASES, clusters, queue_features, replayed, run_results, stream, unpack
 from compat_patches import EVENTS, PINNED, is_only_in_a_patch
 from compat_processes import (
     CURRENT,
+    FIFTH,
     FOURTH,
     HERE,
     LEVELS,
@@ -17,6 +20,7 @@ from compat_processes import (
     THIRD,
     clock_set_to,
     run_django,
+    since,
     wait_for,
 )
 from compat_services import check_mirror, check_users, services
@@ -24,6 +28,7 @@ from compat_site import Site, command, drain, numbered
 from compat_third_services import check_paused
 
 import raftq
+from raftq.embedded import Node
 from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
 
 pytestmark = pytest.mark.timeout(300)
@@ -31,7 +36,7 @@ pytestmark = pytest.mark.timeout(300)
 A_MINUTE_NS = 60 * 10**9
 
 
-@pytest.fixture(params=[SECOND, THIRD, FOURTH])
+@pytest.fixture(params=since(SECOND))
 def commit(request):
     return request.param
 
@@ -47,26 +52,34 @@ def levels(node):
     return {group.machine.level for group in list(node.server.host.groups.values())}
 
 
+def levels_of_east(commit, usual):
+    """Indexed logs and subscriptions that expire have raised the logs that hold them."""
+    return {usual, 5} if commit in since(FIFTH) else {usual}
+
+
 def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path):
-    sharded = ["registry/home", "registry/a", "registry/b"] if commit == FOURTH else []
+    sharded = ["registry/home", "registry/a", "registry/b"] if commit in since(FOURTH) else []
     counts = {"east": 5, "west": 2} | dict.fromkeys(sharded, 1)
     assert {name: len(groups) for name, groups in notes["digests"].items()} == counts
     for name, groups in notes["digests"].items():
-        level = LEVELS[commit] if name in sharded else min(LEVELS[commit], 3)
+        found = set()
         for group, (index, digest) in groups.items():
             machine = replayed(tmp_path / name, int(group), index)
-            assert (machine.level, machine.digest().hex()) == (level, digest)
+            found.add(machine.level)
+            assert machine.digest().hex() == digest
             machine.restore(machine.snapshot())
             assert machine.digest().hex() == digest
+        if name in sharded:
+            assert found == {4}
+        elif name == "east":
+            assert found == levels_of_east(commit, min(LEVELS[commit], 3))
+        else:
+            assert found == {min(LEVELS[commit], 3)}
 
 
 @pytest.mark.parametrize(
     ("commit", "level"),
-    [
-        (each, level)
-        for each in (SECOND, THIRD, FOURTH)
-        for level in sorted({LEVELS[each], FEATURE_LEVEL})
-    ],
+    [(each, level) for each in since(SECOND) for level in sorted({LEVELS[each], FEATURE_LEVEL})],
 )
 def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path, level):
     assert sum(len([*tmp_path.glob(f"{name}/*/snapshot-*")]) for name in ("east", "west")) == 6
@@ -75,7 +88,9 @@ def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path
         clusters(tmp_path, max_feature_level=level) as (east, west),
         Site(east.url, west.url, tmp_path) as site,
     ):
-        wait_for(f"level {level}", lambda: levels(east) == levels(west) == {min(level, LOG_LEVEL)})
+        usual = min(level, LOG_LEVEL)
+        expected = levels_of_east(commit, usual), {usual}
+        wait_for(f"level {level}", lambda: (levels(east), levels(west)) == expected)
         for phase in PHASES:
             queue_features(compat_features.check, east.url, phase)
             for name, (_, check) in services(LEVELS[commit]).items():
@@ -84,14 +99,20 @@ def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path
                 check_mirror(site, f"interrupted-{phase}", None)
 
 
-@pytest.mark.parametrize("commit", [FOURTH])
+@pytest.mark.parametrize("commit", since(FOURTH))
 def test_queued_django_tasks_run(notes, tmp_path):
     with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
         run_django(CURRENT, "work", east.url, *(f"django-{phase}-" for phase in PHASES))
 
 
+@pytest.mark.parametrize("commit", since(FIFTH))
+def test_django_results_are_read_and_completed(notes, tmp_path):
+    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
+        run_results(CURRENT, "check", east.url, tmp_path)
+
+
 @pytest.mark.usefixtures("notes")
-@pytest.mark.parametrize("commit", [FOURTH])
+@pytest.mark.parametrize("commit", since(FOURTH))
 def test_a_sharded_registry_hands_its_records_over(tmp_path):
     assert len([*tmp_path.glob("registry/*/group-0/snapshot-*")]) == 3
     with (
@@ -105,7 +126,7 @@ def test_a_sharded_registry_hands_its_records_over(tmp_path):
 
 
 @pytest.mark.usefixtures("notes")
-@pytest.mark.parametrize("commit", [FOURTH])
+@pytest.mark.parametrize("commit", since(FOURTH))
 def test_a_lost_shard_is_rebuilt_from_the_released_notes(tmp_path):
     with (
         compat_registry.running(tmp_path / "registry", ("home", "a")),
@@ -118,7 +139,7 @@ def test_a_lost_shard_is_rebuilt_from_the_released_notes(tmp_path):
 
 
 @pytest.mark.usefixtures("notes")
-@pytest.mark.parametrize("commit", [FOURTH])
+@pytest.mark.parametrize("commit", since(FOURTH))
 def test_messages_are_read_from_repaired_and_packed_patches(tmp_path):
     for body in EVENTS[20], PINNED[3]:
         assert is_only_in_a_patch(tmp_path / "patched", body)
@@ -138,7 +159,81 @@ def test_mirrors_continue_after_their_target_has_forgotten_them(commit, notes, t
         check_mirror(site, "interrupted-log" if commit == SECOND else "mirror-log", None)
 
 
-@pytest.mark.parametrize("commit", [THIRD, FOURTH])
+def partitions_by_name(node):
+    with node.client(timeout=60) as client:
+        queues = client.list_queues()
+    machine = node.server.host.groups[1].machine
+    return {each.name: next(iter(machine.partitions_of(each.id))) for each in queues}
+
+
+def check_folded(node):
+    partitions = partitions_by_name(node)
+    for kind in compat_aged.KINDS:
+        assert len(partitions[f"aged-{kind}"].folded) == 2, "one range follows each dead letter"
+
+
+@pytest.mark.parametrize("commit", since(FIFTH))
+def test_kept_files_folded_queues_and_key_indexes_are_read_whole(notes, tmp_path):
+    group = tmp_path / "aged" / "node" / "group-1"
+    for body in (*compat_aged.DEAD, *compat_aged.EVENTS, b"packed"):
+        holders = {each.suffix for each in group.iterdir() if body in each.read_bytes()}
+        assert holders == {".kept"}, body
+    index_files = {each: each.read_bytes() for each in group.glob("keys-*")}
+    assert index_files
+    with (
+        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        Node(data=group.parent) as node,
+        node.client(timeout=60) as client,
+    ):
+        check_folded(node)
+        compat_kept.check(client, notes["kept"]["aged"])
+        assert not any(each.get("is_incomplete") for each in client.status()["groups"])
+        assert {each: each.read_bytes() for each in index_files} == index_files
+
+
+@pytest.mark.parametrize("commit", since(FIFTH))
+def test_a_backup_of_folded_and_indexed_queues_is_restored(notes, tmp_path):
+    with Node(data=tmp_path / "new", groups=1) as node, node.client(timeout=60) as client:
+        command(node.url, "backup", "restore", tmp_path / "aged" / "backup")
+        check_folded(node)
+        compat_kept.check(client, notes["kept"]["aged"])
+
+
+@pytest.mark.parametrize("commit", since(FIFTH))
+def test_a_log_archive_is_audited_read_and_continued(notes, tmp_path):
+    pytest.importorskip("pyspark", reason="needs the spark extra")
+    archive = tmp_path / "aged" / "archive"
+
+    def proven(*options):
+        [report] = command("", "audit", archive, *options)
+        [span] = report["archive"]["proven"]
+        return span
+
+    def history(offset):
+        arguments = ("aged-keyed", "--offset", offset, "--data", archive)
+        return [each["what"] for each in command("", "queue", "history", *arguments)]
+
+    released = proven()
+    assert released == proven("--full") == notes["kept"]["aged"]["proven"]
+    # The node has folded the second of these messages, so only the archive knows its outcome.
+    assert history(0) == ["published", "delivered", "rejected", "dead"]
+    assert history(2) == ["published", "delivered", "acknowledged"]
+    with (
+        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        Node(data=tmp_path / "aged" / "node") as node,
+        node.client(timeout=60) as client,
+    ):
+        compat_kept.check(client, notes["kept"]["aged"])
+        [copied] = command(node.url, "archive", archive)
+    assert copied["entries"] > copied["gaps"] == 0
+    continued = proven()
+    assert continued == proven("--full")
+    assert continued["since"] == released["since"]
+    assert continued["until"] > released["until"]
+    assert history(0)[4:] == ["redriven", "delivered", "acknowledged"]
+
+
+@pytest.mark.parametrize("commit", since(THIRD))
 def test_backups_restore_every_feature_into_new_clusters(notes, tmp_path):
     passphrase = ("--passphrase-file", tmp_path / "passphrase")
     with clusters(tmp_path / "new") as (east, west), Site(east.url, west.url, tmp_path) as site:

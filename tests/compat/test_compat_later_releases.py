@@ -6,17 +6,22 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
 from subprocess import PIPE
+from types import SimpleNamespace
 
+import compat_aged
 import compat_limited
 import compat_services
 import pytest
 from compat_archive import clusters
+from compat_fifth_services import FIFTH_SERVICES
 from compat_load import check_healthy, is_serving, levels, restart, under_load, wait_for_level
 from compat_moves import with_pipelines
 from compat_processes import (
     CURRENT,
+    FIFTH,
     FOURTH,
     HERE,
+    LAST_TWO,
     LEVELS,
     SECOND,
     THIRD,
@@ -24,6 +29,7 @@ from compat_processes import (
     Nodes,
     run_django,
     run_script,
+    since,
     spawn,
     wait_for,
 )
@@ -38,8 +44,13 @@ from raftq.limits import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
+FROM_THE_SECOND = [
+    pytest.param(commit, marks=() if commit in LAST_TWO else pytest.mark.soak)
+    for commit in since(SECOND)
+]
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
+
+@pytest.mark.parametrize("commit", FROM_THE_SECOND)
 def test_the_released_client_works_against_current_nodes(tree_of, commit, tmp_path):
     with clusters(tmp_path) as (east, west), east.client() as client:
         wait_for("the current level", lambda: client.status()["feature_level"] == FEATURE_LEVEL)
@@ -112,7 +123,7 @@ def test_the_released_audit_refuses_nodes_with_more_queues(tree_of, tmp_path, mo
         assert "acknowledged" in run_python(tree_of(THIRD), "-m", "raftq", *history)
 
 
-@pytest.mark.parametrize("commit", [SECOND, THIRD, FOURTH])
+@pytest.mark.parametrize("commit", FROM_THE_SECOND)
 def test_the_current_client_works_against_released_nodes(tree_of, commit, tmp_path):
     password = tmp_path / "password"
     password.write_text(PASSWORD)
@@ -291,6 +302,7 @@ def check_refuses_the_data(nodes, name, release):
     assert nodes.files(name) == before
 
 
+@pytest.mark.soak
 def test_a_rolling_upgrade_from_level_2_loses_nothing(release, second_release, tmp_path):
     def step(name, tree, *options):
         restart(nodes, name, tree, *options)
@@ -349,6 +361,7 @@ def with_third_services(url, root):
             check("after")
 
 
+@pytest.mark.soak
 def test_a_rolling_upgrade_from_level_3_loses_nothing(tree_of, tmp_path):
     def step(name, tree):
         restart(nodes, name, tree)
@@ -413,6 +426,31 @@ def test_a_rolling_upgrade_from_level_4_loses_nothing(tree_of, tmp_path):
         check_refuses_the_data(nodes, "n3", released)
 
 
+def test_a_rolling_upgrade_from_level_5_loses_nothing(tree_of, tmp_path):
+    """The release has folded queues and written kept files. One node returns to it on the way."""
+    released = tree_of(FIFTH)
+    with Nodes(tmp_path, 3, ("-c", compat_aged.SMALL_FILES)) as nodes:
+        for name in nodes.names:
+            nodes.start(name, released)
+        wait_for_level(nodes, 5)
+        with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client:
+            site = SimpleNamespace(east=client)
+            kept = {name: fill(site, name) for name, (fill, _) in FIFTH_SERVICES.items()}
+            settled = compat_aged.fill(client, nodes.url, "aged")
+            for name in nodes.names:
+                wait_for("kept files", lambda name=name: any(tmp_path.glob(f"{name}/*/*.kept")))
+            with with_backlog(nodes.url), under_load(nodes.url) as progress:
+                steps = [("n1", CURRENT), ("n2", CURRENT), ("n1", released), ("n1", CURRENT)]
+                for name, tree in [*steps, ("n3", CURRENT)]:
+                    restart(nodes, name, tree)
+                    progress()
+                wait_for_level(nodes, FEATURE_LEVEL)
+            compat_aged.check(client, "aged", settled)
+            for name, (_, check) in FIFTH_SERVICES.items():
+                check(site, name, kept[name])
+        check_healthy(nodes)
+
+
 WITH_THREE_QUEUES = """
 import runpy
 from raftq.metadata import queues
@@ -422,6 +460,7 @@ runpy.run_module("raftq", run_name="__main__")
 """Runs either version with a limit of 3 queues, instead of 10,000, at level 3."""
 
 
+@pytest.mark.soak
 def test_an_upgraded_cluster_passes_the_former_limit_on_queues(tree_of, tmp_path):
     with Nodes(tmp_path, 3, ("-c", WITH_THREE_QUEUES)) as nodes:
         for name in nodes.names:

@@ -6,9 +6,10 @@ from subprocess import PIPE
 
 import pytest
 from compat_load import check_healthy, restart, wait_for_level
-from compat_processes import CURRENT, THIRD, Nodes, spawn
+from compat_processes import CURRENT, THIRD, Nodes, spawn, wait_for
 from compat_site import gateway, sqs
 
+from raftq.embedded import Node
 from raftq.limits import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
@@ -33,6 +34,18 @@ def set_scope(endpoint, scope):
     sqs(endpoint, "SetQueueAttributes", QueueUrl="q.fifo", Attributes={"DeduplicationScope": scope})
 
 
+def test_retries_are_found_once_the_level_has_risen(tmp_path):
+    with Node(data=tmp_path, max_feature_level=3) as node, gateway(node.url) as endpoint:
+        sqs(endpoint, "CreateQueue", QueueName="q.fifo", Attributes={"FifoQueue": "true"})
+        backlog = {name: send(endpoint, "a", name) for name in "01"}
+        set_scope(endpoint, "messageGroup")
+        assert send(endpoint, "a", "0") != backlog["0"]
+    with Node(data=tmp_path) as node, node.client() as client, gateway(node.url) as endpoint:
+        wait_for("the new level", lambda: client.status()["feature_level"] == FEATURE_LEVEL)
+        assert send(endpoint, "a", "1") == backlog["1"]
+
+
+@pytest.mark.soak
 def test_retries_are_found_once_every_node_is_upgraded(tree_of, tmp_path):
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
