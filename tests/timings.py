@@ -73,6 +73,31 @@ def store(times):
     FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
+def outdated_keys(times, items, arguments):
+    """The keys in `times` of tests that are gone or marked `soak`, and of fixtures only those use.
+
+    Only a file that was collected whole can show that a test is gone. One that was named with
+    `::`, or that skipped itself while it was imported, keeps its times.
+    """
+    narrowed = {Path(each.partition("::")[0]).resolve() for each in arguments if "::" in each}
+    whole_files, current, soak_fixtures = set(), set(), set()
+    for item in items:
+        if item.path.resolve() not in narrowed:
+            whole_files.add(item.nodeid.partition("::")[0])
+        if item.get_closest_marker("soak"):
+            soak_fixtures |= shared_fixtures(item)
+        else:
+            current |= {key_of_test(item), *shared_fixtures(item)}
+    # A test can ask for a fixture while it runs, so one that no test declares may still be in use.
+    return [
+        key
+        for key in times
+        if key.partition("::")[0] in whole_files
+        and key not in current
+        and ("::fixture " not in key or key in soak_fixtures)
+    ]
+
+
 def running_children_ticks(pid):
     """Zero without Linux's /proc, where a child counts only once it has ended."""
     ticks = 0
@@ -100,6 +125,17 @@ class Recorder:
         self.measured = {}
         self.received = {}
         self.not_passed = set()
+        self.outdated = []
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_collection_modifyitems(self, config, items):
+        """Runs after conftest.py has marked the campaigns, and before -m or -k drops any test."""
+        self.outdated = outdated_keys(load(), items, config.args)
+        getattr(config, "workeroutput", {})["outdated"] = self.outdated
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node):
+        self.outdated = getattr(node, "workeroutput", {}).get("outdated", self.outdated)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_setup(self, item):
@@ -134,4 +170,5 @@ class Recorder:
 
     def pytest_sessionfinish(self, session):
         if not hasattr(session.config, "workerinput"):
-            store(load() | self.received)
+            kept = {key: took for key, took in load().items() if key not in self.outdated}
+            store(kept | self.received)

@@ -151,6 +151,39 @@ def test_costly(): pytest.skip()
     assert cpu["test_costly"] == 90
 
 
+@pytest.mark.parametrize(
+    ("options", "dropped"),
+    [
+        ("-n 1 -k cheap", {"test_renamed", "test_new[2]", "test_long", "fixture archive"}),
+        ("tests/test_a.py::test_cheap", set()),
+    ],
+    ids=["whole file", "one test"],
+)
+def test_recording_drops_the_times_of_soak_tests_and_of_tests_that_are_gone(
+    tmp_path, options, dropped
+):
+    soak = """
+@pytest.fixture(scope="module")
+def archive(): pass
+
+@pytest.mark.soak
+def test_long(archive, server): pass
+"""
+    once = {"": [1, 1]}
+    times = {"test_new": {"[1]": [1, 1], "[2]": [1, 1]}, "fixture server": once}
+    times |= dict.fromkeys(["test_costly", "test_renamed", "test_long", "fixture archive"], once)
+    files = {"test_a.py": SAMPLE + soak, "test_b.py": "import pytest; pytest.importorskip('no')"}
+    write_project(tmp_path, files, {f"tests/{name}": times for name in files})
+
+    def names(functions):
+        return {function + case for function, cases in functions.items() for case in cases}
+
+    run_pytest(tmp_path, "--record-times", *options.split())
+    stored = json.loads((tmp_path / "tests/timings.json").read_text())
+    assert names(times) - names(stored["tests/test_a.py"]) == dropped
+    assert stored["tests/test_b.py"] == times
+
+
 def test_recorded_times_alone_decide_which_files_share_a_worker(tmp_path):
     files = {f"test_{name}.py": "def test_costly(): pass" for name in "abcd"}
     write_project(tmp_path, files, {"tests/test_c.py": TIMES})

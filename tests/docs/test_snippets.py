@@ -9,6 +9,7 @@ import ast
 import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,6 +50,15 @@ ALL = [
 RUNNING = [snippet for snippet in ALL if snippet.code.startswith(RUNS)]
 
 
+def numbered(snippets):
+    """Test ids that an edit of the text around a snippet leaves alone, with its recorded time."""
+    counts = Counter()
+    for snippet in snippets:
+        page = snippet.name.partition(":")[0]
+        counts[page] += 1
+        yield f"{page}-{counts[page]}"
+
+
 def compile_snippet(snippet):
     return compile(snippet.code, snippet.name, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
@@ -76,13 +86,13 @@ def test_every_snippet_compiles():
 
 
 @pytest.mark.timeout(70)
-@pytest.mark.parametrize("snippet", RUNNING, ids=lambda snippet: snippet.name)
+@pytest.mark.parametrize("snippet", RUNNING, ids=list(numbered(RUNNING)))
 def test_a_snippet_that_says_so_runs(snippet, tmp_path, request):
     code = snippet.code
     if DEV_URL in code:
         code = code.replace(DEV_URL, request.getfixturevalue("raftq_cluster").url)
     done = run(code, tmp_path)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == 0, f"{snippet.name}\n{done.stdout}{done.stderr}"
 
 
 def test_snippets_are_found_and_judged(tmp_path):
