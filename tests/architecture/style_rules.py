@@ -7,7 +7,8 @@ on a small sample. Which files a rule applies to is decided in `test_style.py`.
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from typing import NamedTuple
 
 MAX_FUNCTION_LINES = 80
@@ -74,8 +75,19 @@ class Finding(NamedTuple):
     text: str
 
 
+@lru_cache(maxsize=1)
+def tree_of(source: str) -> ast.Module:
+    """Parsing takes longer than any rule, so the rules that run in turn on a file share it."""
+    return ast.parse(source)
+
+
+@lru_cache(maxsize=1)
+def nodes_of(source: str) -> list[ast.AST]:
+    return list(ast.walk(tree_of(source)))
+
+
 def functions_are_short(source: str) -> Iterator[Finding]:
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             count = (node.end_lineno or node.lineno) - node.lineno + 1
             if count > MAX_FUNCTION_LINES:
@@ -98,7 +110,7 @@ def no_bare_levels(source: str) -> Iterator[Finding]:
         name = ast.unparse(node).rpartition(".")[2]
         return name.isdigit() or (name.isupper() and name != "FEATURE_LEVEL")
 
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         if isinstance(node, ast.Compare):
             operands = [node.left, *node.comparators]
             if any(map(is_level, operands)) and any(map(is_constant, operands)):
@@ -106,7 +118,7 @@ def no_bare_levels(source: str) -> Iterator[Finding]:
 
 
 def has_docstring(source: str) -> Iterator[Finding]:
-    if not ast.get_docstring(ast.parse(source)):
+    if not ast.get_docstring(tree_of(source)):
         yield Finding(1, "no module docstring: say what it is, its rules, what it must not know")
 
 
@@ -124,10 +136,10 @@ def no_machine_paths(source: str) -> Iterator[Finding]:
             yield Finding(number, f"{found[0]}: a path of one machine; use a relative one")
 
 
-def imported_names(tree: ast.AST) -> dict[str, str]:
+def imported_names(nodes: Iterable[ast.AST]) -> dict[str, str]:
     """What each imported local name stands for, as a dotted name."""
     names: dict[str, str] = {}
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import):
             for alias in node.names:
                 local = alias.asname or alias.name.partition(".")[0]
@@ -160,10 +172,9 @@ def replacement(name: str) -> str:
 
 def no_outside_world(source: str) -> Iterator[Finding]:
     """Uses and imports of what only raftq/env may touch."""
-    tree = ast.parse(source)
-    names = imported_names(tree)
+    names = imported_names(nodes_of(source))
     seen: set[tuple[int, str]] = set()  # `time.monotonic` is a use of `time` too: one is enough.
-    for node in ast.walk(tree):
+    for node in nodes_of(source):
         found: list[str] = []
         if isinstance(node, ast.Import):
             found = [alias.name for alias in node.names]
@@ -268,7 +279,7 @@ def order_seen_in(node: ast.AST) -> Iterator[ast.expr]:
 
 def no_set_iteration(source: str) -> Iterator[Finding]:
     """Replicas iterate a set in different orders, so a machine must not let its order be seen."""
-    tree = ast.parse(source)
+    tree = tree_of(source)
     nothing = SetNames(frozenset(), frozenset())
     everywhere = SetNames(frozenset(), named_sets(tree, nothing).attributes)
     functions = [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.Lambda)]
@@ -286,7 +297,7 @@ def no_set_iteration(source: str) -> Iterator[Finding]:
 
 def no_floats(source: str) -> Iterator[Finding]:
     """Floats depend on the machine they are computed on; a replicated state holds integers."""
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         if isinstance(node, ast.Constant) and isinstance(node.value, float):
             yield Finding(node.lineno, f"{node.value}: use an integer in a smaller unit")
         elif isinstance(node, ast.Name) and node.id == "float":
@@ -297,7 +308,7 @@ def no_floats(source: str) -> Iterator[Finding]:
 
 def no_own_backoff(source: str) -> Iterator[Finding]:
     """A pause that is assigned a multiple of itself."""
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         if isinstance(node, ast.Assign | ast.AugAssign):
             name = ast.unparse(node.targets[0] if isinstance(node, ast.Assign) else node.target)
             own = re.escape(name)
@@ -308,7 +319,7 @@ def no_own_backoff(source: str) -> Iterator[Finding]:
 
 def no_own_requests(source: str) -> Iterator[Finding]:
     """A request that is built or sent by hand. `Calls` does that for the whole server."""
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         if isinstance(node, ast.Call) and re.search(
             r"^Request$|\.submit_internal$|\blink(\(.*\))?\.request$", ast.unparse(node.func)
         ):
@@ -317,7 +328,7 @@ def no_own_requests(source: str) -> Iterator[Finding]:
 
 def no_current_task(source: str) -> Iterator[Finding]:
     """What cancels the current task, which the handler of an operation is not."""
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes_of(source):
         if isinstance(node, ast.Call) and re.search(
             r"^(asyncio\.)?(timeout|timeout_at|current_task)$", ast.unparse(node.func)
         ):
@@ -327,5 +338,6 @@ def no_current_task(source: str) -> Iterator[Finding]:
 def mentioned_pages(source: str) -> Iterator[tuple[int, str]]:
     """Every mention of a Markdown file, by its path or its name."""
     for number, line in enumerate(source.splitlines(), 1):
-        for found in re.finditer(r"[\w./-]*\w\.md\b", line):
-            yield number, found[0]
+        if ".md" in line:  # The pattern is slow, because it starts anew at every letter.
+            for found in re.finditer(r"[\w./-]*\w\.md\b", line):
+                yield number, found[0]

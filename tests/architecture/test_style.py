@@ -75,39 +75,45 @@ DOCUMENTED = [name for name in PYTHON if name.startswith(("raftq/", "bench/", "t
 Rule = Callable[[str], Iterator[rules.Finding]]
 
 
-def findings(rule: Rule, sources: dict[str, str]) -> list[str]:
+SCOPES: dict[Rule, set[str]] = {
+    rules.functions_are_short: set(PYTHON),
+    rules.has_docstring: set(DOCUMENTED),
+    rules.no_left_over_marks: set(TEXTS),
+    rules.no_machine_paths: set(TEXTS),
+    rules.no_outside_world: set(INSIDE),
+    rules.no_set_iteration: set(MACHINES),
+    rules.no_floats: set(MACHINES),
+    rules.no_bare_levels: set(SOURCE),
+    rules.no_own_backoff: set(SOURCE),
+    rules.no_own_requests: set(CALLERS),
+    rules.no_current_task: set(HANDLERS),
+}
+"""The files to which each rule applies."""
+
+
+def findings(rule: Rule, name: str) -> list[str]:
     return [
         f"{name}:{finding.line}: {finding.text}"
-        for name, source in sources.items()
-        for finding in rule(source)
+        for finding in rule(TEXTS[name])
         if not any(finding.text.startswith(allowed) for allowed in EXCEPTIONS.get(name, {}))
     ]
 
 
-def chosen(names: list[str]) -> dict[str, str]:
-    return {name: PYTHON[name] for name in names}
+@pytest.fixture(scope="module")
+def findings_by_rule() -> dict[Rule, list[str]]:
+    """All rules run on one file before the next is read, so that each file is parsed once."""
+    found: dict[Rule, list[str]] = {rule: [] for rule in SCOPES}
+    for name in TEXTS:
+        for rule, names in SCOPES.items():
+            if name in names:
+                found[rule] += findings(rule, name)
+    return found
 
 
-@pytest.mark.parametrize(
-    ("rule", "sources"),
-    [
-        (rules.functions_are_short, PYTHON),
-        (rules.has_docstring, chosen(DOCUMENTED)),
-        (rules.no_left_over_marks, TEXTS),
-        (rules.no_machine_paths, TEXTS),
-        (rules.no_outside_world, chosen(INSIDE)),
-        (rules.no_set_iteration, chosen(MACHINES)),
-        (rules.no_floats, chosen(MACHINES)),
-        (rules.no_bare_levels, chosen(SOURCE)),
-        (rules.no_own_backoff, chosen(SOURCE)),
-        (rules.no_own_requests, chosen(CALLERS)),
-        (rules.no_current_task, chosen(HANDLERS)),
-    ],
-    ids=lambda value: value.__name__ if callable(value) else "",
-)
-def test_the_tree_keeps_the_rule(rule, sources):
-    assert sources
-    assert not findings(rule, sources), "\n".join(findings(rule, sources))
+@pytest.mark.parametrize("rule", SCOPES, ids=lambda rule: rule.__name__)
+def test_the_tree_keeps_the_rule(rule, findings_by_rule):
+    assert SCOPES[rule]
+    assert not findings_by_rule[rule], "\n".join(findings_by_rule[rule])
 
 
 def test_folders_are_named_for_what_they_hold():

@@ -11,8 +11,10 @@ from raftq.client.message import SinglesSource, Source
 
 
 def sources():
-    """Deliveries that are alive: each keeps its batch, its settler, and all that this one knows."""
-    gc.unfreeze()  # The simulator freezes what is alive, which hides it from get_objects.
+    """The last run's deliveries that are alive: each keeps its batch and its settler.
+
+    A run begins by freezing all older objects, which hides them from `get_objects`.
+    """
     gc.collect()
     return [each for each in gc.get_objects() if type(each) in {Source, SinglesSource}]
 
@@ -63,6 +65,16 @@ def test_whoever_is_closed_takes_its_messages_along(leave):
             await client.send_many("orders", [b"%d" % each for each in range(100)])
             await leave(cluster, client)
 
-    before = sources()  # Keeps those of earlier tests alive, so that the count cannot fall.
     run(scenario)
-    assert len(sources()) == len(before)
+    assert sources() == []
+
+
+def test_a_message_that_is_kept_is_counted():
+    async def scenario(cluster):
+        cluster.create_queue("orders")
+        async with cluster.client() as client:
+            await client.send("orders", b"kept")
+            return await client.receive("orders")
+
+    kept = run(scenario)
+    assert len(sources()) == len(kept) == 1

@@ -10,12 +10,16 @@ from server_world import NAMES, World
 
 from raftq.ids import METADATA_GROUP
 from raftq.server.routing.router import Router
+from raftq.sim.environment.network import Latency
 from raftq.wire import cbor
 from raftq.wire.frames import FORWARDED_REPLY, FrameKind
 from raftq.wire.handshake import FORWARDED_REPLIES
 
 PASSED_ON = 2.0
 """Seconds until nothing goes by way of another node any more; usually it is a third of one."""
+
+DISTANT = Latency(micros_min=3_000, micros_max=4_000, spike_one_in=1_000_000_000)
+"""A slow network, on which a busy publisher makes fewer requests for the simulator to run."""
 
 
 @pytest.fixture
@@ -71,6 +75,7 @@ async def publisher_and_reader(client):
 
 @pytest.mark.parametrize("work", [busy_publisher, publisher_and_consumer, publisher_and_reader])
 def test_clients_follow_a_leadership_that_is_handed_over(world, passed_on, work):
+    world.fabric.set_latency(DISTANT)
     world.connect("n1").create("q")
     group = next(number for number in world.nodes["n1"].host.groups if number != METADATA_GROUP)
     old = world.leader(group)
@@ -98,6 +103,7 @@ def test_clients_follow_a_leadership_that_is_handed_over(world, passed_on, work)
 def test_in_a_larger_cluster_clients_learn_every_leader_from_any_node(passed_on):
     names = tuple(f"n{number}" for number in range(1, 6))
     with World(*names, groups=5) as world:
+        world.fabric.set_latency(DISTANT)
         queue = world.connect("n1").create("q", partitions=5)
         groups = [each["group"] for each in queue["partitions"]]
         hosts = [
@@ -132,7 +138,12 @@ def test_who_cannot_reach_the_leader_is_not_held_up_by_trying(world, passed_on):
         world.machines[old].process.call(world.group(old, group).transfer, new)
         await asyncio.sleep(1)
         assert world.group(new, group).leading
-        took = [await whole() for _ in range(3_000)]
+        took = []
+        for _ in range(
+            280
+        ):  # Fifteen seconds, in which the client looks for the leader many times.
+            took.append(await whole())
+            await asyncio.sleep(0.05)
         assert sum(each > 0.1 for each in took) <= 3
         assert passed_on
 
