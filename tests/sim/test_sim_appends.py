@@ -25,6 +25,7 @@ def history():
     return history
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_seed_is_clean_and_has_every_outcome(seed):

@@ -21,9 +21,8 @@ def run_with(jump, confirm_micros):
     return run_plan(1, Plan(nodes=1, seconds=10, operations=200, scenario=scenario, tuning=tuning))
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 60))]
-)
+@pytest.mark.campaign("seed")
+@pytest.mark.parametrize("seed", [2, 0, *range(3, 60)])
 def test_jumps_of_all_clocks_are_survived(seed):
     nodes = seed % 5 + 1
     result = simulate(seed, nodes=nodes, kinds=["jump_all"], faults=3, seconds=20, operations=300)

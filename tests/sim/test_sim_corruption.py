@@ -16,13 +16,7 @@ from raftq.sim.run import simulate
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
-@pytest.mark.campaign("seed")
-@pytest.mark.parametrize("seed", range(1, 3))
-def test_rot_alone_is_clean(seed):
-    assert simulate(seed, kinds=["rot"], faults=12, **SHORT).violations == ()
-
-
-@pytest.mark.campaign("seed")
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_rot_among_other_faults_is_clean(seed):
     assert simulate(seed, kinds=[*KINDS, *["rot"] * 6], faults=8, **SHORT).violations == ()
@@ -30,7 +24,7 @@ def test_rot_among_other_faults_is_clean(seed):
 
 @pytest.mark.campaign("seeds")
 @pytest.mark.parametrize("seeds", [(1,), (1, 2, 3)], ids=["one", "all"])
-def test_the_same_entries_never_rot_on_two_nodes(seeds, monkeypatch):
+def test_rot_alone_is_clean_and_never_hits_an_entry_on_two_nodes(seeds, monkeypatch):
     """Else nothing could heal them. Also: a run does make rot, on more than one node."""
     hit = []
     corrupt = Corrupter.corrupt
@@ -46,7 +40,7 @@ def test_the_same_entries_never_rot_on_two_nodes(seeds, monkeypatch):
 
     monkeypatch.setattr(Corrupter, "corrupt", watched)
     for seed in range(1, 10):  # A short log has room for rot on one node only.
-        simulate(seed, kinds=["rot"], faults=12, **SHORT)
+        assert simulate(seed, kinds=["rot"], faults=12, **SHORT).violations == ()
         done = {node for node, said in hit if said != "nothing to rot"}
         if seed >= max(seeds) and len(done) > 1:
             break

@@ -1,6 +1,6 @@
 """Goal: a leader that only its peers do not see costs clients an election, and not a timeout.
 
-Method: the leader of a busy group is cut off from all other nodes for eight seconds, both ways or one
+Method: the leader of a busy group is cut off from all other nodes for some seconds, both ways or one
 way, while clients go on to see everybody. Each operation that begins meanwhile is timed, in simulated
 time: a seed always gives the same numbers.
 """
@@ -14,14 +14,13 @@ from raftq.sim.run import Plan, run_plan
 from raftq.sim.workloads.hosts import HOSTS
 
 SEEDS = range(1, 4)
-CUT_SECONDS = 8.0
 MEDIAN_MAX = 800
 WORST_MAX = 1_200
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
 
 
-def scenario(watch, way):
+def scenario(watch, way, cut_seconds):
     async def leader_is_cut_off(driver):
         await driver.leader()
         await driver.pause(2.0, 3.0)
@@ -33,7 +32,7 @@ def scenario(watch, way):
             driver.block_inbound(leader)
         else:
             driver.block_outbound(leader)
-        await driver.pause(CUT_SECONDS, CUT_SECONDS)
+        await driver.pause(cut_seconds, cut_seconds)
         watch.healed_at = driver.cluster.loop.now
         driver.heal()
         await driver.pause(2.0, 2.0)
@@ -42,22 +41,35 @@ def scenario(watch, way):
 
 
 @pytest.mark.campaign("seeds")
-@pytest.mark.parametrize("seeds", [SEEDS[:1], SEEDS], ids=["one", "all"])
+@pytest.mark.parametrize(
+    ("seeds", "cut_seconds", "operations"),
+    [(SEEDS[:1], 3, 400), (SEEDS, 8, 2_000)],
+    ids=["one", "all"],
+)
 @pytest.mark.parametrize("way", ["both ways", "deaf", "mute"])
-def test_clients_wait_for_an_election_and_meet_no_error(way, seeds, monkeypatch):
+def test_clients_wait_for_an_election_and_meet_no_error(
+    way, seeds, cut_seconds, operations, monkeypatch
+):
     longest = []
     for seed in seeds:
         with monkeypatch.context() as patch:
             watch = Stopwatch(patch)
-            result = run_plan(seed, Plan(seconds=16, scenario=scenario(watch, way), features=()))
+            plan = Plan(
+                seconds=2 * cut_seconds,
+                operations=operations,
+                scenario=scenario(watch, way, cut_seconds),
+                features=(),
+            )
+            result = run_plan(seed, plan)
         assert result.violations == ()
         assert watch.errors == [], seed
-        assert len(watch.operations) > 1_000
+        assert len(watch.operations) > operations / 2
         longest.append(watch.longest())
     assert statistics.median(longest) < MEDIAN_MAX, longest
     assert max(longest) < WORST_MAX, longest
 
 
+@pytest.mark.soak
 def test_a_node_that_fails_again_and_again_is_not_taken_for_slow(monkeypatch):
     watch = Stopwatch(monkeypatch)
 

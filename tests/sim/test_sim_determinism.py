@@ -28,7 +28,7 @@ def in_another_process(seed, hash_seed, *, script=TOY):
     return result.stdout
 
 
-@pytest.mark.campaign("seed")
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", [1, 2])
 def test_two_processes_give_one_trace(seed, seed_offset):
     seed += seed_offset

@@ -114,11 +114,14 @@ def test_a_stop_or_a_pause_requeues_what_was_skipped(events, monkeypatch):
     assert next(it.now for it in result.events if "w1 no longer holds q/0/30" in it.text) < 6e6
 
 
-def test_drawn_fleets_keep_the_rules():
-    assert {seed: found for seed in range(1, 9) if (found := run_fleet(seed).violations)} == {}
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(1, 9))
+def test_drawn_fleets_keep_the_rules(seed):
+    assert run_fleet(seed).violations == ()
 
 
 def test_a_seed_repeats_its_run():
     first, second = run_fleet(3), run_fleet(3)
+    assert first.violations == ()
     assert first.counters["operations"] >= first.counters["acknowledged"] > 0
     assert (first.trace_hash, first.counters) == (second.trace_hash, second.counters)

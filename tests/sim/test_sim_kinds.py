@@ -1,19 +1,36 @@
-"""Goal: every kind of fault, drawn alone and often, is survived; and snapshots, where they are small."""
+"""Goal: every kind of fault, in turn or alone and often, is survived; and snapshots, where they are small."""
 
 import pytest
 from sim_seed import SHORT
 
 from raftq.host.tuning import Tuning
-from raftq.sim.faults.plan import KINDS
+from raftq.sim import run
+from raftq.sim.faults.plan import KINDS, SETTLE_MICROS, Fault
 from raftq.sim.run import Plan, run_plan, simulate
 
 FAULTS = 6
 SMALL = {"nodes": 3, "seconds": 8, "operations": 300}
+PARTS = 5
+TURN_MICROS = 1_500_000
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
 
 
-@pytest.mark.campaign("size")
+@pytest.mark.parametrize("part", range(PARTS))
+def test_every_kind_in_turn_is_clean(part, monkeypatch):
+    """The faults do not overlap, so each finds a free node. No part has both destructive kinds."""
+    kinds = list(KINDS)[part::PARTS]
+    faults = [
+        Fault(at=SETTLE_MICROS + turn * TURN_MICROS, duration=TURN_MICROS - 1, kind=kind)
+        for turn, kind in enumerate(kinds)
+    ]
+    monkeypatch.setattr(run, "draw_plan", lambda *_, **__: faults)
+    result = simulate(1 + part, nodes=3, seconds=15, operations=300, kinds=kinds)
+    assert result.violations == ()
+    assert [kind for kind in kinds if f"fault {kind}" not in result.counters] == []
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("size", [SMALL, SHORT], ids=["small", "full"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_kind_alone_is_clean(kind, size):
@@ -22,7 +39,7 @@ def test_a_kind_alone_is_clean(kind, size):
     assert result.counters["faults"] == FAULTS
 
 
-@pytest.mark.campaign("seed")
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_a_node_outlasts_a_full_disk(seed):
     result = simulate(seed, kinds=["disk_full"], faults=FAULTS, table=True, **SHORT)
@@ -36,7 +53,7 @@ def test_a_run_with_few_operations_drains_in_time():
     assert simulate(1, seconds=5, operations=20, kinds=["lose_disk"]).violations == ()
 
 
-@pytest.mark.campaign("seed")
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", [3, 4])
 def test_who_is_sent_a_snapshot_has_the_messages_too(seed):
     plan = Plan(kinds=("pause", "power_loss", "isolate_leader"), tuning=Tuning(snapshot_entries=50))

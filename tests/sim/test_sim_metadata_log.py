@@ -54,6 +54,7 @@ def run_with_churn(seed, monkeypatch, **plan):
     return bases
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [1, 2])
 def test_churn_under_faults(seed, monkeypatch):
     assert all(run_with_churn(seed, monkeypatch, nodes=3, seconds=10, operations=500))

@@ -7,7 +7,7 @@ from raftq.sim.run import simulate
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.campaign("seed")
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", range(1, 21))
 def test_a_run_with_moves_is_clean(seed):
     result = simulate(seed, seconds=8, operations=400, faults=2, moves=True)

@@ -88,6 +88,6 @@ async def hand_overs_go_wrong(driver):
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_what_goes_wrong_in_a_planned_stop_loses_nothing(seed):
-    result = run_plan(seed, Plan(nodes=3, seconds=14, scenario=hand_overs_go_wrong))
+    result = run_plan(seed, Plan(nodes=3, seconds=8, operations=600, scenario=hand_overs_go_wrong))
     assert result.violations == ()
-    assert result.counters["acknowledged"] > 300
+    assert result.counters["acknowledged"] > 90

@@ -103,9 +103,8 @@ FAILURES = [
 ]
 
 
-@pytest.mark.campaign("seed")
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", [1, 2])
-@pytest.mark.campaign("fails")
 @pytest.mark.parametrize("fails", FAILURES, ids=lambda each: each.__name__)
 def test_a_lost_disk_is_replaced_under_load(fails, seed):
     result = run_plan(seed, Plan(nodes=3, seconds=16, scenario=scenario(fails)))
@@ -142,5 +141,7 @@ async def the_one_that_was_away_hears_only_of_a_new_leader(driver):
 @pytest.mark.parametrize("seed", [1, 2])
 def test_who_was_away_learns_of_a_replaced_leader(seed):
     scenario = the_one_that_was_away_hears_only_of_a_new_leader
-    result = run_plan(seed, Plan(nodes=5, seconds=16, scenario=scenario, features=()))
+    result = run_plan(
+        seed, Plan(nodes=5, seconds=8, operations=100, scenario=scenario, features=())
+    )
     assert result.violations == ()

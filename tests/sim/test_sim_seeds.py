@@ -13,7 +13,6 @@ from sim_seed import SHORT
 from raftq.sim.run import simulate
 
 MORE = 6
-PARTS = 8
 REGRESSIONS = pathlib.Path(__file__).with_name("regressions.txt")
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -24,16 +23,10 @@ def regressions():
     return [int(line.split()[0]) for line in lines if line and not line.startswith("#")]
 
 
-def failures(seeds):
-    results = [simulate(seed, **SHORT) for seed in seeds]
-    for result in results:
-        assert result.counters["operations"] >= SHORT["operations"] or result.violations
-        assert result.counters["faults"] == 5 or result.violations
-    return [(result.seed, result.violations[0]) for result in results if result.violations]
-
-
-@pytest.mark.campaign("part")
-@pytest.mark.parametrize("part", range(PARTS))
-def test_seeds_are_clean(part):
-    seeds = sorted({*regressions(), *range(1, MORE + 1)})
-    assert failures(seeds[part::PARTS]) == []
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", sorted({*regressions(), *range(1, MORE + 1)}))
+def test_a_seed_is_clean(seed):
+    result = simulate(seed, **SHORT)
+    assert result.violations == ()
+    assert result.counters["operations"] >= SHORT["operations"]
+    assert result.counters["faults"] == 5

@@ -14,18 +14,18 @@ COMPANIONS = (
 )
 
 
-def run(seed):
+def run(seed, **size):
     features = ("sqs", *COMPANIONS[seed % len(COMPANIONS)])
-    result = run_plan(seed, Plan(nodes=3, features=features))
+    result = run_plan(seed, Plan(nodes=3, features=features, **size))
     assert result.violations == ()
     return result
 
 
 def test_a_run_with_message_groups():
-    assert run(4).counters["update_queue ok"]
+    assert run(4, seconds=10, operations=500).counters["update_queue ok"]
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(5, 45))
+@pytest.mark.parametrize("seed", range(4, 45))
 def test_more_runs(seed):
     run(seed)
