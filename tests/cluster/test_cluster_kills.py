@@ -19,7 +19,6 @@ from raftq.launcher.processes import Processes
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(150)]
 
-KILLS = 8
 GAP_SECONDS_MAX = 5.0
 
 
@@ -70,9 +69,11 @@ async def run_kills(directory, *, seed, kills):
     return gaps
 
 
-def test_killed_nodes_lose_and_double_nothing(tmp_path):
-    gaps = asyncio.run(run_kills(tmp_path, seed=1, kills=KILLS))
-    assert len(gaps) == KILLS
+@pytest.mark.campaign("kills")
+@pytest.mark.parametrize("kills", [3, 8])
+def test_killed_nodes_lose_and_double_nothing(tmp_path, kills):
+    gaps = asyncio.run(run_kills(tmp_path, seed=1, kills=kills))
+    assert len(gaps) == kills
     assert max(gaps) < GAP_SECONDS_MAX
 
 
@@ -96,6 +97,7 @@ async def run_restarts(directory):
     return gaps
 
 
+@pytest.mark.soak
 def test_a_rolling_restart_is_a_short_pause(tmp_path):
     assert max(asyncio.run(run_restarts(tmp_path))) < GAP_SECONDS_MAX
     assert children() == []
@@ -117,6 +119,7 @@ async def run_all_at_once(directory):
         await load.judge()
 
 
+@pytest.mark.soak
 def test_all_nodes_killed_at_once_come_back_with_everything(tmp_path):
     asyncio.run(run_all_at_once(tmp_path))
     assert children() == []
@@ -154,6 +157,7 @@ async def run_wiped(directory):
         return reasons, processes.log_path("n3").read_text()
 
 
+@pytest.mark.soak
 def test_a_wiped_node_never_votes_and_says_why(tmp_path):
     reasons, log = asyncio.run(run_wiped(tmp_path))
     assert any("wiped or replaced" in reason for reason in reasons)

@@ -189,6 +189,7 @@ def test_a_recovered_local_cluster_starts_with_what_is_left(tmp_path):
     asyncio.run(started_again(tmp_path))
 
 
+@pytest.mark.soak
 def test_two_disks_of_three_are_gone_and_the_third_goes_on(tmp_path):
     asyncio.run(recovered(tmp_path))
     data = tmp_path / "data"

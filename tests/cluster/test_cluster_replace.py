@@ -55,6 +55,7 @@ async def run_replaced(directory):
         return answers
 
 
+@pytest.mark.soak
 def test_a_node_whose_disk_is_gone_is_replaced_under_load(tmp_path):
     answers = asyncio.run(run_replaced(tmp_path))
     assert 0 in answers[0]

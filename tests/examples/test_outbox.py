@@ -264,6 +264,24 @@ class Programs:
             process.wait()
 
 
+def test_the_programs_post_payments_before_and_after_a_database_crash(postgres, raftq_cluster):
+    def wait_for_postings(expected):
+        postings = "SELECT cents FROM postings ORDER BY id"
+        asyncio.run(until(lambda: postgres.query(postings) == expected))
+
+    with closing(Programs(raftq_cluster.url)) as programs:
+        programs.run("setup")
+        programs.run("pay", "ada", "1250")
+        programs.start("relay", *Programs.RELAY)
+        programs.start("worker", *Programs.WORKER)
+        wait_for_postings([(1250,)])
+        postgres.crash()
+        postgres.start()
+        with postgres.connect() as database:
+            outbox.pay(database, "ada", 5)
+        wait_for_postings([(1250,), (5,)])
+
+
 async def inject_faults(postgres, nodes, client, programs):
     async def progress():
         count = "SELECT count(*) FROM postings"
@@ -296,7 +314,8 @@ async def inject_faults(postgres, nodes, client, programs):
     await progress()
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("rounds", [1, 10])
 def test_each_row_has_its_effect_once_under_sigkill(postgres, tmp_path, rounds):
     async def main():
         async with (
