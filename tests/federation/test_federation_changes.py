@@ -258,6 +258,7 @@ async def test_a_response_that_a_poll_overtakes_is_corrected(world, client):
         assert await seen(reader, "q1") == layout(2)
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(4))
 def test_caches_converge_whatever_the_order_of_responses(seed, monkeypatch):
     monkeypatch.setattr("raftq.metadata.registry_index.RECENT_CHANGES", 12)

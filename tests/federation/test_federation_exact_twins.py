@@ -16,7 +16,7 @@ from raftq.federation.mirrors.holds import list_holds
 from raftq.limits import SECOND
 from raftq.wire import operations as ops
 
-SEEDS = [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 201))]
+SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 201))]
 STEP = 6
 """Seconds between rounds. Every duration ends about halfway between two, so no twin is on its edge."""
 SHORT, MEDIUM, LONG = 3, 9, 3_600

@@ -27,7 +27,7 @@ import raftq
 from raftq.federation.mirrors.following import _NOT_MIRRORED
 from raftq.federation.mirrors.mirror import Mirror
 
-SEEDS = [*range(1, 5), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(5, 201))]
+SEEDS = [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 201))]
 STEP = 4
 """Seconds between rounds. Every duration ends halfway between two, so no twin is on its edge."""
 SHORT, MEDIUM, LONG = 2, 10, 3_600

@@ -331,13 +331,15 @@ def test_any_bytes_are_answered(data):
         assert isinstance(reply, RaftqError | tuple)
 
 
-def test_damaged_commands_are_answered(machine):
-    """Method: flip, cut and splice the bytes of good commands; a fixed seed, some 20,000 of them."""
+@pytest.mark.campaign("rounds")
+@pytest.mark.parametrize("rounds", [200, 2_000])
+def test_damaged_commands_are_answered(machine, rounds):
+    """Method: flip, cut and splice the bytes of good commands; the seed is fixed."""
     draw = random.Random(1)
     headers = [encode(command) for command in COMMANDS.values()]
     copy = new_machine()
     copy.restore(machine.snapshot())
-    for _ in range(2_000):
+    for _ in range(rounds):
         for header in headers:
             damaged = bytearray(header)
             for _ in range(draw.randint(1, 3)):

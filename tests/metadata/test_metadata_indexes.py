@@ -121,6 +121,7 @@ def check_against_rows(machine):
         assert sorted(each.queue for each in machine.forwarding_to(name)) == sources
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(3))
 def test_indexes_and_the_view_equal_those_of_a_restored_machine(seed):
     random, machine, view = Random(seed), secured(), MetadataView()
@@ -142,6 +143,7 @@ def test_indexes_and_the_view_equal_those_of_a_restored_machine(seed):
     assert machine.next_queue > len(NAMES)
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(3))
 def test_a_draft_foresees_replies_while_its_original_changes(seed):
     random, machine = Random(seed), secured()

@@ -194,6 +194,7 @@ def small_pages(monkeypatch):
     monkeypatch.setattr("raftq.placement.shards.PAGE_PARTS", 6)
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(3))
 def test_random_crashes_repeats_and_changes(seed):
     seen = run_seed(seed)

@@ -77,6 +77,7 @@ def test_the_retry_of_an_evicted_producer_is_refused_whatever_its_clock(time):
     assert isinstance(send(world, 9, times=time), Published)
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(3))
 def test_no_retry_is_stored_twice_and_restored_replicas_evict_alike(seed):
     choose, world = random.Random(seed), activated(World(partitions=2))

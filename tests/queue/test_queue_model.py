@@ -68,6 +68,7 @@ TestSearch.settings = settings(
 )
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(8))
 def test_a_long_random_walk_agrees(seed):
     random = Random(seed)

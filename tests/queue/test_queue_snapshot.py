@@ -21,6 +21,7 @@ from raftq.queue.state import incremental_snapshot
 GOLDEN = Path(__file__).parent.parent / "golden" / "queue" / "snapshot.bin"
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(4))
 def test_every_prefix_restored_goes_on_alike(seed):
     """Goal: state that is not in the snapshot shows. Method: restore at each point, then replay on.
@@ -46,6 +47,7 @@ def test_every_prefix_restored_goes_on_alike(seed):
             assert original.digest() == copy.digest()
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(3))
 def test_what_is_drawn_is_the_state_as_it_was_whatever_comes_after(seed, monkeypatch):
     """One transaction over two partitions must be whole in a snapshot, or not in it at all."""

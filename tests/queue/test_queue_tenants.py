@@ -98,6 +98,7 @@ def test_at_the_limit_an_idle_session_is_replaced_but_not_one_with_messages(worl
     assert not world.machine.session_exists(idle)
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restored_replica_decides_alike(world, seed):
     chance = random.Random(seed)

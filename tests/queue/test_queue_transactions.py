@@ -322,6 +322,7 @@ class Late:
             self.propose(header)
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(8))
 def test_what_was_admitted_is_applied_whole_whatever_is_in_flight(seed):
     """Goal: the admission foresees what apply will see. Method: the log is applied late, by chance.

@@ -26,9 +26,11 @@ def test_changing_groups_survive_random_worlds(size, seeds):
         ChangingExplorer(size, seed).run()
 
 
+@pytest.mark.campaign("seeds")
+@pytest.mark.parametrize("seeds", [range(4), range(4, 12)], ids=["first", "more"])
 @pytest.mark.parametrize("size", [2, 3, 4])
-def test_changing_groups_survive_splits(size):
-    for seed in range(12):
+def test_changing_groups_survive_splits(size, seeds):
+    for seed in seeds:
         ChangingExplorer(size, seed, **SPLITS).run()
 
 
@@ -71,7 +73,7 @@ def test_wrong_majorities_are_seen_as_they_are_counted(switch):
 @pytest.mark.parametrize(
     ("switch", "size", "weights"),
     [
-        ("change_before_noop", 2, SPLITS),
+        pytest.param("change_before_noop", 2, SPLITS, marks=pytest.mark.soak),
         ("change_while_pending", 4, SPLITS | {"first": 200}),  # About one seed in 400 finds it.
         ("membership_when_committed", 3, {}),
     ],

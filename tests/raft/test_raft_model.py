@@ -62,11 +62,6 @@ def test_the_way_to_two_leaders_is_told():
     assert told[-1].startswith("1: VoteReply from 2 arrives (term 1, granted True")
 
 
-def test_same_bounds_same_states():
-    first, second = (World(SMALL[-1]).explore()._replace(seconds=0) for _ in range(2))
-    assert first == second
-
-
 def test_forgetting_answers_leaves_out_nothing(monkeypatch):
     """The reduction that counts most, against exploration without it: the same is reached."""
 

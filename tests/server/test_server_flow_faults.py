@@ -113,6 +113,7 @@ def check(seed):
         assert world.failures == []
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(2))
 def test_no_message_stays_in_flight_to_nobody(seed):
     check(seed)

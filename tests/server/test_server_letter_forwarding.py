@@ -215,9 +215,11 @@ FAULTS = {
 """What befalls a leader, and what ends it; the last two go on where they were, as if they still led."""
 
 
+@pytest.mark.campaign("stride")
+@pytest.mark.parametrize("stride", [3, 1], ids=["some steps", "every step"])
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("whose", ["orders", "graveyard"])
-def test_whatever_befalls_a_leader_nothing_is_lost_or_doubled(whose, fault):
+def test_whatever_befalls_a_leader_nothing_is_lost_or_doubled(whose, fault, stride):
     """Goal: every step may be a leader's last. Method: letters, and a little later each time a fault."""
     befall, end = FAULTS[fault]
     with World(seed=7) as world:
@@ -227,7 +229,7 @@ def test_whatever_befalls_a_leader_nothing_is_lost_or_doubled(whose, fault):
         groups = {each["name"]: each["partitions"][0]["group"] for each in (queue, graveyard)}
         assert groups["orders"] != groups["graveyard"]
         sent = []
-        for step in range(STEPS):
+        for step in range(0, STEPS, stride):
             victim = world.leader(groups[whose])
             client = world.connect(next(name for name in world.names if name != victim))
             bodies = [b"%d/%d" % (step, number) for number in range(3)]

@@ -22,9 +22,8 @@ async def keep_moving(client, random, phases):
         phases.append((await finished(client, number))["phase"])
 
 
-@pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.soak) for each in range(3, 20))]
-)
+@pytest.mark.campaign("seed")
+@pytest.mark.parametrize("seed", range(1, 20))
 def test_a_moving_queue_behaves_like_its_twin(seed):
     async def play(name, calls):
         async with AsyncClient("n1:70,n2:70,n3:70", outside=world.client_environment) as client:
