@@ -54,6 +54,11 @@ class Figure(NamedTuple):
     def label(self) -> str:
         return ", ".join(filter(None, (f"`{self.case}`", self.words)))
 
+    @property
+    def is_rate(self) -> bool:
+        """More is better for a rate, and less for any other figure."""
+        return self.field.endswith("per_second")
+
 
 _COMPARISON: Final = (
     Figure("publish-100"),
@@ -115,15 +120,14 @@ _STRESS: Final = (
     Figure("priorities", _CPU, "node CPU of draining, relative to `fifo`", BASELINE),
 )
 _HEADLINE: Final = {
-    "batched publish, 100 B": Figure("publish-100"),
-    "receive and ack what was sent one at a time": Figure("drain-singles"),
-    "receive and ack what was sent in batches": Figure("drain"),
-    "the same with the vendor's load generator": Figure("native-100", "read_per_second"),
-    "64 callers sharing a client": Figure("callers-64"),
-    "64 unbatched connections": Figure("publishers-64"),
-    "single job to a waiting worker, p50 in ms": Figure("jobs-5", "p50_ms"),
-    "pause after the leader is killed, ms": Figure("failover", "longest_gap_ms"),
+    "send 100-byte messages in bulk": Figure("publish-100"),
+    "send from 64 callers that share a client": Figure("callers-64"),
+    "receive and ack a backlog of single sends": Figure("drain-singles"),
+    "receive and ack one at a time (`blocking-1`)": Figure("blocking-1"),
+    "median delay of a job to a waiting worker": Figure("jobs-5", "p50_ms"),
+    "pause after the leader is killed": Figure("failover", "longest_gap_ms"),
 }
+"""The README's lines: rates of messages, and times in milliseconds."""
 _PICTURES: Final = {"throughput": None, "failover": None, "latency": (*JOBS, "latency")}
 """The workloads in each; None: all that compare several brokers."""
 
@@ -190,22 +194,42 @@ def _table(heading: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
     )
 
 
-def _all_brokers(run: SavedRun, lines: dict[str, Figure]) -> str:
-    """The best figure of a line is bold. Below each other broker's is raftq's ratio to it."""
-    syncs = [
-        "no" if "not synced" in run.summary(name).durability else "yes" for name in run.brokers
-    ]
-    table = [["syncs before acknowledging", *syncs]]
-    for label, line in lines.items():
-        values = [run.value(line, name) for name in run.brokers]
-        if known := [value for value in values if value is not None]:
-            best = (max if line.field.endswith("per_second") else min)(known)
-            is_contest = min(known) < max(known)
-            texts = [f"**{figure(v)}**" if is_contest and v == best else figure(v) for v in values]
+def _syncs(run: SavedRun) -> list[str]:
+    return ["no" if "not synced" in run.summary(name).durability else "yes" for name in run.brokers]
+
+
+def _figures(run: SavedRun, line: Figure) -> list[str]:
+    """Each broker's figure, or none if no broker has one.
+
+    The best is bold, unless all are equal after rounding.
+    """
+    values = [run.value(line, name) for name in run.brokers]
+    known = [value for value in values if value is not None]
+    if not known:
+        return []
+    best = figure(max(known) if line.is_rate else min(known))
+    is_contest = any(figure(value) != best for value in known)
+    return [f"**{text}**" if is_contest and text == best else text for text in map(figure, values)]
+
+
+def _headline(run: SavedRun) -> str:
+    """One number in each cell."""
+    table = [["syncs before acknowledging", "", *_syncs(run)]]
+    for label, line in _HEADLINE.items():
+        if texts := _figures(run, line):
+            table.append([label, "messages/s ↑" if line.is_rate else "ms ↓", *texts])
+    return _table(["workload", "unit", *map(run.heading, run.brokers)], table)
+
+
+def _comparison(run: SavedRun) -> str:
+    """Below each other broker's figure is raftq's ratio to it."""
+    table = [["syncs before acknowledging", *_syncs(run)]]
+    for line in _COMPARISON:
+        if texts := _figures(run, line):
             for column, name in enumerate(run.brokers):
                 if ratio := run.ratio(line, name):
                     texts[column] += f"<br>raftq: {_with_range(ratio)}"
-            table.append([label, *texts])
+            table.append([line.label, *texts])
     return _table(["messages/s unless stated", *map(run.heading, run.brokers)], table)
 
 
@@ -317,8 +341,8 @@ def read_run(name: str) -> SavedRun:
 def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
     """A page with its marked tables replaced."""
     tables: dict[str, Callable[[], str]] = {
-        "headline": lambda: _all_brokers(run, _HEADLINE),
-        "comparison": lambda: _all_brokers(run, {line.label: line for line in _COMPARISON}),
+        "headline": lambda: _headline(run),
+        "comparison": lambda: _comparison(run),
         "about": lambda: _about(run),
         "jobs": lambda: _beside_rabbitmq(run, _JOBS),
         "stress": lambda: _beside_rabbitmq(run, _STRESS),

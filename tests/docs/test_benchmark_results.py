@@ -30,6 +30,28 @@ def test_a_table_has_medians_totals_and_ratios():
     ]
 
 
+def test_the_headline_has_one_number_in_a_cell_and_marks_the_best():
+    about = {"version": "4.2.5", "durability": "synced", "round": 0}
+    rows = [
+        about | {"case": case, "broker": broker, field: value}
+        for case, field, values in (
+            ("blocking-1", "messages_per_second", (300, 600)),
+            ("jobs-5", "p50_ms", (2.71, 2.68)),
+            ("failover", "longest_gap_ms", (90, 400)),
+        )
+        for broker, value in zip(("raftq", "rabbitmq-new"), values, strict=True)
+    ]
+    page = "<!-- results: headline -->\n<!-- end of results -->"
+    assert rewritten(page, SavedRun(rows), SavedRun([])).splitlines()[2:-2] == [
+        "| workload | unit | raftq | RabbitMQ 4.2 |",
+        "| --- | --- | --- | --- |",
+        "| syncs before acknowledging |  | yes | yes |",
+        "| receive and ack one at a time (`blocking-1`) | messages/s ↑ | 300 | **600** |",
+        "| median delay of a job to a waiting worker | ms ↓ | 2.7 | 2.7 |",
+        "| pause after the leader is killed | ms ↓ | **90** | 400 |",
+    ]
+
+
 def test_figures_are_rounded():
     values = (1_211_889, 999.6, 12.34, 1.26, 0.0312, 0)
     assert list(map(figure, values)) == ["1,210,000", "1,000", "12.3", "1.3", "0.031", "0"]
