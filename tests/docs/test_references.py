@@ -25,6 +25,16 @@ def source():
     return "\n".join(path.read_text("utf-8") for path in paths)
 
 
+def test_the_index_leads_to_every_page():
+    """Design decisions have a list of their own, which the index names."""
+    docs = ROOT / "docs"
+    listed = {docs / "index.md"}
+    for index in (docs / "index.md", docs / "decisions" / "README.md"):
+        links = re.findall(r"\]\(([^)#]+)", index.read_text("utf-8"))
+        listed |= {index.parent / link for link in links}
+    assert sorted(set(docs.rglob("*.md")) - listed) == []
+
+
 def test_every_metric_is_listed(source):
     declared = set(
         re.findall(r'"(raftq_(?:node|client|disk|group|queue|gateway|tls)_\w+)"', source)
