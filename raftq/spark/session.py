@@ -7,8 +7,8 @@ and removes the scratch directory. If this process dies, the JVM exits when its 
 
 Rules:
 
-1. A process has one session at a time, and none if other code has started Spark. Memory and Java
-   options apply only when the JVM starts, so they would be ignored silently.
+1. A process has one session at a time, and none while other code runs Spark. Memory and Java options
+   apply only when the JVM starts, so a JVM that a stopped session has left behind is ended first.
 2. raftq's own local Spark is isolated: another Spark version, a cluster's configuration or another
    Python would cause obscure errors. It writes nothing outside the scratch directory and the cache of
    `java.py`, and prints only errors, on stderr.
@@ -119,6 +119,7 @@ def session(
             "a Spark Connect server is not a master: give one like spark://HOST:7077, "
             "or run under spark-submit"
         )
+    _end_idle_jvm()
     interrupt_handler = signal.getsignal(signal.SIGINT)
     with tempfile.TemporaryDirectory(prefix="raftq-spark-", ignore_cleanup_errors=True) as created:
         scratch = Path(created).resolve()
@@ -240,7 +241,7 @@ def _java() -> Path:
 
 
 def _check_pyspark() -> None:
-    """Check that the extra is installed, and that this process has no JVM yet."""
+    """Check that the extra is installed, and that Spark does not run in this process."""
     try:
         # Optional dependencies, and slow to import.
         import pandas  # noqa: F401, ICN001, PLC0415
@@ -250,8 +251,16 @@ def _check_pyspark() -> None:
         import raftq.spark.versions  # noqa: F401, PLC0415
     except ImportError as error:
         raise missing_package(error) from error
-    if SparkContext._gateway is not None:  # noqa: SLF001 - there is no other way to know.
+    if SparkContext._active_spark_context is not None:  # noqa: SLF001 - there is no other way to know.
         raise RuntimeError("Spark already runs in this process; use that session, or stop it first")
+
+
+def _end_idle_jvm() -> None:
+    """End the JVM that pyspark keeps after `spark.stop()`. pyspark starts another when it needs one."""
+    from pyspark import SparkContext  # noqa: PLC0415
+
+    if SparkContext._gateway is not None:  # noqa: SLF001
+        _stop()
 
 
 def missing_package(error: ImportError) -> SparkUnavailableError:
