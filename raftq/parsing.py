@@ -165,6 +165,12 @@ def parse_timestamp(text: str) -> datetime:
 
     Raises: InvalidArgument.
     """
+    found = parse_local_timestamp(text)
+    return found if found.tzinfo is not None else found.replace(tzinfo=UTC)
+
+
+def parse_local_timestamp(text: str) -> datetime:
+    """As `parse_timestamp`, but a time without an offset has no time zone."""
     text = text.strip()
     advice = "write it like 2030-12-24T18:00:00Z"
     if text.isdecimal() and len(text) in {4, 6, 8}:
@@ -190,7 +196,7 @@ def parse_timestamp(text: str) -> datetime:
         raise InvalidArgument(
             f"{text!r:.100} is not a timestamp; {advice}, or in seconds since 1970"
         ) from error
-    return found if found.tzinfo is not None else found.replace(tzinfo=UTC)
+    return found
 
 
 def parse_path(value: str | Path) -> Path:

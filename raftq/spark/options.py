@@ -4,14 +4,16 @@ import json
 import warnings
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta, tzinfo
 from difflib import get_close_matches
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.encryption import read_keys
 from raftq.client.options import moment_us
 from raftq.errors import InvalidArgument
-from raftq.parsing import normalize_choice, parse_timestamp
+from raftq.limits import TIMESTAMP_MICROS_MAX
+from raftq.parsing import normalize_choice, parse_local_timestamp
 
 EARLIEST: Final = -2
 LATEST: Final = -1
@@ -40,6 +42,21 @@ def is_live(options: Mapping[str, str]) -> bool:
     return given.keys().isdisjoint(
         ("path", "paths", "url", "backup")
     ) and not given.keys().isdisjoint(("queue", *_FROM_KAFKA))
+
+
+class Timestamp(NamedTuple):
+    """The value of an option. A text without an offset is a `local_time`, and `utc_micros` takes it as UTC."""
+
+    utc_micros: int
+    local_time: datetime | None = None
+
+    def micros(self, zone: tzinfo) -> int:
+        """Microseconds since 1970. As in Spark, a change of the clocks leaves the earlier offset."""
+        offset = None if self.local_time is None else zone.utcoffset(self.local_time)
+        if not offset:
+            return self.utc_micros
+        shifted = self.utc_micros - offset // timedelta(microseconds=1)
+        return min(max(shifted, 1), TIMESTAMP_MICROS_MAX)
 
 
 class Options:
@@ -114,15 +131,18 @@ class Options:
             raise InvalidArgument('no queue is named: set .option("queue", "orders")')
         return sorted(names)
 
-    def timestamp(self, name: str) -> int | None:
-        """Microseconds since 1970, from ISO 8601 or, as in Spark's Kafka source, milliseconds."""
+    def timestamp(self, name: str) -> Timestamp | None:
+        """From ISO 8601 or, as in Spark's Kafka source, milliseconds since 1970."""
         text = self.text(name)
         if text is None:
             return None
         if text == "0" or (text.isdecimal() and 12 <= len(text) <= 14):
-            return max(int(text) * 1000, 1)
+            return Timestamp(max(int(text) * 1000, 1))
         try:
-            return moment_us(parse_timestamp(text), name)
+            found = parse_local_timestamp(text)
+            if found.tzinfo is None:
+                return Timestamp(moment_us(found.replace(tzinfo=UTC), name), local_time=found)
+            return Timestamp(moment_us(found, name))
         except InvalidArgument as error:
             raise InvalidArgument(
                 f"option {name} must be like 2030-12-24T18:00:00Z or milliseconds since 1970, "

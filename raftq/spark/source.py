@@ -10,13 +10,14 @@
 import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import ClassVar, Final
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.datasource import DataSource, DataSourceReader
 from pyspark.sql.types import StructType
 
 from raftq.errors import InvalidArgument
+from raftq.spark import time_zones
 from raftq.spark.files.options import parse_options
 from raftq.spark.files.reader import RaftqReader
 from raftq.spark.options import is_live
@@ -32,6 +33,9 @@ FORMAT: Final = "raftq"
 
 class RaftqDataSource(DataSource):
     """Spark creates one for each `format("raftq")`."""
+
+    registered_zone: ClassVar[str | None] = None
+    """The session's time zone when `register` was called."""
 
     @classmethod
     def name(cls) -> str:
@@ -49,7 +53,7 @@ class RaftqDataSource(DataSource):
     def reader(self, schema: StructType) -> DataSourceReader:
         self._check_options_arrived()
         if is_live(self.options):
-            return live.LiveReader(self.options, schema)
+            return live.LiveReader(self.options, schema, self.registered_zone)
         return RaftqReader(self.options, schema)
 
     def streamReader(self, schema: StructType) -> live.LiveStreamReader:  # noqa: N802
@@ -57,7 +61,7 @@ class RaftqDataSource(DataSource):
         self._check_options_arrived()
         if not is_live(self.options):
             raise InvalidArgument("readStream reads a cluster: set the options servers and queue")
-        return live.LiveStreamReader(self.options, schema)
+        return live.LiveStreamReader(self.options, schema, self.registered_zone)
 
     def writer(self, schema: StructType, overwrite: bool) -> sink.QueueWriter:
         self._check_options_arrived()
@@ -88,7 +92,15 @@ def register(spark: SparkSession) -> None:
     hidden = str(spark.conf.get(_REDACTION))
     if _HIDDEN_OPTIONS not in hidden:
         spark.conf.set(_REDACTION, f"(?:{hidden})|{_HIDDEN_OPTIONS}")
-    spark.dataSource.register(RaftqDataSource)
+    zone = str(spark.conf.get(time_zones.SETTING))
+    spark.conf.set(time_zones.SETTING, zone)  # Tasks are not told a default.
+
+    class Registered(RaftqDataSource):
+        """Spark pickles a local class with its attributes."""
+
+        registered_zone = zone
+
+    spark.dataSource.register(Registered)
 
 
 def read_table(

@@ -4,6 +4,9 @@ import json
 import random
 import socket
 import time
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -220,7 +223,9 @@ def planned(options):
 
 
 @pytest.mark.parametrize("messages", [0, 20])
-@pytest.mark.parametrize("options", [{}, {"minPartitions": "5"}, {"endingTimestamp": "2999-01-01"}])
+@pytest.mark.parametrize(
+    "options", [{}, {"minPartitions": "5"}, {"endingTimestamp": "2999-01-01T00:00Z"}]
+)
 def test_a_reused_plan_reads_what_the_queue_holds_now(cluster, messages, options):
     name = cluster.queue(messages, partitions=2, retain="log")
     query = planned(cluster.options(name, **options))
@@ -242,7 +247,7 @@ def test_explicit_offsets_that_are_gone_are_an_error(cluster):
     options = cluster.options(name, startingOffsets=json.dumps({name: {"0": 0}}))
     strict, lenient = planned(options), planned(options | {"failOnDataLoss": "false"})
     ending = planned(cluster.options(name, endingOffsets=json.dumps({name: {"0": 3}})))
-    since = planned(cluster.options(name, startingTimestamp="2001-01-01"))
+    since = planned(cluster.options(name, startingTimestamp="2001-01-01T00:00Z"))
     cluster.fill(name, [5])
     assert (strict(), ending()) == (list(range(6)), [0, 1, 2])
     cluster.expire(name)
@@ -382,7 +387,7 @@ def test_a_stream_that_began_on_an_empty_queue_misses_nothing(cluster, stream):
 
 def test_a_stream_returns_nothing_before_a_future_start(cluster, stream):
     name = cluster.queue(1)
-    reader = stream(name, startingTimestamp="2999-01-01")
+    reader = stream(name, startingTimestamp="2999-01-01T00:00Z")
     offset = reader.initialOffset()
     cluster.client.update_queue(name, partitions=2)
     for running_or_restarted in reader, stream(name):
@@ -403,6 +408,39 @@ def test_messages_removed_before_the_starting_time_are_no_loss(cluster):
     cluster.client.create_queue(name)
     with pytest.raises(raftq.OffsetOutOfRange, match="recreated"):
         query()
+
+
+def local_time_of_the_last_message(cluster, name, zone):
+    rows = read(cluster.options(name), types.StructType().add("log_time", "timestamp"))
+    return rows[-1]["log_time"].astimezone(ZoneInfo(zone)).replace(tzinfo=None).isoformat()
+
+
+@pytest.mark.parametrize("zone", ["America/New_York", "Asia/Kolkata"])
+def test_a_batch_read_takes_a_time_without_an_offset_in_the_sessions_zone(
+    cluster, monkeypatch, zone
+):
+    """The planner does not know the zone. In UTC, the New York time precedes a removed message."""
+    name = cluster.queue(1, retain="log")
+    cluster.expire(name)
+    for number in range(1, 4):
+        time.sleep(0.002)  # Log times must differ.
+        cluster.fill(name, [number])
+    text = local_time_of_the_last_message(cluster, name, zone)
+    since = planned(cluster.options(name, startingTimestamp=text, minPartitions="2"))
+    until = planned(cluster.options(name, endingTimestamp=text, minPartitions="2"))
+    task = SimpleNamespace(getLocalProperty={"spark.sql.session.timeZone": zone}.get)
+    monkeypatch.setattr("pyspark.TaskContext.get", lambda: task)
+    assert (since(), until()) == ([3], [1, 2])
+
+
+def test_a_zone_that_spark_does_not_tell_draws_a_warning(cluster):
+    name = cluster.queue(1)
+    with pytest.warns(UserWarning, match="endingTimestamp has no offset.* UTC is assumed"):
+        assert numbers(read(cluster.options(name, endingTimestamp="2999-01-01"))) == [0]
+    options = cluster.options(name, startingTimestamp="2100-01-01")
+    with pytest.warns(UserWarning, match=r"Asia/Tokyo is assumed.*2100-01-01T00:00:00\+09:00"):
+        offset = live.LiveStreamReader(options, live.SCHEMA, "JST").initialOffset()
+    assert offset[name]["since"] == datetime(2099, 12, 31, 15, tzinfo=UTC).timestamp() * 1e6
 
 
 def test_a_deleted_queue_is_data_loss(cluster, stream):

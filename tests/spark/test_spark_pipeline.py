@@ -18,9 +18,11 @@ from spark_live import KEY, live_cluster, wait_until
 
 import raftq
 from raftq.spark.java import find_java
+from raftq.spark.options import Options
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.session import python_path
 from raftq.spark.source import register
+from raftq.spark.time_zones import parse_zone
 from raftq.spark.versions import NEWEST_JAVA, VERSION
 
 TUTORIAL = Path(__file__).parents[2] / "docs" / "guide" / "spark.md"
@@ -68,6 +70,21 @@ def test_a_view_is_read_anew_and_rewritten_with_other_tasks(spark, tmp_path):
             rows = spark.table("events").repartition(tasks)
             rows.write.save(format="raftq", mode="append", writeId="job", **cluster.options(copy))
         assert sorted(cluster.numbers(copy)) == [1, 1, 1, 1, 2, 3]
+
+
+def test_times_without_an_offset_mean_what_they_mean_to_spark(spark):
+    java = spark.sparkContext._jvm
+    offsets = ["Z", "UT", "GMT", "+8", "-08", "+0530", "+5:30", "+05:3", "GMT+8", "UTC-01:02:03"]
+    zone_ids = ["America/New_York", "Etc/GMT+8", *offsets, *java.java.time.ZoneId.SHORT_IDS]
+    # In New York, the clocks skip the second of these times and pass the third twice.
+    for text in ("2024-01-01T00:00:00.000001", "2024-03-10T02:30", "2024-11-03T01:30"):
+        given = Options({"at": text}).timestamp("at")
+        for zone_id in zone_ids:
+            dates = java.org.apache.spark.sql.catalyst.util.DateTimeUtils
+            utf8 = java.org.apache.spark.unsafe.types.UTF8String.fromString(text)
+            expected = dates.stringToTimestamp(utf8, dates.getZoneId(zone_id)).get()
+            assert given.micros(parse_zone(zone_id)) == expected, (text, zone_id)
+    assert parse_zone("Mars/Olympus") is None
 
 
 def test_an_executors_error_keeps_its_class(spark, tmp_path):

@@ -2,7 +2,8 @@
 
 The driver only plans ranges of offsets; each executor fetches its range from the partition's leader.
 Spark plans a batch DataFrame once for all its queries, so the tasks resolve the starting and ending
-options themselves, and the plan only divides each partition's offsets among them.
+options themselves, and the plan only divides each partition's offsets among them. Only tasks
+are told the session's time zone, so a stream, whose driver resolves its start, has to assume one.
 
 A stream's offset is `{queue: {"id": ..., "origin": [...], "next": [...]}}`, one number per partition.
 `id` tells a queue from a later one of the same name. `origin` is where the stream began: Spark does
@@ -16,6 +17,7 @@ import warnings
 from collections.abc import AsyncGenerator, Container, Iterator, Mapping
 from contextlib import ExitStack, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from datetime import UTC, tzinfo
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
@@ -31,6 +33,7 @@ from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient
 from raftq.spark.pipeline.connection import Connection, iterate
 from raftq.spark.tables import arrow_schema
+from raftq.spark.time_zones import parse_zone, zone_of_task
 from raftq.spark.versions import (
     ReadAllAvailable,
     ReadLimit,
@@ -106,9 +109,17 @@ def _check_schema(schema: types.StructType) -> None:
 
 
 class _Source:
-    """What batch and streaming reads share. It is pickled for the executors."""
+    """What batch and streaming reads share. It is pickled for the executors.
 
-    def __init__(self, options: Mapping[str, str], schema: types.StructType) -> None:
+    `registered_zone` is the id of the time zone that the session had when the source was registered.
+    """
+
+    def __init__(
+        self,
+        options: Mapping[str, str],
+        schema: types.StructType,
+        registered_zone: str | None = None,
+    ) -> None:
         _check_schema(schema)
         self._schema = arrow_schema(schema)
         self._options = Options(options)
@@ -116,11 +127,35 @@ class _Source:
         self._connection = Connection.of(self._options)
         self._names = self._options.queues()
         self._fails = self._options.flag("failOnDataLoss")
-        self._since_us = self._options.timestamp("startingTimestamp")
+        self._times = {
+            side: found
+            for side in ("starting", "ending")
+            if (found := self._options.timestamp(f"{side}Timestamp")) is not None
+        }
+        self._has_local_time = any(each.local_time for each in self._times.values())
+        self._zone = parse_zone(registered_zone) or UTC
         self._min_tasks = self._options.number("minPartitions") or 1
         for path in ("path", "paths"):
             if self._options.text(path):
                 raise InvalidArgument("give either a path or the option servers, not both")
+
+    def _time_us(self, side: str) -> int | None:
+        """The "starting" or "ending" timestamp option."""
+        return self._times[side].micros(self._zone) if side in self._times else None
+
+    def _use_zone(self, session_zone: tzinfo | None) -> None:
+        """Read a time without an offset in the session's zone, or warn if that is not known."""
+        if session_zone is not None:
+            self._zone = session_zone
+            return
+        for side, given in self._times.items():
+            if given.local_time is not None:
+                example = given.local_time.replace(tzinfo=self._zone).isoformat()
+                warnings.warn(
+                    f"option {side}Timestamp has no offset, and Spark does not tell this read the "
+                    f"session's time zone, so {self._zone} is assumed; give an offset, as in {example}",
+                    stacklevel=1,
+                )
 
     def _data_loss(self, error: OffsetOutOfRange) -> None:
         if self._fails:
@@ -161,7 +196,7 @@ class _Source:
 
     def _from_earliest(self, queue: QueueInfo) -> list[bool]:
         """By partition, whether the options ask for no particular first offset."""
-        if self._since_us is not None:
+        if "starting" in self._times:
             return [False] * len(queue.groups)
         return [at == EARLIEST for at in self._wanted(queue.name, len(queue.groups), "starting")]
 
@@ -170,7 +205,7 @@ class _Source:
     ) -> list[int]:
         """The "starting" or "ending" offset of each partition in `held`. A timestamp comes first."""
         self._options.offsets(f"{side}Offsets", LATEST)  # Refuses a malformed one, even if unused.
-        time_us = self._options.timestamp(f"{side}Timestamp")
+        time_us = self._time_us(side)
         if time_us is not None:
             found = await client.offsets_at(queue, time_us)
             for partition in held:
@@ -282,8 +317,26 @@ class LiveReader(_Source, DataSourceReader):
         ranges = []
         for name in self._names:
             queue = await client.queue_info(name)
-            ranges += await self._requested(client, queue, range(len(queue.groups)))
+            if self._has_local_time:
+                ranges += await self._estimated(client, queue)
+            else:
+                ranges += await self._requested(client, queue, range(len(queue.groups)))
         return ranges
+
+    async def _estimated(self, client: PipelineClient, queue: QueueInfo) -> list[OffsetRange]:
+        """Ranges to divide the work by. The zone may be wrong, so only tasks can report a loss."""
+        held = await client.bounds(queue)
+        bounds = {"starting": [each.start for each in held], "ending": [each.stop for each in held]}
+        for side, given in self._times.items():
+            found = await client.offsets_at(queue, given.micros(self._zone))
+            bounds[side] = [found[partition][0] for partition in range(len(held))]
+        offsets = map(range, bounds["starting"], bounds["ending"])
+        return [OffsetRange(queue, partition, each) for partition, each in enumerate(offsets)]
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        if self._has_local_time:
+            self._use_zone(zone_of_task())
+        return super().read(partition)
 
     async def _ranges(self, client: PipelineClient, task: OffsetRange) -> list[OffsetRange]:
         queue = await client.queue_info(task.queue.name)
@@ -303,10 +356,10 @@ class LiveReader(_Source, DataSourceReader):
         ]
 
     def _names_positions(self, queue: QueueInfo) -> bool:
-        return self._since_us is not None or any(
+        return "starting" in self._times or any(
             max(self._wanted(queue.name, len(queue.groups), side)) >= 0
             for side in ("starting", "ending")
-            if self._options.timestamp(f"{side}Timestamp") is None
+            if side not in self._times
         )
 
     async def _requested(
@@ -334,7 +387,11 @@ class LiveReader(_Source, DataSourceReader):
                 )
             ranges.append(
                 OffsetRange(
-                    queue, partition, range(start, stop), from_earliest[partition], self._since_us
+                    queue,
+                    partition,
+                    range(start, stop),
+                    from_earliest[partition],
+                    self._time_us("starting"),
                 )
             )
         return ranges
@@ -343,8 +400,13 @@ class LiveReader(_Source, DataSourceReader):
 class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailableNow):
     """`spark.readStream`. Progress is kept in Spark's checkpoint; nothing is consumed."""
 
-    def __init__(self, options: Mapping[str, str], schema: types.StructType) -> None:
-        super().__init__(options, schema)
+    def __init__(
+        self,
+        options: Mapping[str, str],
+        schema: types.StructType,
+        registered_zone: str | None = None,
+    ) -> None:
+        super().__init__(options, schema, registered_zone)
         for name in ("endingOffsets", "endingTimestamp"):
             if self._options.text(name) is not None:
                 raise InvalidArgument(
@@ -370,13 +432,14 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
 
     def initialOffset(self) -> StreamOffset:  # noqa: N802
         async def resolve(client: PipelineClient) -> StreamOffset:
+            self._use_zone(None)
             found = {}
             for name, queue in (await self._look_up(client)).items():
                 held, from_earliest = dict(enumerate(queue.held)), self._from_earliest(queue.info)
                 starts = await self._resolve(client, queue.info, held, "starting")
                 found[name] = _beginning(queue, starts)
-                if self._since_us is not None:
-                    found[name]["since"] = self._since_us
+                if "starting" in self._times:
+                    found[name]["since"] = self._time_us("starting")
                 self._from_backlog |= {(name, at) for at in held if held[at] and from_earliest[at]}
             if self._is_bounded:  # The end must not be older than the start.
                 self._queues = await self._look_up(client)
