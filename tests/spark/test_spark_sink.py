@@ -1,7 +1,10 @@
 """The sink's tasks against real nodes, interrupted and repeated as Spark does, without a JVM."""
 
+import asyncio
 import random
+import time
 from collections import Counter
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -17,7 +20,7 @@ from raftq.client.partitions import Columns
 from raftq.client.transport.url import parse_url
 from raftq.placement.partitioner import partition_for
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.writing import sink
+from raftq.spark.pipeline.writing import fencing, sink
 from raftq.spark.pipeline.writing.sink import QueueStreamWriter, QueueWriter, Written
 
 
@@ -44,22 +47,48 @@ def write(cluster, name, batches, version=0, **options):
     return written
 
 
+CONNECT = {"spark.job.tags": "SparkConnect_OperationTag_User__Session_1_Operation_2"}
+STREAM_SESSION = {
+    "spark.sql.cbo.enabled": "false",
+    "spark.sql.requireAllClusterKeysForDistribution": "false",
+}
+
+
 @pytest.fixture
-def run(cluster, monkeypatch):
+def plan(cluster, monkeypatch):
+    """Plans a run on the driver. Its tasks and its commit can be called at any later time."""
+
+    def plan(name, batch=None, query="query", properties=None, **options):
+        kind = QueueWriter if "writeId" in options else QueueStreamWriter
+        if properties is None:
+            properties = {"sql.streaming.queryId": query, "streaming.sql.batchId": batch}
+        writer = kind(cluster.options(name, **options), SCHEMA)
+
+        def task(number, batches):
+            context = SimpleNamespace(partitionId=lambda: number, getLocalProperty=properties.get)
+            monkeypatch.setattr(sink, "_task", lambda: context)
+            return shipped(shipped(writer).write(iter(batches)))
+
+        def commit(results):
+            if kind is QueueWriter:
+                writer.commit(results)
+            else:
+                kind(cluster.options(name, **options), SCHEMA).commit(results, batch)
+
+        return SimpleNamespace(task=task, commit=commit)
+
+    return plan
+
+
+@pytest.fixture
+def run(plan):
     """One run of a micro-batch, or with `writeId` of a batch write, called as Spark calls it."""
 
     def run(name, tasks, batch=None, query="query", *, commit=True, **options):
-        kind = QueueWriter if "writeId" in options else QueueStreamWriter
-        properties = {"sql.streaming.queryId": query, "streaming.sql.batchId": batch}
-        writer, results = kind(cluster.options(name, **options), SCHEMA), []
-        for number, numbers in enumerate(tasks):
-            task = SimpleNamespace(partitionId=lambda n=number: n, getLocalProperty=properties.get)
-            monkeypatch.setattr(sink, "_task", lambda task=task: task)
-            results.append(shipped(shipped(writer).write(iter([rows(numbers)]))))
-        if commit and kind is QueueWriter:
-            writer.commit(results)
-        elif commit:
-            kind(cluster.options(name, **options), SCHEMA).commit(results, batch)
+        planned = plan(name, batch, query, **options)
+        results = [planned.task(number, [rows(numbers)]) for number, numbers in enumerate(tasks)]
+        if commit:
+            planned.commit(results)
 
     return run
 
@@ -248,6 +277,160 @@ def test_a_stalled_attempt_is_fenced_by_its_successor(cluster):
     with pytest.raises(raftq.ProducerFenced):
         write(cluster, name, stalled())
     assert cluster.numbers(name) == [1, 2, 3]
+
+
+def version_of(kind, number):
+    """The arguments of `run` for a version of a stream, a `foreachBatch` or a batch write."""
+    versioned = {"writeId": "job", "writeVersion": number}
+    stream = {"batch": number}
+    return {"stream": stream, "foreachBatch": stream | versioned, "batch": versioned}[kind]
+
+
+@pytest.mark.parametrize("kind", ["stream", "foreachBatch", "batch"])
+@pytest.mark.parametrize("versions", [1, 2])
+def test_a_task_that_starts_after_a_later_run_stores_nothing(cluster, plan, run, kind, versions):
+    name = cluster.queue()
+    late = plan(name, **version_of(kind, 0))
+    for number in range(versions):
+        run(name, [[], [number]], **version_of(kind, number))
+    with pytest.raises(raftq.ProducerFenced, match="later run"):
+        late.task(0, [rows([0])])
+    run(name, [[versions - 1]], **version_of(kind, versions - 1))
+    assert cluster.numbers(name) == list(range(versions))
+
+
+@pytest.mark.parametrize("check", range(3))
+@pytest.mark.parametrize("versions", [1, 2])
+def test_a_task_that_stalls_after_any_check_of_the_fence_stores_nothing_twice(
+    cluster, plan, run, monkeypatch, check, versions
+):
+    """The checks are at its start and before each of two batches. The rerun has no task 1."""
+    name, checks, original = cluster.queue(), count(), fencing.RunFence.check
+
+    def rerun():
+        wait_until(lambda: check < 2 or cluster.numbers(name))
+        for number in range(versions):
+            run(name, [[1, 2]], number)
+
+    async def stalling(fence):
+        await original(fence)
+        if next(checks) == check:
+            await asyncio.to_thread(rerun)
+
+    monkeypatch.setattr(fencing.RunFence, "check", stalling)
+    with pytest.raises(raftq.ProducerFenced):
+        plan(name, 0).task(1, [rows([1]), rows([2])])
+    run(name, [[2], [1]], versions - 1)
+    assert cluster.numbers(name) == [1, 2] * versions
+
+
+def test_a_late_task_does_not_disturb_a_checkpoint_that_was_put_back(cluster, plan, run):
+    name = cluster.queue()
+    late = plan(name, 2)
+    for batch in (2, 0):
+        run(name, [[batch]], batch)
+    with pytest.raises(raftq.ProducerFenced):
+        late.task(0, [rows([2])])
+    run(name, [[0]], 0)
+    assert cluster.numbers(name) == [2, 0]
+
+
+def test_runs_are_ordered_although_the_clocks_of_their_drivers_differ(
+    cluster, plan, run, monkeypatch
+):
+    name = cluster.queue()
+    with monkeypatch.context() as patch:
+        patch.setattr(fencing, "time", SimpleNamespace(time_ns=lambda: 2 * time.time_ns()))
+        ahead = plan(name, 0)
+    ahead.task(0, [rows([1])])
+    run(name, [[1, 2]], 0)
+    with pytest.raises(raftq.ProducerFenced):
+        ahead.task(1, [rows([2])])
+    assert cluster.numbers(name) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("spark", "properties"),
+    [((4, 3), CONNECT | STREAM_SESSION), ((4, 2), CONNECT), ((4, 0), STREAM_SESSION)],
+    ids=["connect", "older-connect", "thread-pool"],
+)
+def test_no_row_is_skipped_for_an_unknown_query(cluster, plan, run, monkeypatch, spark, properties):
+    monkeypatch.setattr("raftq.spark.versions.VERSION", spark)
+    name, options = cluster.queue(), {"properties": properties, "writeId": "job"}
+    for version in range(2):
+        first = plan(name, writeVersion=version, **options)
+        first.task(0, [rows([1])])
+        retried = first.task(0, [rows([1, 2])])
+        with pytest.warns(UserWarning, match="will be refused; set the option queryId"):
+            first.commit([retried, first.task(1, [rows([1])])])
+    for version in range(2):
+        with pytest.raises(raftq.InvalidArgument, match=r"queryId.*trustWriteId"):
+            run(name, [[3, 1]], writeVersion=version, **options)
+    run(name, [[1, 1, 2]], writeVersion=1, trustWriteId=True, **options)
+    assert cluster.numbers(name) == [1, 2, 1] * 2
+    for query in ("monday", "monday", "tuesday"):
+        run(name, [[1]], writeVersion=1, queryId=query, **options)
+    run(name, [[1]], 1, "tuesday", writeId="job", writeVersion=1)
+    assert cluster.numbers(name)[6:] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("spark", "properties"),
+    [((4, 3), STREAM_SESSION), ((4, 2), {"callSite.long": "cached_remote_relation {"})],
+)
+def test_micro_batches_without_a_version_are_not_taken_for_repeats(
+    cluster, run, monkeypatch, spark, properties
+):
+    monkeypatch.setattr("raftq.spark.versions.VERSION", spark)
+    name, options = cluster.queue(), {"properties": CONNECT | properties, "writeId": "job"}
+    run(name, [[1]], commit=False, **options)
+    with pytest.raises(raftq.InvalidArgument, match="set writeVersion"):
+        run(name, [[1]], **options)
+
+
+@pytest.mark.parametrize(("spark", "options"), [((4, 3), {"writeVersion": 1}), ((4, 2), {})])
+def test_a_batch_write_through_connect_can_be_repeated(cluster, run, monkeypatch, spark, options):
+    monkeypatch.setattr("raftq.spark.versions.VERSION", spark)
+    name = cluster.queue()
+    for _ in range(2):
+        run(name, [[1]], properties=CONNECT, writeId="job", **options)
+    assert cluster.numbers(name) == [1]
+
+
+@pytest.mark.parametrize(
+    "options", [{"queryId": "query"}, {"queryId": "", "writeVersion": 0}, {"trustWriteId": "yes!"}]
+)
+def test_an_incomplete_identity_is_refused(cluster, options):
+    with pytest.raises(raftq.InvalidArgument, match=f"option {next(iter(options))}"):
+        QueueWriter(cluster.options("any", writeId="job", **options), SCHEMA)
+
+
+@pytest.mark.parametrize("location", ["checkpoints/one", "hdfs:/checkpoints/one"])
+def test_a_remote_checkpoint_does_not_depend_on_the_drivers_directory(
+    cluster, run, tmp_path, monkeypatch, location
+):
+    name = cluster.queue()
+    monkeypatch.chdir(tmp_path)
+    # Releases up to 0.5.0 resolved such a location in the driver's directory.
+    for batch in range(2):
+        run(name, [[1]], batch, checkpointLocation=tmp_path / location)
+    for _ in range(2):
+        run(name, [[2], [1]], 1, checkpointLocation=location)
+    for directory in (tmp_path, tmp_path.parent):
+        monkeypatch.chdir(directory)
+        run(name, [[1]], 2, checkpointLocation=location)
+    assert cluster.numbers(name) == [1, 1, 2, 1]
+
+
+def test_a_local_checkpoint_is_known_by_its_directory(cluster, run, tmp_path, monkeypatch):
+    name = cluster.queue()
+    for directory in ("original", "copy"):
+        (tmp_path / directory / "checkpoint").mkdir(parents=True)
+        (tmp_path / directory / "checkpoint" / "metadata").touch()
+        monkeypatch.chdir(tmp_path / directory)
+        run(name, [[1]], 0, checkpointLocation="checkpoint")
+    run(name, [[1]], 0, checkpointLocation="../original/checkpoint")
+    assert cluster.numbers(name) == [1, 1]
 
 
 def test_a_leader_dies_during_a_write(tmp_path):

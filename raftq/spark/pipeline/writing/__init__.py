@@ -1,6 +1,8 @@
 """The sink: `write` and `writeStream` to a queue.
 
 sink.py             the writers
+identity.py         finds the streaming query that a write belongs to
+fencing.py          stops the tasks of an earlier run
 write_history.py    finds what earlier attempts of a write have stored
 stored_rows.py      matches rows with those messages
 compat.py           finds the producers of release 0.2.0

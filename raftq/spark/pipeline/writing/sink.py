@@ -3,6 +3,7 @@
 Each task opens a named producer on every partition, which fences earlier attempts of the task. Spark
 repeats neither the order of rows nor their division into tasks, so a repeated task reads back what
 was stored (`write_history`), and skips one equal row for each message. No row is skipped otherwise.
+The tasks of an earlier run are stopped by `fencing`.
 
 Several tasks may match their rows with the same message. Each reports its matches, and when the
 driver commits it publishes the rows for which no other equal message is stored.
@@ -14,7 +15,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from itertools import chain
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -31,10 +31,12 @@ from raftq.spark.options import LIVE, Options
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient, ProducerPosition
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.writing import stored_rows
+from raftq.spark.pipeline.writing import identity, stored_rows
+from raftq.spark.pipeline.writing.fencing import take_token
 from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows
 from raftq.spark.pipeline.writing.write_history import (
     DRIVER,
+    QUERY_ID_ADVICE,
     ROWS_PER_VERSION,
     WriteHistory,
     WriteRun,
@@ -53,6 +55,7 @@ class Written(WriterCommitMessage):
     """Rows that a task published, and rows that an earlier attempt had stored.
 
     `matched` has the messages for which it skipped a row; `own` has those of its task number.
+    `repeated_prefix` names the task's producers if an earlier run of the version has used them too.
     """
 
     published: int = 0
@@ -60,6 +63,8 @@ class Written(WriterCommitMessage):
     write: WriteRun | None = field(default=None, compare=False)
     matched: Runs = field(default_factory=list, compare=False)
     own: Runs = field(default_factory=list, compare=False)
+    task: int = field(default=0, compare=False)
+    repeated_prefix: str | None = field(default=None, compare=False)
 
 
 def _input_columns(schema: types.StructType) -> dict[str, int]:
@@ -136,15 +141,18 @@ class _Attempt:
         self._keyless = task + write.version
         self._seal = client.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted)
         self._history = WriteHistory(client, queue, write, task)
+        self._fence = write.fence(client, queue)
         self._writers: list[PartitionWriter] = []
         self._own = StoredRows()
         self._others: StoredRows | None = None
-        self._written = Written(write=write)
+        self._written = Written(write=write, task=task)
 
     async def open(self, is_idempotent: bool) -> None:
         name, base = None, 0
         if is_idempotent:
             await self._history.locate()
+            if await self._fence.enter(self._history.prefix, self._written.task):
+                self._written.repeated_prefix = self._history.prefix
             name, base = self._history.producer_name, self._base
         self._writers = await together(
             self._client.writer(self._queue, partition, name, min_sequence=base)
@@ -178,6 +186,8 @@ class _Attempt:
             raise InvalidArgument("a task writes fewer than 2**32 rows; repartition the DataFrame")
         if len(rows):
             self._history.check_unmatched_rows_are_new()
+            # The task may have stalled since it last looked, and a later run may have these rows.
+            await self._fence.check()
         if self._seal is not None:
             rows = blocks.map_bodies(rows, self._seal)
         keyless = self._keyless % self._queue.open_partitions
@@ -233,16 +243,21 @@ class _Sink:
         if others:
             raise InvalidArgument("option queue must name one queue in a write")
 
-        async def look_up(client: PipelineClient) -> tuple[QueueInfo, tuple[int, ...] | None]:
+        self._ends: tuple[int, ...] | None = None
+        self._token: int | None = None
+
+        async def begin_run(client: PipelineClient) -> QueueInfo:
             queue = await client.queue_info(name)
             if not (can_rerun and self._is_idempotent):
-                return queue, None
+                return queue
+            self._token = await take_token(client, queue)
             # Unlike a read, this needs no permission to receive.
             partitions = (await client.describe_queue(name)).partitions
             ends = {each.partition: each.next_offset for each in partitions}
-            return queue, tuple(ends.get(partition, 0) for partition in range(len(queue.groups)))
+            self._ends = tuple(ends.get(partition, 0) for partition in range(len(queue.groups)))
+            return queue
 
-        self._queue, self._ends = self._connection.call(look_up)
+        self._queue = self._connection.call(begin_run)
 
     def _content(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         given = {name: rows.column(position) for name, position in self._columns.items()}
@@ -263,6 +278,9 @@ class _Sink:
         version: int,
         task: int,
         stream: str | None = None,
+        *,
+        former_stream: str | None = None,
+        is_query_unknown: bool = False,
     ) -> Written:
         """Publish the rows that no earlier attempt of this version has stored.
 
@@ -274,7 +292,9 @@ class _Sink:
         first = next(contents, None)
         if first is None:
             return Written()
-        write = WriteRun(write_id, version, stream, self._ends)
+        write = WriteRun(
+            write_id, version, stream, self._ends, self._token, former_stream, is_query_unknown
+        )
         with self._connection.on_thread() as (thread, client):
             attempt = _Attempt(client, self._queue, write, task)
             thread.run(attempt.open(self._is_idempotent))
@@ -284,11 +304,14 @@ class _Sink:
 
     def finish_write(self, messages: Sequence[WriterCommitMessage | None]) -> None:
         """On the driver: publish the rows that were skipped for a message that another row took."""
-        results = [each for each in messages if isinstance(each, Written)]
+        results = [each for each in messages if isinstance(each, Written) and each.write]
+        # Spark commits a micro-batch with a new writer, whose `_ends` and `_token` are not the run's.
+        write = results[0].write if results else None
+        if write is None:
+            return
+        self._fence_other_tasks(write, results)
         matched = stored_rows.from_runs([run for each in results for run in each.matched])
         if len(np.unique(matched)) < len(matched):
-            # Spark commits a micro-batch with a new writer, whose `_ends` are too late.
-            write = next(each.write for each in results if each.write)
             assert write.ends is not None, "tasks share only the messages of earlier runs"
             queue = self._queue._replace(groups=self._queue.groups[: len(write.ends)])
             surplus = self._connection.call(
@@ -303,19 +326,27 @@ class _Sink:
                 "the queue holds the rows of both attempts",
                 stacklevel=1,
             )
+        if write.is_query_unknown and write.ends is not None:
+            warnings.warn(
+                f"Spark does not tell which streaming query writeId {write.id!r} belongs to, so a "
+                f"repeat of this write will be refused; {QUERY_ID_ADVICE}",
+                stacklevel=1,
+            )
+
+    def _fence_other_tasks(self, write: WriteRun, results: Sequence[Written]) -> None:
+        """After a repeat, fence the tasks of earlier runs whose numbers had no rows in this one."""
+        prefix = next((each.repeated_prefix for each in results if each.repeated_prefix), None)
+        if prefix is not None:
+            tasks = {each.task for each in results}
+            self._connection.call(
+                lambda client: write.fence(client, self._queue).fence_other_tasks(prefix, tasks)
+            )
 
 
 def _task() -> TaskContext:
     context = TaskContext.get()
     assert context is not None, "Spark calls writers inside a task"
     return context
-
-
-def _micro_batch(task: TaskContext) -> tuple[str, int] | None:
-    """The query id and micro-batch id, also inside `foreachBatch`; None outside a stream."""
-    query = task.getLocalProperty("sql.streaming.queryId")
-    batch = task.getLocalProperty("streaming.sql.batchId")
-    return None if query is None or batch is None else (query, int(batch))
 
 
 class QueueWriter(_Sink, DataSourceArrowWriter):
@@ -327,20 +358,46 @@ class QueueWriter(_Sink, DataSourceArrowWriter):
         if overwrite:
             raise InvalidArgument('a queue cannot be overwritten; use .mode("append")')
         parsed = Options(options)
-        parsed.warn_unknown((*LIVE, "idempotent", "writeId", "writeVersion"))
+        parsed.warn_unknown(
+            (*LIVE, "idempotent", "writeId", "writeVersion", "queryId", "trustWriteId")
+        )
         self._id = parsed.text("writeId") or secrets.token_hex(16)
         self._version = parsed.number("writeVersion", minimum=0)
         if parsed.text("writeVersion") and not parsed.text("writeId"):
             raise InvalidArgument("option writeVersion needs the option writeId")
+        self._query_id = parsed.text("queryId")
+        if self._query_id == "":
+            raise InvalidArgument(f"option queryId is empty; {QUERY_ID_ADVICE}")
+        if self._query_id and self._version is None:
+            raise InvalidArgument("option queryId needs the options writeId and writeVersion")
+        self._trusts_id = parsed.choice("trustWriteId", "false", "true") == "true"
         super().__init__(parsed, schema, can_rerun=bool(parsed.text("writeId")))
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Written:
-        task, stream = _task(), None
-        if micro_batch := _micro_batch(task):
-            # A new checkpoint starts the versions again. Without them, each micro-batch is new.
-            query, batch = micro_batch
-            stream = f"{query}/{batch}" if self._version is None else query
-        return self.write_task(iterator, self._id, self._version or 0, task.partitionId(), stream)
+        task = _task()
+        stream = self._stream(task)
+        is_query_unknown = (
+            stream is None
+            and not self._trusts_id
+            and identity.may_be_in_stream(task, has_version=self._version is not None)
+        )
+        return self.write_task(
+            iterator,
+            self._id,
+            self._version or 0,
+            task.partitionId(),
+            stream,
+            is_query_unknown=is_query_unknown,
+        )
+
+    def _stream(self, task: TaskContext) -> str | None:
+        """A new checkpoint starts the versions again. Without them, each micro-batch is a new write."""
+        if self._query_id is not None:
+            return self._query_id
+        batch = identity.micro_batch(task)
+        if batch is None:
+            return None
+        return f"{batch.query_id}/{batch.number}" if self._version is None else batch.query_id
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         self.finish_write(messages)
@@ -355,20 +412,22 @@ class QueueStreamWriter(_Sink, DataSourceStreamArrowWriter):
     def __init__(self, options: Mapping[str, str], schema: types.StructType) -> None:
         parsed = Options(options)
         parsed.warn_unknown((*LIVE, "idempotent"))
-        self._location = _normal_location(parsed.text("checkpointLocation") or "")
+        self._checkpoint = identity.checkpoint_name(parsed.text("checkpointLocation") or "")
         super().__init__(parsed, schema, can_rerun=True)
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Written:
         task = _task()
-        if (micro_batch := _micro_batch(task)) is None:
+        batch = identity.micro_batch(task)
+        if batch is None:
             raise InvalidArgument("the raftq sink needs a micro-batch trigger")
-        return self.write_task(iterator, *micro_batch, task.partitionId(), self._location)
+        return self.write_task(
+            iterator,
+            batch.query_id,
+            batch.number,
+            task.partitionId(),
+            self._checkpoint.current,
+            former_stream=self._checkpoint.former,
+        )
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803, ARG002
         self.finish_write(messages)
-
-
-def _normal_location(location: str) -> str:
-    """One spelling for the URLs and paths of a directory."""
-    path = location.removeprefix("file://").removeprefix("file:")
-    return path.rstrip("/") if not path or "://" in path else str(Path(path).resolve())

@@ -10,6 +10,7 @@ offset and its own, whichever task stored them. For a first run that range is em
 
 A stream that goes back to an earlier version has had its checkpoint put back, and plans other
 micro-batches under the same ids. It starts a new generation of producers, which has no history.
+A late task of an earlier run also has an earlier version, but `fencing` stops it.
 """
 
 from collections.abc import AsyncIterator, Collection
@@ -22,11 +23,12 @@ from xxhash import xxh3_128_hexdigest
 
 from raftq.batch import read_header
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import OffsetOutOfRange, UnsupportedVersion
+from raftq.errors import InvalidArgument, OffsetOutOfRange, UnsupportedVersion
 from raftq.limits import MAX_PRODUCERS
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient, ProducerPosition, producer_id
 from raftq.spark.pipeline.writing.compat import OldProducers
+from raftq.spark.pipeline.writing.fencing import RunFence
 from raftq.spark.pipeline.writing.stored_rows import StoredRows
 from raftq.tasks import together
 
@@ -38,6 +40,9 @@ _OFFSET_MODULUS: Final = 1 << 31
 """A counter holds the version, the offset modulo this, and a last bit of 1."""
 _SEARCH_MESSAGES: Final = 10_000
 _ADVICE: Final = "run once with the option idempotent set to false, which publishes them again"
+QUERY_ID_ADVICE: Final = (
+    "set the option queryId to the id in the file `metadata` of the query's checkpoint"
+)
 
 
 class WriteRun(NamedTuple):
@@ -47,12 +52,25 @@ class WriteRun(NamedTuple):
         id: The query id or `writeId`.
         stream: Tells streaming queries with the same `id` apart; None outside a stream.
         ends: Where each partition ended before the run; None if there can be no earlier run.
+        token: The run's fencing token; None if runs are not fenced.
+        former_stream: What earlier releases had as `stream`, if that differs.
+        is_query_unknown: The write may belong to a stream that Spark does not name.
     """
 
     id: str
     version: int
     stream: str | None
     ends: tuple[int, ...] | None
+    token: int | None = None
+    former_stream: str | None = None
+    is_query_unknown: bool = False
+
+    def root(self, stream: str | None) -> str:
+        """What the names of the write's producers and counters begin with."""
+        return f"spark:{xxh3_128_hexdigest(repr((self.id, stream)).encode())}"
+
+    def fence(self, client: PipelineClient, queue: QueueInfo) -> RunFence:
+        return RunFence(client, queue, self.root(self.stream), self.version, self.token)
 
 
 class WriteHistory:
@@ -65,7 +83,8 @@ class WriteHistory:
         self._queue = queue
         self._write = write
         self._task = task
-        self._root = f"spark:{xxh3_128_hexdigest(repr((write.id, write.stream)).encode())}"
+        self._fence = write.fence(client, queue)
+        self._root = write.root(write.stream)
         self._prefix = f"{self._root}/0"
         self._old = OldProducers(client, queue, write.id, task)
         self._earlier_prefixes: list[str] = []
@@ -74,14 +93,25 @@ class WriteHistory:
         self._is_truncated = False
 
     @property
+    def prefix(self) -> str:
+        return self._prefix
+
+    @property
     def producer_name(self) -> str:
         return f"{self._prefix}/{self._task}"
 
     async def locate(self) -> None:
-        """Choose the task's producer, and find out where earlier runs have written."""
-        _, version, stream, ends = self._write
+        """Choose the task's producer, and find out where earlier runs have written.
+
+        Raises:
+            ProducerFenced: A later run has begun.
+            InvalidArgument: There was an earlier run, and it may have been another query's.
+        """
+        version, stream, ends = self._write.version, self._write.stream, self._write.ends
         if ends is None:
             return
+        await self._fence.check()
+        await self._continue_former_stream()
         generation = 0 if stream is None else await self._generation(0)
         old_version = -1 if generation else await self._old.last_sequence() // ROWS_PER_VERSION
         while True:
@@ -90,6 +120,9 @@ class WriteHistory:
             self._is_superseded = max(old_version, max(marks) // ROWS_PER_VERSION) > version
             if stream is None or not self._is_superseded:
                 break
+            # A later run may have begun the later version since the first check. A new generation
+            # would then hide that run's messages from its own retries.
+            await self._fence.check()
             generation, old_version = await self._generation(generation + 1), -1
         self._earlier_prefixes = [self._prefix]
         starts = [0] * len(ends)
@@ -103,6 +136,29 @@ class WriteHistory:
             self._earlier_prefixes.append(self._old.prefix)
             starts = [0] * len(ends)
         self._earlier_offsets = list(map(range, starts, ends))
+        if self._write.is_query_unknown and any(self._earlier_offsets):
+            raise InvalidArgument(
+                f"writeId {self._write.id!r} has already reached writeVersion {version} in queue "
+                f"{self._queue.name!r}. Spark does not tell which streaming query this write belongs "
+                "to, so its rows may be a repeat or those of a new checkpoint, and none was "
+                "published. For a new checkpoint, set writeVersion to the batch id and "
+                f"{QUERY_ID_ADVICE}. To repeat a write that had no queryId, set the option "
+                "trustWriteId to true instead, and change writeId with every new checkpoint"
+            )
+
+    async def _continue_former_stream(self) -> None:
+        """Repeat a version under the former name if an earlier release began it there."""
+        if self._write.former_stream is None or await self._last_version(self._root) is not None:
+            return
+        former_root = self._write.root(self._write.former_stream)
+        if await self._last_version(former_root) == self._write.version:
+            self._root = former_root
+
+    async def _last_version(self, root: str) -> int | None:
+        """The last version that a stream began. A task marks every partition before it publishes."""
+        generation = await self._client.counter(self._queue, 0, f"{root}/generation")
+        mark = await self._client.counter(self._queue, 0, f"{root}/{generation}/start")
+        return mark // ROWS_PER_VERSION if mark else None
 
     async def _generation(self, minimum: int) -> int:
         return await self._client.counter(self._queue, 0, f"{self._root}/generation", minimum)
