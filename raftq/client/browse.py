@@ -18,6 +18,7 @@ from raftq.client.message import BaseMessage, Source, Target, messages_of
 from raftq.client.options import OFFSET_MAX
 from raftq.client.ports import SECOND_US
 from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.skipped import Skipped
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, SessionId
@@ -169,11 +170,13 @@ class Browser:
     async def _read(
         self, info: QueueInfo, partition: Partition, ranges: Iterable[_Range]
     ) -> AsyncGenerator[tuple[Position, Peeked | None]]:
-        pending = deque(ranges)
+        pending, reads = deque(ranges), QueueReads(self._router, info, self._seconds)
+        if any(each.state == FINISHED for each in pending):
+            pending = deque(_without(await reads.skipped(partition), pending))
         while pending:
             offset = Offset(pending[0].start)
             yield Position(partition, offset), None
-            reply = await QueueReads(self._router, info, self._seconds).read(partition, offset)
+            reply = await reads.read(partition, offset)
             if not reply.batches:
                 return
             for stored in reply.batches:
@@ -216,6 +219,12 @@ class Browser:
                 message.body = b""
                 return str(error)
         return ""
+
+
+def _without(skipped: Skipped, ranges: Iterable[_Range]) -> Iterator[_Range]:
+    for each in ranges:
+        for part in skipped.around(range(each.start, each.stop)):
+            yield each._replace(start=part.start, stop=part.stop)
 
 
 def _take(pending: deque[_Range], end: int) -> list[_Range]:

@@ -5,6 +5,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from raftq.batch import EncodedHeaders, encode, read_header
@@ -16,6 +17,7 @@ from raftq.client.producing.identity import Identity
 from raftq.client.producing.outbox import Outbox
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.skipped import Skipped
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
@@ -103,6 +105,19 @@ class PartitionClient(AsyncClient):
         reply = await self._fetch(queue, partition, LATEST)
         return range(reply.first_offset, reply.end_offset)
 
+    async def skipped(self, queue: QueueInfo, partition: int) -> Skipped:
+        """The offsets that promotions have skipped. No batch is returned for them, and none is missing."""
+        key = (queue.id, partition)
+        if key not in self._skipped:
+            reads = QueueReads(self._router, queue, self.timeout)
+            self._skipped[key] = await reads.skipped(Partition(partition))
+        return self._skipped[key]
+
+    @cached_property
+    def _skipped(self) -> dict[tuple[int, int], Skipped]:
+        """By queue id and partition."""
+        return {}
+
     async def offsets_at(self, queue: QueueInfo, time_us: int) -> list[tuple[int, bool]]:
         """For each partition, return the first offset appended at or after a time.
 
@@ -116,7 +131,7 @@ class PartitionClient(AsyncClient):
     ) -> AsyncGenerator[list[StoredBatch], None]:
         """The retained batches that overlap `offsets`, one response at a time, with one request ahead.
 
-        The caller verifies checksums and detects missing offsets.
+        The caller verifies checksums and detects missing offsets, which excludes the `skipped` ones.
         """
         async with aclosing(self.responses(queue, partition, offsets)) as responses:
             async for response in responses:
@@ -136,10 +151,16 @@ class PartitionClient(AsyncClient):
         try:
             while found := wanted((await ahead).batches):
                 end = found[-1].base_offset + read_header(found[-1].data).count
+                if skipped := await self.skipped(queue, partition):
+                    end = skipped.first_from(end)
+                    found = [
+                        one for one in found if not skipped.has_batch(one.base_offset, one.data)
+                    ]
                 if end < offsets.stop:
                     ahead = asyncio.create_task(self._fetch(queue, partition, end))
                     await asyncio.sleep(0)  # Sends the request before the caller decodes.
-                yield found
+                if found:
+                    yield found
                 if end >= offsets.stop:
                     return
         finally:

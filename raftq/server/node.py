@@ -109,6 +109,7 @@ from raftq.server.routing.router import Router
 from raftq.server.shutdown import GracefulShutdown
 from raftq.server.standby import queues as standby_queues
 from raftq.server.standby.partitions import StandbyPartitions
+from raftq.server.standby.skipped import SkippedOffsets
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import NodeStats
 from raftq.server.subscriptions.coordinator import SubscriptionCoordinator
@@ -283,6 +284,7 @@ class Node:
         add(BackupCuts(context, calls))
         add(BackupCatalog(context, self.access.master_keys))
         add(StandbyPartitions(context, imports))
+        self._skipped_offsets = add(SkippedOffsets(context))
 
     def _build_registry(self, context: NodeContext, dial: Dial | None) -> None:
         links = ShardLinks(context, self.calls, self.access.master_keys, dial)
@@ -420,6 +422,7 @@ class Node:
             elif isinstance(effect, DeadLettered):
                 self.dead_letter_forwarder.wake(group, effect[:3])
             elif isinstance(effect, Opened):
+                self._skipped_offsets.record(group, effect.queue)
                 self.dead_letter_forwarder.scan([effect.queue])
             elif isinstance(effect, Fenced):
                 self.dead_letter_forwarder.fenced(group, effect.queue, effect.partition)

@@ -22,7 +22,8 @@ Rules:
    null. It has no rows in `messages`.
 7. `error` is null unless `onError=row`, where it says why the rest of a row is missing.
 8. A move copies batches. `batches` and `messages` have only the `chosen` copy (see `logs.copies`),
-   unless `copies=all`. The column `batches` of an entry has all copies.
+   unless `copies=all`. The column `batches` of an entry has all copies. A batch at offsets that a
+   promotion has skipped is not chosen.
 9. A batch in a kept file has no row in `entries`, and its `term`, `chain` and `chain_ok` are null.
 """
 

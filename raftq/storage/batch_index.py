@@ -365,6 +365,24 @@ class BatchIndex:
                 break
         return found
 
+    def gaps(
+        self, queue: QueueId, partition: Partition, start: int, stop: int
+    ) -> Iterator[tuple[int, int]]:
+        """The ranges in [start, stop) that have no batch."""
+        runs = self._current(queue, partition)
+        for run in runs[bisect_right(runs, start, key=_Run.end) :]:
+            if run.start() >= stop:
+                break
+            span = run.end() - run.start()
+            is_dense = sum(run.counts) == span
+            batches = [(run.start(), span)] if is_dense else zip(run.bases, run.counts, strict=True)
+            for base, count in batches:
+                if start < min(base, stop):
+                    yield start, min(base, stop)
+                start = max(start, base + count)
+        if start < stop:
+            yield start, stop
+
     def first_from(
         self, queue: QueueId, partition: Partition, offset: Offset
     ) -> BatchLocation | None:

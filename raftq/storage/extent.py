@@ -112,6 +112,18 @@ class Extent:
         found = self._contents.batches.begin_of_newest(queue, partition, newest_bytes)
         return found or self._below.begin_of_newest(queue, partition, newest_bytes)
 
+    def gaps(
+        self, queue: QueueId, partition: Partition, start: int, stop: int
+    ) -> list[tuple[int, int]]:
+        """The ranges in [start, stop) of which neither the log nor a kept file has a written batch."""
+        key = self._below.key(queue, partition)
+        return [
+            gap
+            for in_log in self._contents.batches.gaps(queue, partition, start, stop)
+            for gaps in self._below.gaps_within(key, *in_log)
+            for gap in gaps
+        ]
+
     def _index_at(self, location: Location) -> Index:
         index = self._contents.entries.index_at(location.segment, location.position)
         assert index is not None, "a batch is part of an entry"

@@ -6,9 +6,12 @@ _MARKER_PREFIXES: Final = (
     "raftq-mirror-",
     "raftq-origin-",
     "raftq-pending-",
+    "raftq-skipped-",
     "raftq-slot-",
     "raftq-unfolded-",
 )
+RESERVED_PREFIXES: Final = ("raftq-pending-", "raftq-skipped-")
+"""Of the markers that only nodes write. Clients neither see nor change them."""
 
 
 def is_marker(*, queue: str, cursor: str) -> bool:

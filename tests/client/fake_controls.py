@@ -190,6 +190,9 @@ class Controls:
             rows.append([partition, offset, not offset or found != held])
         return {"offsets": rows}
 
+    def do_skipped_offsets(self, _wanted):
+        return {"ranges": []}
+
     def do_cursors(self, wanted):
         queue, found = self.cluster.queue(wanted["name"]), {}
         for partition, group in enumerate(queue.groups):

@@ -1,5 +1,6 @@
 """The persistence module, under the test cases that `eventsourcing` ships and some of our own."""
 
+import asyncio
 import random
 import subprocess
 import sys
@@ -7,6 +8,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from itertools import product
+from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from eventsourcing.application import Application
@@ -22,8 +25,13 @@ from eventsourcing.system import ProcessApplication, SingleThreadedRunner, Syste
 from eventsourcing.tests import application, persistence
 from eventsourcing.utils import Environment, get_topic
 
+from raftq import AsyncClient
 from raftq.contrib import eventsourcing as module
 from raftq.embedded import Node
+
+sys.path.append(str(Path(__file__).parents[1] / "server"))
+from promotion_world import sync_without_commit
+from standby_world import sync
 
 pytestmark = pytest.mark.xdist_group("eventsourcing")
 
@@ -219,3 +227,37 @@ def test_a_program_that_never_closes_its_application_exits():
         [sys.executable, "-c", program], capture_output=True, timeout=60, check=True
     )
     assert not done.stderr
+
+
+def test_a_promoted_application_has_one_history(factory, node, tmp_path):
+    def events(*versions):
+        return [StoredEvent(aggregate, version, "topic", b"state") for version in versions]
+
+    def copy(mirror):
+        async def run():
+            async with AsyncClient(primary.url) as east, AsyncClient(node.url) as west:
+                await mirror(east, west)
+
+        asyncio.run(run())
+
+    aggregate = uuid4()
+    with Node(data=tmp_path) as primary:
+        lost = module.Factory(Environment("TestCase", {"RAFTQ_URL": primary.url}))
+        lost.application_recorder().insert_events(events(1, 2))
+        copy(sync)
+        lost.application_recorder().insert_events(events(3, 4))
+        copy(sync_without_commit)
+        lost.close()
+    factory.client.cluster.promote("*")
+    recorder = factory.application_recorder()
+    assert recorder.max_notification_id() == 2
+    assert recorder.insert_events(events(3, 4, 5)) == [5, 6, 7]
+    assert [each.originator_version for each in recorder.select_events(aggregate)] == [
+        1,
+        2,
+        3,
+        4,
+        5,
+    ]
+    for stop, ids in (None, [1, 2, 5, 6, 7]), (3, [1, 2]), (5, [1, 2, 5]):
+        assert [each.id for each in recorder.select_notifications(1, 10, stop)] == ids

@@ -115,6 +115,7 @@ async def use_queues(client):
     await client.create_queue("indexed", retain="log", index_keys=True)
     await client.send("indexed", b"", key=b"k")
     await client.read_key("indexed", b"k", limit=1)
+    await call(ops.SKIPPED_OFFSETS(name="indexed", partition=0))
     await client.trim("indexed", before=1)
     await client.delete_queue("indexed", force=True)
     for name in ("q", "keyed"):

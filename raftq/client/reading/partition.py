@@ -2,8 +2,8 @@
 
 Rules:
 
-1. The position moves only past a message that is taken, a skipped duplicate, or a gap as it is raised.
-   A failed or cancelled call changes nothing.
+1. The position moves only past a message that is taken, a skipped duplicate, offsets that a promotion has
+   skipped, or a gap as it is raised. A failed or cancelled call changes nothing.
 2. One batch or run of singles is unpacked at a time, because compressed ones may expand greatly.
 3. Another thread may take messages from `ready` at any time.
 """
@@ -20,6 +20,7 @@ from raftq.client.message import AnyMessage, Settler, SinglesSource, Source, Tar
 from raftq.client.reading.ahead import ReadAhead
 from raftq.client.reading.duplicates import Duplicates
 from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.skipped import Skipped
 from raftq.errors import OffsetOutOfRange, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, SessionId
 from raftq.wire.reading import LATEST, BatchFields, fields_of
@@ -66,6 +67,8 @@ class PartitionReader(Generic[AnyMessage]):
         self._name = f"{info.name!r}/{number}"
         self._target = Target(info.name, info.id, "", info.groups[number], SessionId(0))
         self._duplicates = Duplicates(reads, number, are_skipped=unpacking.skips_duplicates)
+        self._skipped: Skipped | None = None
+        """None until there is something to read."""
         self._open: Open | None = None
         self._next = beginning.offset or 0
         """The offset after those in `ready`."""
@@ -106,6 +109,10 @@ class PartitionReader(Generic[AnyMessage]):
         first: int = max(
             reply.first_offset, _base_offset(batches[0]) if batches else reply.end_offset
         )
+        if self._skipped is None and start < reply.end_offset:
+            self._skipped = await reads.skipped(self.number)
+        if self._skipped:
+            batches = [each for each in batches if not _is_skipped(each, self._skipped)]
         if (stop := _end_of_ids(batches)) > self._duplicates.known_until:
             first = max(first, await self._duplicates.learn(start, stop))
             first = self._duplicates.first_recorded(first)
@@ -134,6 +141,8 @@ class PartitionReader(Generic[AnyMessage]):
             )
         stored = self._stored
         while not self.ready:
+            if self._skipped:
+                self._next = self._skipped.first_from(self._next)
             if self._next >= self.end:
                 return False
             first = max(self._retained_from, _base_offset(stored[0]) if stored else 0)
@@ -217,6 +226,11 @@ class PartitionReader(Generic[AnyMessage]):
 
 def _base_offset(stored: BatchFields) -> Offset:
     return stored[1]
+
+
+def _is_skipped(stored: BatchFields, skipped: Skipped) -> bool:
+    _, base_offset, _, data = stored
+    return skipped.has_batch(base_offset, data)
 
 
 def _end_of_ids(batches: Sequence[BatchFields]) -> int:

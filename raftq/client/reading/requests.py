@@ -8,11 +8,12 @@ from typing import Any, Final, TypeVar
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.options import OFFSET_MAX
+from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
-from raftq.errors import Busy, InvalidArgument, QueueNotFound
+from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound
 from raftq.ids import Offset, Partition
 from raftq.wire import operations as ops
 from raftq.wire import reading
@@ -94,6 +95,20 @@ class QueueReads:
         return await self._once_open(
             partial(self._router.call, request, self._seconds, group=group)
         )
+
+    async def skipped(self, partition: Partition) -> Skipped:
+        """The offsets that promotions have skipped. An older node reports none."""
+        request = ops.SKIPPED_OFFSETS(name=self.info.name, id=self.info.id, partition=partition)
+        group = self._router.latest(self.info).groups[partition]
+        try:
+            reply = await self._once_open(
+                partial(self._router.call, request, self._seconds, group=group)
+            )
+        except ProtocolError as error:
+            if not older_nodes.lacks_operation(error):
+                raise
+            return NOTHING_SKIPPED
+        return Skipped([(start, stop) for start, stop in reply["ranges"]])
 
     async def key_page(self, partition: Partition, request: ops.Call[ops.KeyPage]) -> ops.KeyPage:
         group = self._router.latest(self.info).groups[partition]

@@ -27,8 +27,11 @@ from eventsourcing.persistence import (
 from raftq.client.blocking import Client
 from raftq.client.blocking.transaction import BlockingTransaction
 from raftq.client.message import BaseMessage
+from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.skipped import Skipped
 from raftq.contrib.eventsourcing import events
 from raftq.errors import Conflict, MessageTooLarge, OffsetOutOfRange, RaftqError
+from raftq.ids import Partition
 
 _GROWTH = 8
 """How many times further each step of a backward search reaches."""
@@ -51,6 +54,27 @@ def _commit(client: Client, stage: Callable[[BlockingTransaction], None]) -> lis
             with client.transaction() as tx:
                 stage(tx)
             return [receipt.offset for receipt in tx.receipts]
+
+
+def _below(messages: Iterator[BaseMessage], stop: int | None, first: int) -> Iterator[BaseMessage]:
+    """The messages from `first` up to the offset `stop`. Counting them would not do, since a promotion skips offsets."""
+    if stop is not None and stop <= first:
+        return
+    for message in messages:
+        if stop is None or message.offset < stop:
+            yield message
+        if stop is not None and message.offset + 1 >= stop:
+            return
+
+
+def _skipped_offsets(client: Client, log: str) -> Skipped:
+    router = client._inner._router  # noqa: SLF001 - the client has no public call for them.
+
+    async def ask() -> Skipped:
+        info = await router.recent_queue(log, client.timeout)
+        return await QueueReads(router, info, client.timeout).skipped(Partition(0))
+
+    return client._bridge.run(ask())  # noqa: SLF001
 
 
 class RaftqAggregateRecorder(AggregateRecorder):
@@ -146,8 +170,7 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
     ) -> Sequence[Notification]:
         first = max((start or 0) - inclusive_of_start, 0)
         with library_errors(), self.client.reader(self.log, start=first, follow=False) as reader:
-            messages = islice(reader, None if stop is None else max(stop - first, 0))
-            found = map(events.notification_of, messages)
+            found = map(events.notification_of, _below(reader, stop, first))
             try:
                 return [*islice((n for n in found if not topics or n.topic in topics), limit)]
             except OffsetOutOfRange:
@@ -157,7 +180,8 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
 
     def max_notification_id(self) -> int | None:
         with library_errors():
-            return self.client.describe_queue(self.log).partitions[0].next_offset or None
+            end = self.client.describe_queue(self.log).partitions[0].next_offset
+            return _skipped_offsets(self.client, self.log).end_before(end) or None
 
     def subscribe(
         self, gt: int | None = None, topics: Sequence[str] = ()

@@ -108,7 +108,9 @@ class RepublishingCopy:
 
     async def _skip_to(self, offset: int) -> None:
         await self._writer.flush()
-        await self.on_gap(range(self.position, offset))
+        skipped = await self._source.skipped(self._from, self.partition)
+        for gap in skipped.around(range(self.position, offset)):
+            await self.on_gap(gap)
         await self.open(offset)
 
     def _has_delays(self, stored: StoredBatch) -> bool:

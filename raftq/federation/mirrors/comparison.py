@@ -154,7 +154,11 @@ class Comparison:
                         found["unverified" if is_assumed and finding == "matched" else finding] += 1
         if copies:
             end = (await source.bounds(queue))[partition].stop
-            found.update("unverified" if offset < end else "foreign" for offset in copies)
+            skipped = await source.skipped(queue, partition)
+            found.update(
+                "unverified" if offset < end and offset not in skipped else "foreign"
+                for offset in copies
+            )
         return found
 
     def _finding(

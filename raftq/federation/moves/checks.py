@@ -186,7 +186,7 @@ class _PartitionCheck:
                 for stored in response:
                     batch, base = Batch(bytes(stored.data)), stored.base_offset
                     if self._is_log and position is not None and position < base:
-                        await self._check_gap(position)
+                        await self._check_gap(range(position, base))
                     position = base + batch.count
                     while at < len(ranges) and ranges[at].start < position:
                         low, high = max(ranges[at].start, base), min(ranges[at].stop, position)
@@ -196,7 +196,10 @@ class _PartitionCheck:
                             break
                         at += 1
 
-    async def _check_gap(self, offset: int) -> None:
+    async def _check_gap(self, gap: range) -> None:
+        offset = (await self._source.skipped(self._queue, self._partition)).first_from(gap.start)
+        if offset >= gap.stop:
+            return
         if (await self._source.bounds(self._queue))[self._partition].start <= offset:
             raise _LossError(
                 "its history has gaps from before it became a log; set retain=until_settled to "

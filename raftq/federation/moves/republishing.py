@@ -206,7 +206,8 @@ class RepublishingMove:
                 for partition, offset in (
                     () if cursor.startswith(ORIGIN_PREFIX) else offsets.items()
                 ):
-                    behind = max(copies[partition].position - offset, 0)
+                    unread = range(offset, copies[partition].position)
+                    behind = len(unread) - (await source.skipped(old, partition)).count_in(unread)
                     copied = max(ends[partition].stop - behind, 0)
                     await target.call(
                         ops.COMMIT_CURSOR(

@@ -28,6 +28,7 @@ from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
 from raftq.machine import Applied, Bound, Kept, Meta, Moved, Passing, PastBound
 from raftq.queue.administration import folding
+from raftq.queue.administration.skipped import skipped, unexplained
 from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.commands.retention import Expire, OutcomeCount, ReleasedRange, ReleaseHistory
@@ -37,9 +38,8 @@ from raftq.queue.replies import HistoryReleased, HoldSet, LogsExpired, no_partit
 from raftq.queue.state import sweeps
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.standby import FAILOVER
 from raftq.queue.state.transit import FENCED, GONE, Transit
-from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.ranges import RangeSet, union
 
 CHAIN_BYTES: Final = 16
 MAX_HOLDS: Final = 256
@@ -129,10 +129,11 @@ def first_needed(state: State, key: tuple[int, int], start: int, stop: int) -> O
 
 
 def _first_stored(partition: Partition, start: int, lost_in_transit: RangeSet | None) -> int:
-    """Skips what is lost, and what a promotion discarded, because a log may never have had all of that."""
-    promoted = [each.discarded_ranges.get(FAILOVER) for each in partition.subscriptions.values()]
-    absent = [each for each in (partition.lost, lost_in_transit, *promoted) if each]
+    """Passes what is lost, and what a promotion may have skipped, because a log may never have had that."""
     first = partition.first_needed(start)
+    absent = [each for each in (partition.lost, lost_in_transit, skipped(partition)) if each]
+    if partition.arrival and partition.void.overlaps(first, first + 1):
+        absent.append(union(itertools.islice(unexplained(partition, first), 1)))
     while (after := max([each.first_missing(first) for each in absent], default=first)) > first:
         first = partition.first_needed(after)
     return first

@@ -18,6 +18,7 @@ from raftq.queue.snapshots import encoding
 from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state.transit import Export
+from raftq.queue.structures.ranges import union
 
 _MAGIC: Final = b"rqps"
 _VERSION: Final = 1
@@ -40,6 +41,24 @@ def encode(export: Export) -> Iterator[bytes]:
         whole.update(piece)
         yield piece
     yield whole.digest()
+
+
+def with_losses(stream: Iterator[bytes], lost: Iterable[tuple[int, int]]) -> Iterator[bytes]:
+    """The same state, in which these discarded messages also count as lost. A step may be a pause."""
+    parts = []
+    for part in stream:
+        parts.append(part)
+        yield b""
+    decoding = decode(parts)
+    try:
+        while True:
+            next(decoding)
+            yield b""
+    except StopIteration as end:
+        export: Export = end.value
+    partition = export.partition
+    partition.is_folded, partition.lost = True, union((*partition.lost, *lost))
+    yield from encode(export)
 
 
 def decode(parts: Iterable[bytes]) -> Generator[None, None, Export]:

@@ -22,8 +22,8 @@ from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import check_available, check_count
 from raftq.server.subscriptions.copies import activate_expiry
-from raftq.server.subscriptions.pending import MARKER_PREFIX
 from raftq.wire import operations as ops
+from raftq.wire.cursors import RESERVED_PREFIXES
 
 DEAD_PAGE_BYTES = 512 * 1024
 """The total size of the batches in one page of dead letters. The first batch may exceed it."""
@@ -127,7 +127,7 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
             (number, cursor, offset)
             for number in fields["partitions"]
             for cursor, offset in call.machine.cursors(fields["queue"], Partition(number)).items()
-            if not cursor.startswith(MARKER_PREFIX)
+            if not cursor.startswith(RESERVED_PREFIXES)
         ]
     }
 

@@ -15,8 +15,8 @@ from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.fan_out import by_group, each_partition
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.subscriptions.coordinator import change_subscription
-from raftq.server.subscriptions.pending import MARKER_PREFIX
 from raftq.wire import operations as ops
+from raftq.wire.cursors import RESERVED_PREFIXES
 
 
 def known_queue(call: ServerCall, fields: ops.KnownQueue) -> Queue:
@@ -112,8 +112,9 @@ async def _drop_cursor(call: ServerCall, fields: ops.DropCursor) -> ops.Empty:
 
 
 def _set_cursor(queue: Queue, cursor: str, offset: int | None, partition: Partition) -> bytes:
-    if cursor.startswith(MARKER_PREFIX):
-        raise InvalidArgument(f"cursor names that begin with {MARKER_PREFIX!r} are reserved")
+    for prefix in RESERVED_PREFIXES:
+        if cursor.startswith(prefix):
+            raise InvalidArgument(f"cursor names that begin with {prefix!r} are reserved")
     return encode_set_cursor(
         SESSIONLESS, queue=queue.queue, partition=partition, cursor=cursor, offset=offset
     )

@@ -10,6 +10,7 @@ from raftq.host import Group
 from raftq.ids import GroupId, Micros, Offset, Partition, QueueId
 from raftq.limits import KIB
 from raftq.partition_copy import FRAGMENT_BYTES
+from raftq.queue.administration.skipped import skipped
 from raftq.queue.commands import move
 from raftq.queue.moving import pieces, state_stream
 from raftq.queue.moving.guests import origin_of
@@ -65,8 +66,8 @@ class StateReader:
 class _StateStream(StateReader):
     """One encoding of a fenced partition."""
 
-    def __init__(self, number: int, export: Export) -> None:
-        super().__init__(state_stream.encode(export))
+    def __init__(self, group: Group, number: int, export: Export) -> None:
+        super().__init__(excusing_gaps(group, export.partition, state_stream.encode(export)))
         self.number, self.export = number, export
 
 
@@ -126,7 +127,7 @@ class PartitionExport:
             or (stream.number, stream.position) != wanted
         ):
             number = call.context.environment.entropy.bits(63) + 1
-            stream = self._streams[key] = _StateStream(number, export)
+            stream = self._streams[key] = _StateStream(call.group, number, export)
         position, (data, done) = stream.position, stream.read()
         return {
             "stream": stream.number,
@@ -189,3 +190,21 @@ def read_piece(
             break
         limit = max(limit, limit * _PIECE_BATCHES // len(read) // 2)
     return found, start if found else end
+
+
+def excusing_gaps(
+    group: Group, partition: PartitionState, state: Iterator[bytes]
+) -> Iterator[bytes]:
+    """A partition's encoded state, in which the skipped offsets that this replica lacks count as lost.
+
+    A standby never gets the messages that its primary has expired. Imports and backups refuse a
+    copy of a log with such a gap, unless the state says that the messages are lost.
+    """
+    absent = [
+        gap
+        for start, stop in skipped(partition)
+        if not partition.may_lack(start, stop)
+        for gap in group.log.extent.gaps(partition.queue, partition.number, start, stop)
+        if not partition.may_lack(*gap)
+    ]
+    return state_stream.with_losses(state, absent) if absent else state

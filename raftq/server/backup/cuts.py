@@ -15,7 +15,12 @@ from raftq.queue.replies import no_partition
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.revisions import Revisions
 from raftq.server.admin.damage_check import DamageCheck
-from raftq.server.admin.partition_export import StateReader, find_partition, read_piece
+from raftq.server.admin.partition_export import (
+    StateReader,
+    excusing_gaps,
+    find_partition,
+    read_piece,
+)
 from raftq.server.compat.old_standbys import postpone_folding
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.dead_letters.forwarder import producer_of
@@ -46,11 +51,13 @@ _PASSING: Final = frozenset(
 class _Captured:
     """One partition at the cut."""
 
-    def __init__(self, captures: Captures, partition: PartitionState, now: int) -> None:
+    def __init__(
+        self, group: Group, captures: Captures, partition: PartitionState, now: int
+    ) -> None:
         captures.add(partition, now)
         self.partition = partition
         self.released, self.end = partition.released, partition.next_offset
-        self._reader = StateReader(captures.stream(partition))
+        self._reader = StateReader(excusing_gaps(group, partition, captures.stream(partition)))
         self._last: tuple[bytes, bool] = (b"", False)
 
     def read(self, position: int) -> tuple[bytes, bool]:
@@ -190,7 +197,7 @@ class BackupCuts:
         revisions = [self._revision(group, each) if is_followed else 0 for each in found]
         for at, (key, partition) in enumerate(zip(keys, found, strict=True)):
             if revisions[at] != known.get(at):
-                cut.captured[key] = _Captured(cut.states, partition, now)
+                cut.captured[key] = _Captured(group, cut.states, partition, now)
         producers = [found[at].producers.get(number) for at, number in fields["producers"]]
         return {
             "bounds": [(each.released, each.next_offset) for each in found],

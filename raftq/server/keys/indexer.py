@@ -16,6 +16,7 @@ from raftq.host.identity import group_directory
 from raftq.ids import Micros, Offset, QueueId
 from raftq.limits import KIB
 from raftq.observability.logs import logger
+from raftq.queue.administration.skipped import skipped
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
 from raftq.server.context import NodeContext, machine_of
@@ -98,7 +99,7 @@ class ReplicaIndexes:
         """Whether a stored run was made from this log, which may have lost its end since."""
         if batches := self.batches(partition, run.stop - 1, run.stop):
             return read_header(batches[0].data).checksum == run.checksum
-        return partition.may_lack(run.stop - 1, run.stop)
+        return _may_lack(partition, run.stop - 1, run.stop)
 
     def step(self, key: Key, reserve_bytes: int) -> bool:
         """Returns whether work may be left."""
@@ -126,8 +127,12 @@ class ReplicaIndexes:
             index.cancel_merge()
 
 
+def _may_lack(partition: Partition, start: int, stop: int) -> bool:
+    return all(partition.may_lack(*each) for each in skipped(partition).missing(start, stop))
+
+
 def _skip(index: KeyIndex, partition: Partition, stop: int) -> None:
-    if not partition.may_lack(index.end, stop):
+    if not _may_lack(partition, index.end, stop):
         raise Corrupted(f"offsets {index.end} to {stop - 1} are missing from this replica")
     index.end = stop
 

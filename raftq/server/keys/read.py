@@ -10,6 +10,7 @@ from typing import Final
 from raftq.batch import DEDUP, Batch, read_header
 from raftq.errors import Busy, Corrupted, InvalidArgument, RaftqError, ReplicaDamaged
 from raftq.limits import KIB, MIB, SECOND
+from raftq.queue.administration.skipped import skipped
 from raftq.queue.administration.unsettled import is_duplicate
 from raftq.queue.state.partition import Partition
 from raftq.server.admin.offsets import known_queue
@@ -102,6 +103,8 @@ def _fill(
     """Add the retained messages among `offsets`, until the page is full. Raises: Corrupted, OSError."""
     if partition.lost or partition.keep_from > partition.earliest:
         offsets = [each for each in offsets if not partition.may_lack(each, each + 1)]
+    if beyond_cut := skipped(partition):
+        offsets = [each for each in offsets if not beyond_cut.overlaps(each, each + 1)]
     at = read = size = 0
     while at < len(offsets):
         if not (found := indexes.batches(partition, offsets[at], offsets[at] + 1)):

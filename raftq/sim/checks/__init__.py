@@ -6,6 +6,7 @@ ledger.py           messages and availability, as clients see them
 majority.py         the time that calls may take during faults
 prefetch.py         the messages in flight to one consumer
 register.py         linearizability of queue creation and deletion
+copies.py           a restored, promoted or recovered queue, against a committed prefix of its original
 queue_model.py      the reference model of the queue state machine, which uses
                     partition_model.py, key_order.py, lateness.py and delivery_limits.py
 allowances.py       a partition's share of the delivery limits, and windows of log time

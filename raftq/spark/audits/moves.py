@@ -25,6 +25,7 @@ from raftq.past.catalog import Catalog
 from raftq.past.moves import Transitions
 from raftq.past.replay import AppliedCommand
 from raftq.queue.administration.queries import DELAYED, Standing, standings
+from raftq.queue.administration.skipped import skipped
 from raftq.queue.commands import layout
 from raftq.queue.commands.move import (
     ABORT,
@@ -40,6 +41,7 @@ from raftq.queue.commands.move import (
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.totals import totals_digest
 from raftq.queue.state.partition import Partition
+from raftq.queue.structures.ranges import union
 from raftq.spark.audits import owners
 from raftq.spark.audits.copied_batches import compare_copies
 from raftq.spark.audits.tally import Tally
@@ -215,7 +217,9 @@ def _arrived(machine: QueueMachine) -> Iterator[Partition]:
 
 
 def _needs(partition: Partition) -> Needs:
-    known = partition.lost.missing(partition.needed_from, partition.next_offset)
+    known = union((*partition.lost, *skipped(partition))).missing(
+        partition.needed_from, partition.next_offset
+    )
     offsets = [part for each in known for part in partition.gone(*each).missing(*each)]
     key = Key(partition.last_move, partition.queue, partition.number)
     return Needs(key, partition.arrival, offsets)

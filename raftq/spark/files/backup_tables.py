@@ -1,6 +1,6 @@
 """The tables `messages` and `batches` of a backup, with the columns that they have for logs."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, cast
@@ -10,8 +10,10 @@ import pyarrow as pa
 from raftq import batch
 from raftq.backup.manifest import Piece
 from raftq.backup.repository import Repository
+from raftq.client.reading.skipped import Skipped
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Offset, Partition, QueueId
+from raftq.queue.administration.skipped import skipped
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.backups.shares import BackupPartition, BackupShare
@@ -39,6 +41,9 @@ class BackupScan:
     schema: pa.Schema
     fails: bool
     rows_at_once: int
+    all_copies: bool
+    states: Mapping[BackupPartition, Sequence[str]]
+    """The parts of each partition's saved state."""
 
     def read(self, portion: Sequence[BackupShare]) -> Iterator[pa.RecordBatch]:
         """Raises: Corrupted, if `fails` is set; OSError."""
@@ -48,9 +53,30 @@ class BackupScan:
         schema = pa.schema(stored or [("queue", pa.int64())])
         columns = message_columns if self.table == MESSAGES else batch_columns
         for place, pieces in portion:
-            rows = (row for piece in pieces for row in self._rows(repository, place, piece))
+            rows = self._chosen_rows(repository, place, pieces)
             for found in columns(rows, schema, self.rows_at_once):
                 yield self._widened(found, {"group": place.group, "marked": True})
+
+    def _chosen_rows(
+        self, repository: Repository, place: BackupPartition, pieces: Sequence[Piece]
+    ) -> Iterator[BatchRow]:
+        """A batch at offsets that a promotion has skipped is not chosen."""
+        beyond_cut = self._skipped(repository, place)
+        for piece in pieces:
+            for row in self._rows(repository, place, piece):
+                if row.error or row.stamp.base_offset + row.stamp.count - 1 not in beyond_cut:
+                    yield row
+                elif self.all_copies:
+                    yield row._replace(chosen=False)
+
+    def _skipped(self, repository: Repository, place: BackupPartition) -> Skipped:
+        """Unless the read fails on damage, a damaged state leaves all batches chosen."""
+        try:
+            return Skipped(list(skipped(shares.read_state(repository, place, self.states[place]))))
+        except Corrupted as error:
+            if self.fails:
+                raise shares.damaged(str(self.location.name), place, error) from error
+            return Skipped()
 
     def _rows(
         self, repository: Repository, place: BackupPartition, piece: Piece
@@ -95,14 +121,24 @@ def plan_tasks(
     if options.nodes is not None:
         raise InvalidArgument("option node does not apply to a backup")
     manifest = location.manifest()
+    partitions = list(shares.partitions_of(shares.select_queues(manifest, options.queues)))
     selected = [
         share
-        for place, saved in shares.partitions_of(shares.select_queues(manifest, options.queues))
+        for place, saved in partitions
         if saved.pieces
         and (options.partitions is None or place.partition in options.partitions)
         and (options.groups is None or place.group in options.groups)
         for share in shares.split(place, saved)
     ]
     location = location._replace(name=manifest.name)
-    scan = BackupScan(location, options.table, schema, options.fails, options.rows_at_once)
+    states = {place: saved.state for place, saved in partitions}
+    scan = BackupScan(
+        location,
+        options.table,
+        schema,
+        options.fails,
+        options.rows_at_once,
+        options.all_copies,
+        states,
+    )
     return [partial(scan.read, selected[part]) for part in shares.pack(s.weight for s in selected)]

@@ -13,6 +13,8 @@ import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 from pyspark.sql.types import StructType
 
+from raftq.batch import Stamp
+from raftq.client.reading.skipped import NOTHING_SKIPPED
 from raftq.errors import ClusterMismatch, ConnectionFailed, Corrupted, InvalidArgument
 from raftq.ids import METADATA_GROUP
 from raftq.past.catalog import Catalog
@@ -28,6 +30,7 @@ from raftq.spark.logs import plan
 from raftq.spark.logs.copies import Choice, choose, find_copies
 from raftq.spark.logs.events import EventScan
 from raftq.spark.logs.rows import BatchRow, EntryRow, batch_rows, entry_rows, with_runs
+from raftq.spark.logs.skipped import SkippedInLogs, find_skipped
 from raftq.spark.options import Options
 from raftq.spark.tables import (
     BATCHES,
@@ -58,6 +61,7 @@ class TableScan:
     names: Mapping[int, str] = field(default_factory=dict)
     choice: Choice = field(default_factory=partial(choose, ()))
     all_copies: bool = False
+    skipped: SkippedInLogs = field(default_factory=dict)
 
     def read(self, portion: plan.LogPortion) -> Iterator[pa.RecordBatch]:
         """Raises: Corrupted, if `fails` is set."""
@@ -90,14 +94,17 @@ class TableScan:
             if self.fails and batch.error:
                 raise Corrupted(f"{_position(row)}: {batch.error}")
         found = [
-            each
-            if self.choice.includes(row.chunk.group, each.stamp)
-            else each._replace(chosen=False)
+            each if self._is_chosen(row.chunk.group, each.stamp) else each._replace(chosen=False)
             for each in found
         ]
         if "queue_name" in columns:
             found = [each._replace(queue_name=self.names.get(each.stamp.queue)) for each in found]
         return found if columns.isdisjoint(_RUNS) else with_runs(found)
+
+    def _is_chosen(self, group: int, stamp: Stamp) -> bool:
+        skipped = self.skipped.get((stamp.queue, stamp.partition), NOTHING_SKIPPED)
+        is_skipped = stamp.base_offset + stamp.count - 1 in skipped
+        return self.choice.includes(group, stamp) and not is_skipped
 
     def _checked(self, row: EntryRow) -> EntryRow:
         if self.fails and (row.error or row.chain_ok is False):
@@ -154,6 +161,7 @@ class RaftqReader(DataSourceReader):
             )
             groups = plan.by_group(one for one in planned if one.group != METADATA_GROUP)
             return [InputPartition(partial(events.read, members)) for members in groups.values()]
+        choice = choose(find_copies(planned, catalog) if has_batches else ())
         scan = TableScan(
             options.table,
             schema,
@@ -162,8 +170,9 @@ class RaftqReader(DataSourceReader):
             queues,
             options.partitions,
             catalog.names,
-            choose(find_copies(planned, catalog) if has_batches else ()),
+            choice,
             options.all_copies,
+            find_skipped(planned, choice),
         )
         shares = plan.portions(planned, once=options.once, with_kept=options.table != ENTRIES)
         return [InputPartition(partial(scan.read, share)) for share in shares]

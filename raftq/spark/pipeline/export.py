@@ -15,6 +15,7 @@ from raftq.env.offload import offload
 from raftq.env.stores import is_s3, open_s3
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
 from raftq.parsing import is_empty
+from raftq.queue.structures.ranges import union
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.recordings import archive, s3_files
 from raftq.spark.pipeline.recordings.archive import Location
@@ -209,6 +210,9 @@ def _prepare(
         known.has_one_window = queue.has_one_window
         for partition, record in queue.repeats.items():
             known.repeats[partition] = record.merged(known.repeats.get(partition, record))
+        for partition, skipped in queue.skipped.items():
+            earlier = known.skipped.get(partition, ())
+            known.skipped[partition] = list(union((*earlier, *skipped.ranges)))
     archive.write_manifest(root, manifest)
     return manifest
 

@@ -266,8 +266,10 @@ class _Source:
         async def check(offsets: range) -> None:
             if task.from_earliest and await old_gaps.precedes(offsets):
                 return
-            if position is not None and (gap := range(position, offsets.start)):
-                self._data_loss(blocks.missing(task.queue.name, task.partition, gap, _ADVICE))
+            if position is not None and position < offsets.start:
+                skipped = await client.skipped(task.queue, task.partition)
+                for gap in skipped.around(range(position, offsets.start)):
+                    self._data_loss(blocks.missing(task.queue.name, task.partition, gap, _ADVICE))
 
         old_gaps = blocks.OldGaps(client, task.queue, task.partition, end := task.offsets.stop)
         position = None if task.from_earliest else task.offsets.start

@@ -7,13 +7,15 @@ from typing import Final, Literal, NamedTuple
 
 from pyspark.sql import SparkSession
 
+from raftq.client.reading.skipped import Skipped
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.mirrors.comparison import Comparison, dropped_copies
 from raftq.federation.mirrors.first_pass import COMPLETE_FROM
 from raftq.federation.mirrors.mirror import producer_name
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline.client import producer_id
+from raftq.spark.pipeline.client import PipelineClient, producer_id
 from raftq.spark.pipeline.connection import Connection
+from raftq.tasks import together
 
 _TASK_MESSAGES: Final = 1_000_000
 
@@ -96,18 +98,30 @@ def audit_mirror(
         holes[partition] += len(offsets) - counts.total()
         runs.setdefault(partition, []).extend(some)
     starts = target.call(lambda client: client.cursors(copy.name)).get(COMPLETE_FROM, {})
+    skipped = source.call(partial(_skipped_offsets, original))
     for partition, offsets in held.items():
+        closed_up = partial(_closed_up, skipped[partition])
         released = copied.get(partition, range(0)).start
         found += check_coverage(
-            offsets,
-            runs.get(partition, []),
+            closed_up(offsets),
+            list(map(closed_up, runs.get(partition, []))),
             released,
             holes[partition],
-            complete_from=starts.get(partition, 0),
+            complete_from=closed_up(range(starts.get(partition, 0))).stop,
         )
     dropped = target.call(lambda client: dropped_copies(client, copy))
     found["undeliverable"] = max(found["undeliverable"], dropped)
     return MirrorReport(**found)
+
+
+async def _skipped_offsets(queue: QueueInfo, client: PipelineClient) -> list[Skipped]:
+    return await together(client.skipped(queue, each) for each in range(len(queue.groups)))
+
+
+def _closed_up(skipped: Skipped, offsets: range) -> range:
+    """The offsets as if no promotion had skipped any, since the mirror leaves those out."""
+    start, stop = offsets.start, offsets.stop
+    return range(start - skipped.count_in(range(start)), stop - skipped.count_in(range(stop)))
 
 
 def check_coverage(

@@ -127,7 +127,10 @@ class KeptLookup:
         """A partition's unreleased ranges below the log that have no batch, in steps."""
         key = (kept.queue, kept.partition, kept.arrival)
         self._contents.batches.note_arrival(key)
-        start, stop = int(kept.released), min(end, self._log_start(*key[:2]))
+        yield from self.gaps_within(key, kept.released, min(end, self._log_start(*key[:2])))
+
+    def gaps_within(self, key: Key, start: int, stop: int) -> Iterator[list[tuple[int, int]]]:
+        """The ranges in [start, stop) that no kept file has, in steps."""
 
         def step() -> tuple[list[tuple[int, int]], int]:
             return self._files.gaps(key, start, stop)

@@ -547,6 +547,16 @@ duplicates. Take the `offsets` of each batch, and compare their keys, because ha
 null, more may follow beyond that offset. Keep `stop` at most the first page's `version` + 1."""
 
 
+class GetSkipped(KnownQueue):
+    partition: PartitionNumber
+
+
+Skipped = TypedDict("Skipped", {"ranges": list[Annotated[tuple[int, int], "start, stop"]]})
+SKIPPED_OFFSETS = Operation("skipped_offsets", GetSkipped, Skipped, "receive", "partition leader")
+"""The offsets that promotions of a standby have skipped. They are no part of the queue: leave out the batches
+that a READ returns there, and report no gap. A queue in service skips no more, so ask once for each partition."""
+
+
 class FindOffsets(KnownQueue):
     time: Timestamp
 

@@ -26,6 +26,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raftq.client.partitions import PartitionClient
+from raftq.client.reading.skipped import Skipped
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 from raftq.limits import MAX_PARTITIONS, MIB, SECOND
 from raftq.queue.config import check_queue_name
@@ -60,7 +61,7 @@ _SCHEMA: Final = pa.schema([("partition", pa.int64()), *blocks.BLOCK, ("headers"
 class ExportedQueue(msgspec.Struct):
     """`offsets` has the first exported offset and the end, by partition.
 
-    The other fields are those of `RecordedQueue`, as of the last run. `repeats` covers all runs.
+    The other fields are those of `RecordedQueue`, as of the last run. `repeats` and `skipped` cover all runs.
     """
 
     id: str
@@ -70,6 +71,7 @@ class ExportedQueue(msgspec.Struct):
     discarded: dict[int, tuple[int, int]] = {}
     repeats: dict[int, DuplicateRecord] = {}
     has_one_window: bool = False
+    skipped: dict[int, list[tuple[int, int]]] = {}
 
 
 class ExportManifest(msgspec.Struct):
@@ -211,15 +213,17 @@ def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> R
             queue.discarded,
             queue.repeats,
             queue.has_one_window,
+            {partition: Skipped(ranges) for partition, ranges in queue.skipped.items()},
         )
         shards += exported_partitions(root, name, queue)
+    recording = Recording(str(root), queues, shards)
     for shard in () if allow_gaps else shards:
         position = shard.held.start
         for start, stop, _ in [*shard.parts, (shard.held.stop, shard.held.stop, None)]:
-            if start > position:
-                raise blocks.missing(*shard.key, range(position, start), GAP_ADVICE)
+            for gap in recording.skipped_in(shard.key).around(range(position, start)):
+                raise blocks.missing(*shard.key, gap, GAP_ADVICE)
             position = max(position, stop)
-    return Recording(str(root), queues, shards)
+    return recording
 
 
 class PartWriter:

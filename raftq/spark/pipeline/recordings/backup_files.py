@@ -6,8 +6,10 @@ from typing import NamedTuple
 
 from raftq.backup.manifest import Piece
 from raftq.client.partitions import PartitionClient, StoredBatch
+from raftq.client.reading.skipped import Skipped
 from raftq.errors import Corrupted
 from raftq.ids import Micros, Partition
+from raftq.queue.administration.skipped import skipped
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.pipeline import blocks
@@ -69,15 +71,22 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
     by_name = {each.name: each for each in manifest.queues}
     queues, shards = {}, []
     for name in select(by_name, wanted, where):
-        queue, repeats = by_name[name], {}
+        queue, repeats, beyond_cut = by_name[name], {}, {}
         for place, saved in shares.partitions_of([queue]):
             try:
                 state = shares.read_state(repository, place, saved.state)
             except Corrupted as error:
                 raise shares.damaged(manifest.name, place, error) from error
             repeats[place.partition] = duplicate_records.read_partition(state)
+            if ranges := list(skipped(state)):
+                beyond_cut[place.partition] = Skipped(ranges)
             shards.append(_SavedShard(location, place, saved.pieces))
         queues[name] = RecordedQueue(
-            f"{manifest.cluster}/{queue.id}", len(queue.partitions), queue.config, {}, repeats
+            f"{manifest.cluster}/{queue.id}",
+            len(queue.partitions),
+            queue.config,
+            {},
+            repeats,
+            skipped=beyond_cut,
         )
     return Recording(where, queues, shards)

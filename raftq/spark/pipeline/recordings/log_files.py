@@ -27,6 +27,7 @@ from raftq.spark.logs.plan import (
     plan_nodes,
 )
 from raftq.spark.logs.rows import batch_rows, entry_rows
+from raftq.spark.logs.skipped import find_skipped
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import duplicate_records
 from raftq.spark.pipeline.recordings.recording import (
@@ -232,6 +233,7 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
     planned = [one for group in sorted(groups) for one in replicas(group)]
     copies, kept = find_copies(planned, catalog), list(distinct_kept(planned))
     choice = choose(copies)
+    skipped = find_skipped(planned, choice)
     for name in names:
         info = catalog.queues[catalog.queue_id(name)]
         has_one_window, repeats = info.version == 1, {}
@@ -249,6 +251,7 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
             {},
             repeats,
             has_one_window,
+            {number: each for (queue, number), each in skipped.items() if queue == info.queue},
         )
     whole = [_with_copies(shard, group, copies, chunks) for group, shard in shards.items()]
     return Recording(where, queues, [_with_kept(shard, kept) for shard in whole])

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import pyarrow as pa
 
 from raftq.client.partitions import PartitionClient
+from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.pipeline import blocks
@@ -42,6 +43,7 @@ class RecordedQueue(NamedTuple):
     `discarded` has, by partition, an offset and the most messages from there on that the queue has
     discarded, for any reason. It is known only for some sources, and so are the `repeats` of each
     partition. `has_one_window` means that the queue's `dedup_window` has never changed.
+    `skipped` has, by partition, the offsets that promotions have skipped, even if a shard has messages there.
     """
 
     id: str
@@ -50,6 +52,7 @@ class RecordedQueue(NamedTuple):
     discarded: Mapping[int, tuple[int, int]] = {}
     repeats: Mapping[int, DuplicateRecord] = {}
     has_one_window: bool = False
+    skipped: Mapping[int, Skipped] = {}
 
 
 class Shard(Protocol):
@@ -82,8 +85,18 @@ class Recording:
     @property
     def messages(self) -> int | None:
         """How many there should be, if that is known before reading."""
-        ranges = [offsets for shard in self.shards for offsets in shard.offsets.values()]
-        return None if None in ranges else sum(len(each or ()) for each in ranges)
+        messages = 0
+        for shard in self.shards:
+            for key, offsets in shard.offsets.items():
+                if offsets is None:
+                    return None
+                messages += len(offsets) - self.skipped_in(key).count_in(offsets)
+        return messages
+
+    def skipped_in(self, key: QueuePartition) -> Skipped:
+        name, partition = key
+        queue = self.queues.get(name)
+        return queue.skipped.get(partition, NOTHING_SKIPPED) if queue else NOTHING_SKIPPED
 
     def split(self, tasks: int) -> "list[Recording]":
         """At most `tasks` parts of similar weight."""
@@ -106,7 +119,7 @@ class Cursor:
     missing after that raise OffsetOutOfRange, unless the recording allows gaps. In a live cluster
     the first retained message is the first one that a read returns, since retention goes on.
     With `failures`, an error ends only its own queue. With `skips_old_gaps`, a live partition that is
-    not resumed may have `blocks.OldGaps`.
+    not resumed may have `blocks.OldGaps`. Offsets that a promotion has skipped are neither read nor missing.
     """
 
     def __init__(
@@ -127,6 +140,7 @@ class Cursor:
         """Partitions of a live cluster that lost messages after the recording was opened."""
         self._opened: dict[QueuePartition, range] = {}
         self._allow_gaps = recording.allow_gaps
+        self._skipped_in = recording.skipped_in
         self._is_live = recording.connection is not None
         self._client = client
 
@@ -165,7 +179,7 @@ class Cursor:
 
     async def _skip(self, key: QueuePartition, gaps: blocks.OldGaps, offsets: range) -> None:
         if not self._has_failed(key[0]) and await gaps.precedes(offsets):
-            self.skipped += offsets.start - self.positions[key]
+            self.skipped += sum(map(len, self._gaps(key, offsets.start)))
             self.positions[key] = offsets.start
 
     def _has_failed(self, name: str) -> bool:
@@ -176,20 +190,25 @@ class Cursor:
             offsets = blocks.offsets_of(block)
             self._advance(key, offsets.start)
             if not self._has_failed(key[0]) and offsets.stop > self.positions[key]:
-                yield block[self.positions[key] - offsets.start :]
+                for part in self._skipped_in(key).around(range(self.positions[key], offsets.stop)):
+                    yield block[part.start - offsets.start : part.stop - offsets.start]
                 self.positions[key] = offsets.stop
 
+    def _gaps(self, key: QueuePartition, offset: int) -> list[range]:
+        """What is missing if the next message has this offset."""
+        return list(self._skipped_in(key).around(range(self.positions.get(key, 0), offset)))
+
     def _advance(self, key: QueuePartition, offset: int) -> None:
-        gap = range(self.positions.get(key, 0), offset)
-        if gap and key in self.positions and not self._allow_gaps:
+        gaps = self._gaps(key, offset)
+        if gaps and key in self.positions and not self._allow_gaps:
             with isolated(key[0], self._failures):
-                raise blocks.missing(*key, gap, GAP_ADVICE)
+                raise blocks.missing(*key, gaps[0], GAP_ADVICE)
         if self._has_failed(key[0]):
             return
-        if gap and self._is_live and offset > self._opened[key].start:
+        if gaps and self._is_live and gaps[-1].stop > self._opened[key].start:
             self.overtaken.add(key)
-        self.skipped += len(gap)
-        self.positions[key] = max(gap.start, offset)
+        self.skipped += sum(map(len, gaps))
+        self.positions[key] = max(self.positions.get(key, 0), offset)
 
 
 def select(available: Iterable[str], wanted: Sequence[str], where: str) -> list[str]:

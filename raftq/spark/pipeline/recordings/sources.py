@@ -27,6 +27,7 @@ from raftq.spark.pipeline.recordings.recording import (
     isolated,
 )
 from raftq.spark.pipeline.recordings.s3_files import S3Path
+from raftq.tasks import together
 
 Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
 
@@ -130,8 +131,14 @@ async def _open_cluster(
             bounds = await client.bounds(info)
             discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
             repeats = await duplicate_records.read_cluster(client, name, len(info.groups))
+            skipped = await together(client.skipped(info, at) for at in range(len(info.groups)))
             queues[name] = RecordedQueue(
-                f"{cluster}/{info.id}", len(info.groups), dict(info.config), discarded, repeats
+                f"{cluster}/{info.id}",
+                len(info.groups),
+                dict(info.config),
+                discarded,
+                repeats,
+                skipped={partition: each for partition, each in enumerate(skipped) if each},
             )
             shards += [_LivePartition(info, *each) for each in enumerate(bounds)]
     return Recording(str(connection), queues, shards, connection)

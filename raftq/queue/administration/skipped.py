@@ -1,0 +1,83 @@
+"""The offsets that promotions have skipped. Batches may be stored there, but they are no part of the queue.
+
+A promotion discards those offsets in every subscription, with the reason "failover". That record ends with the
+subscription, so the leader copies it into a *marker*: a cursor whose name holds the range. A cursor travels with
+its partition in moves, backups and standbys, and needs no feature level.
+
+Nothing here may decide the outcome of a command, because released versions apply the same log without it.
+"""
+
+import re
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from raftq.queue.state.origins import PUBLISH_OPTIONS
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.standby import FAILOVER
+from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
+from raftq.queue.structures.ranges import RangeSet, union
+
+MARKER_PREFIX: Final = "raftq-skipped-"
+_MARKER: Final = re.compile(rf"{MARKER_PREFIX}(\d{{1,19}})-(\d{{1,19}})")
+_TTL_POSITION: Final = PUBLISH_OPTIONS.index("message_ttl_us")
+_VOID_RANGES_MAX: Final = 10_000
+"""Bounds one search among the duplicates and cancellations of a long log."""
+
+
+def marker(start: int, stop: int) -> str:
+    """The name of the cursor that records this range."""
+    return f"{MARKER_PREFIX}{start}-{stop}"
+
+
+def markers(partition: Partition) -> list[tuple[int, int]]:
+    """The ranges that have a marker, ascending."""
+    matches = filter(None, map(_MARKER.fullmatch, partition.cursors))
+    ranges = [(int(match[1]), int(match[2])) for match in matches]
+    return sorted((start, stop) for start, stop in ranges if start < stop)
+
+
+def skipped(partition: Partition) -> RangeSet:
+    """All that subscriptions and markers record. A promoted partition, and each copy of it, has arrived."""
+    if not partition.arrival:
+        return RangeSet()
+    ranges = markers(partition)
+    for subscription in partition.subscriptions.values():
+        ranges += subscription.discarded_ranges.get(FAILOVER, ())
+    return union(ranges)
+
+
+def unexplained(partition: Partition, start: int) -> Iterator[tuple[int, int]]:
+    """The undeliverable messages of a log from `start` on, for which no reason is on record.
+
+    Each was skipped, or has expired by its own time to live; only its batch can tell. Skipped offsets
+    lose their record if all subscriptions are replaced under a leader that writes no markers.
+    """
+    if not (partition.arrival and partition.void) or partition.config.message_ttl_us:
+        return
+    start = max(start, partition.keep_from, partition.origins.since, _end_of_ttls(partition))
+    unseen = [(start, partition.next_offset)] if start < partition.next_offset else []
+    for subscription in partition.subscriptions.values():
+        unseen = [part for each in unseen for part in _unseen_by(subscription, *each)]
+    records = (skipped(partition), partition.lost, *partition.origins.annulled.values())
+    void = (part for each in unseen for part in partition.void.covered(*each))
+    for each in islice(void, _VOID_RANGES_MAX):
+        parts = [each]
+        for record in records:
+            parts = [left for part in parts for left in record.missing(*part)]
+        yield from parts
+
+
+def _end_of_ttls(partition: Partition) -> int:
+    """The offset after the last message that may have been published under a `message_ttl`."""
+    periods = partition.origins.periods
+    ends = [stop for stop, options in periods if options is None or options[_TTL_POSITION]]
+    return max(ends, default=0)
+
+
+def _unseen_by(subscription: Subscription, start: int, stop: int) -> Iterator[tuple[int, int]]:
+    """The parts of [start, stop) whose fate was decided before the subscription began."""
+    if start < subscription.start:
+        yield start, min(stop, subscription.start)
+    if ended_earlier := subscription.discarded_ranges.get(SETTLED_BEFORE):
+        yield from ended_earlier.covered(start, stop)

@@ -1,0 +1,110 @@
+"""Every Spark job finds the one history of a promoted log. The tasks run in this process."""
+
+import asyncio
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+sys.path.append(str(Path(__file__).parents[1] / "server"))
+
+import pyarrow.dataset
+from promotion_world import INDEXED, promote_beyond_cut, replace_subscriptions
+from spark_live import InProcess, live_cluster, read, rows_of
+
+from raftq.backup.create import create
+from raftq.backup.repository import Repository
+from raftq.env.directory_store import DirectoryStore
+from raftq.federation.member import ClusterClient
+from raftq.federation.mirrors.mirror import Mirror
+from raftq.spark import tasks as spark_tasks
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.export import export
+from raftq.spark.pipeline.mirror_audit import MirrorReport, audit_mirror
+from raftq.spark.pipeline.replay import replay
+from raftq.spark.source import RaftqReader
+from raftq.spark.tables import schema_of
+
+HISTORY = {0: b"placed", 1: b"placed", 2: b"paid", 7: b"cancelled"}
+
+
+@pytest.fixture(autouse=True)
+def no_jvm(monkeypatch):
+    monkeypatch.setattr(spark_tasks, "executors", lambda *_: nullcontext(InProcess()))
+    monkeypatch.setattr(spark_tasks, "own_session", lambda *_: nullcontext())
+
+
+@pytest.fixture(scope="module")
+def east(tmp_path_factory):
+    with live_cluster(tmp_path_factory.mktemp("east")) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def sources(east, tmp_path_factory):
+    """The promoted log "orders" as a URL, a data directory and a backup. East has its mirror "mirrored"."""
+    backup = tmp_path_factory.mktemp("backup")
+
+    async def promote(url):
+        async with ClusterClient(east.url) as primary, ClusterClient(url) as standby:
+            await promote_beyond_cut(primary, standby, **INDEXED)
+            await replace_subscriptions(standby)
+            await standby.send("orders", b"cancelled", key=b"a")
+            await create(standby, Repository(DirectoryStore(backup)))
+            await Mirror(standby, primary, "orders", "mirrored").run(once=True)
+
+    with live_cluster(tmp_path_factory.mktemp("west")) as west:
+        asyncio.run(promote(west.url))
+        yield {"cluster": west.url, "directory": west.data, "backup": backup}
+
+
+def history(rows):
+    assert len({row["offset"] for row in rows}) == len(rows)
+    return {row["offset"]: row["body"] for row in rows}
+
+
+@pytest.mark.parametrize(
+    ("options", "offsets"),
+    [
+        ({}, [0, 1, 2, 7]),
+        ({"startingOffsets": '{"orders": {"0": 0}}', "minPartitions": "8"}, [0, 1, 2, 7]),
+        ({"startingOffsets": '{"orders": {"0": 4}}'}, [7]),
+        ({"startingOffsets": '{"orders": {"0": 2}}', "endingOffsets": '{"orders": {"0": 5}}'}, [2]),
+    ],
+    ids=["all", "split", "from inside", "to inside"],
+)
+def test_the_source_reports_no_data_loss(sources, options, offsets):
+    rows = read({"servers": sources["cluster"], "queue": "orders", **options})
+    assert history(rows) == {offset: HISTORY[offset] for offset in offsets}
+
+
+@pytest.mark.parametrize("kind", ["directory", "backup"])
+def test_the_tables_have_skipped_batches_only_among_all_copies(sources, kind):
+    def table(name, columns, **more):
+        options = {"path": str(sources[kind]), "table": name, "queue": "orders", **more}
+        reader = RaftqReader(options, schema_of(name, columns))
+        return rows_of(reader, reader.partitions())
+
+    assert history(table("messages", ["offset", "body"])) == HISTORY
+    assert len(table("batches", ["chosen"])) == 4
+    chosen = [row["chosen"] for row in table("batches", ["chosen"], copies="all")]
+    assert (chosen.count(True), chosen.count(False)) == (4, 4)
+
+
+@pytest.mark.parametrize("kind", ["cluster", "directory", "backup"])
+def test_an_export_and_its_replay_have_no_gap(sources, east, kind, tmp_path):
+    report = export(sources[kind], tmp_path, queues=["orders"])
+    assert (report.messages, report.skipped) == (4, 0)
+    assert history(pyarrow.dataset.dataset(tmp_path).to_table().to_pylist()) == HISTORY
+    assert export(sources[kind], tmp_path, queues=["orders"]).messages == 0
+    for prefix, source in (f"{kind}.", sources[kind]), (f"exported-{kind}.", tmp_path):
+        replayed = replay(source, east.url, speed="max", queues=["orders"], prefix=prefix)
+        assert (replayed.messages, replayed.skipped) == (4, 0)
+        assert [each.body for each in east.messages(f"{prefix}orders")] == [*HISTORY.values()]
+
+
+def test_a_mirror_matches_its_promoted_source(sources, east):
+    sides = Connection(sources["cluster"]), Connection(east.url)
+    assert audit_mirror(*sides, "orders", "mirrored") == MirrorReport(matched=4)
