@@ -125,9 +125,19 @@ def test_what_was_decided_and_not_finished_is_finished_first(survivor, run, obje
     assert (survivor / "recover").exists()
     done = run("cluster", "recover", "--data", survivor)
     assert "finished an interrupted recovery" in done.stdout
+    assert "handed out before this recovery are void" in done.stderr
     assert not (survivor / "recover").exists()
     (found,) = objects("cluster", "recover", "--data", survivor)
     assert all(len(each["voters"]) == 1 for each in found["groups"])
+
+
+def test_it_says_that_earlier_versions_are_void(survivor, run):
+    command = ("cluster", "recover", "--data", survivor, "--all")
+    assert "versions handed out before the recovery are void" in run(*command, "--dry-run").stdout
+    assert json.loads(run(*command, "--dry-run", "--json").stdout)["versions_void"] is False
+    done = run(*command, "--yes", "--json")
+    assert json.loads(done.stdout)["versions_void"] is True
+    assert "handed out before this recovery are void" in done.stderr
 
 
 def test_the_log_shows_it(survivor, run, objects):

@@ -29,6 +29,7 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import iso, print_json, print_result, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
+from raftq.cli.framework.void_versions import hands_out_versions, warn_of_void_versions
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
 from raftq.env.offload import set_threads
@@ -285,6 +286,7 @@ def restore(
     """Verify a backup, and restore its queues into a running cluster of any size. It overwrites nothing.
 
     Timers resume where they were at the cut. After an interruption, repeat it with --skip-existing.
+    Versions and offsets handed out before the restore are void, because later offsets are used again.
 
     ```
     raftq backup restore /backups/raftq --to raftq://new1:7400
@@ -324,19 +326,28 @@ def restore(
 
     result = with_client(ServerOptions(url, timeout), work)
     _warn_of_incomplete(manifest, as_json=as_json)
-    _show_restored(result, as_json=as_json)
+    _show_restored(result, manifest, as_json=as_json)
 
 
-def _show_restored(result: restoring.Restored, *, as_json: bool) -> None:
+def _show_restored(result: restoring.Restored, manifest: Manifest, *, as_json: bool) -> None:
     for warning in result.warnings:
         print_warning(warning, as_json=as_json)
+    restored = [each for each in manifest.queues if each.name in result.queues]
+    are_versions_void = any(hands_out_versions(each.config) for each in restored)
+    if are_versions_void:
+        warn_of_void_versions("restore", as_json=as_json)
     lists = {
         "queues": [old if old == new else f"{old} as {new}" for old, new in result.queues.items()],
         "users": result.users,
         "settings": result.settings,
         "skipped": result.skipped,
     }
-    print_result(as_json, f"restored backup {result.backup}", **asdict(result))
+    print_result(
+        as_json,
+        f"restored backup {result.backup}",
+        **asdict(result),
+        versions_void=are_versions_void,
+    )
     for kind, found in lists.items():
         if found and not as_json:
             print_text(f"{kind}: {', '.join(found)}")

@@ -15,6 +15,7 @@ import typer
 from raftq.cli.framework.options import DIRECTORY, JsonOption, YesOption
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.cli.framework.tables import print_table
+from raftq.cli.framework.void_versions import warn_of_void_versions
 from raftq.embedded.recovery import (
     METADATA_GROUP,
     Decision,
@@ -29,7 +30,8 @@ from raftq.ids import GroupId
 from raftq.parsing import decode_text, parse_path
 
 _LOST: Final = (
-    "Writes that the lost majority acknowledged and that are not on this disk are lost permanently."
+    "Writes that the lost majority acknowledged and that are not on this disk are lost permanently. "
+    "Their offsets are used again, so versions handed out before the recovery are void."
 )
 _UNMARKED: Final = (
     "Unacknowledged entries on this disk (at most those under 'unmarked') become committed: "
@@ -176,6 +178,8 @@ def recover(
                     _confirm(name, as_json=as_json)
                 decision = recovery.decide(plan.groups, rejoins=plan.rejoins)
                 recovery.finish()
+        if _voids_versions(decision):
+            warn_of_void_versions("recovery", as_json=as_json)
         if as_json:
             print_json(_result(recovery.survivor(), replicas, plan, decision))
         elif decision is not None:
@@ -260,12 +264,21 @@ def _finish_first(
     groups = [row.group for row in pending.rows]
     if not dry_run:
         recovery.finish()
-    if as_json:
-        print_json({"recovered": [] if dry_run else groups, "pending": groups if dry_run else []})
+    are_versions_void = not dry_run and _voids_versions(pending)
+    if are_versions_void:
+        warn_of_void_versions("recovery", as_json=as_json)
+    if as_json and dry_run:
+        print_json({"recovered": [], "pending": groups})
+    elif as_json:
+        print_json({"recovered": groups, "pending": [], "versions_void": are_versions_void})
     elif dry_run:
         print_text(f"an interrupted recovery will finish at the next start: groups {groups}")
     else:
         print_text(f"finished an interrupted recovery: groups {groups}; start the node")
+
+
+def _voids_versions(decision: Decision | None) -> bool:
+    return decision is not None and any(row.group != METADATA_GROUP for row in decision.rows)
 
 
 def _undo_rejoin(recovery: QuorumRecovery, name: str, *, dry_run: bool, as_json: bool) -> None:
@@ -386,4 +399,5 @@ def _result(
         if decision is not None
         else [],
         "cluster": f"{decision.cluster:032x}" if decision is not None and decision.cluster else "",
+        "versions_void": _voids_versions(decision),
     }

@@ -11,6 +11,7 @@ from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptio
 from raftq.cli.framework.output import iso, print_failure, print_json, print_note, print_result
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
+from raftq.cli.framework.void_versions import hands_out_versions, warn_of_void_versions
 from raftq.client.administration import standbys
 from raftq.client.client import AsyncClient
 from raftq.env.signals import stop_on_signal
@@ -43,6 +44,7 @@ def promote(
 
     It needs neither the primary nor the mirror, and no mirror can change the queues afterwards.
     Promote queues that belong together in one command: they are then copies of one point in time.
+    Versions and offsets that the primary handed out are void, because later offsets are used again.
 
     ```
     raftq queue promote orders --url raftq://west:7400
@@ -70,10 +72,19 @@ def _print_promoted(rows: "list[StandbyStatus]", *, as_json: bool) -> None:
     times = [iso(row["cut_at"] / SECOND) if row["generation"] else None for row in rows]
     if note := _older_copies_note(rows):
         print_note(note)
+    voided = {row["name"] for row in rows if hands_out_versions(row["queue"]["config"])}
+    if voided:
+        warn_of_void_versions("promotion", as_json=as_json)
     if as_json:
         for row, time in zip(rows, times, strict=True):
             print_json(
-                {"name": row["name"], "promoted": True, "as_of": time, "next_offsets": row["ends"]}
+                {
+                    "name": row["name"],
+                    "promoted": True,
+                    "as_of": time,
+                    "next_offsets": row["ends"],
+                    "versions_void": row["name"] in voided,
+                }
             )
         return
     print_table(

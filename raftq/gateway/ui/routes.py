@@ -72,7 +72,7 @@ _DONE: Final = {
     "unchanged": "Nothing was edited.",
     "paused": "The queue was paused.",
     "resumed": "The queue was resumed.",
-    "promoted": "The queue was promoted.",
+    "promoted": "The queue was promoted. Versions and offsets that the primary handed out are void.",
     "deleted": "The queue was deleted.",
     "user_created": "The user was created, without permissions.",
     "user_deleted": "The user was deleted.",
