@@ -3,7 +3,9 @@
 from typing import Final
 
 _MARKER_PREFIXES: Final = (
+    "raftq-first-pass",
     "raftq-mirror-",
+    "raftq-mirrored-from",
     "raftq-origin-",
     "raftq-pending-",
     "raftq-skipped-",

@@ -162,3 +162,101 @@ def test_logs_without_labels_add_no_backlog_and_cursors_have_few_labels():
     with World("n1", tuning=replace(SHORT_LOGS, metrics_max_queues=1)) as world:
         scraper = Scraper(world)
         world.carry_out(scenario)
+
+
+async def read_all(client, **options):
+    async with client.reader("events", cursor="report", follow=False, **options) as reader:
+        count = len([each async for each in reader])
+        await reader.commit()
+    return count
+
+
+async def grow(client, partitions):
+    """Returns the number of messages in each partition afterwards."""
+    await client.update_queue("events", partitions=partitions)
+    await client.send_many("events", KEYS, keys=KEYS)
+    ends = [each.next_offset for each in (await client.describe_queue("events")).partitions]
+    assert all(ends)
+    return ends
+
+
+async def refused_trims(client, ends):
+    """Trim every partition to its end. Returns those in which the cursor prevents it."""
+    refused = []
+    for number, end in enumerate(ends):
+        try:
+            await client.trim("events", before=end, partition=number)
+        except QueueNotEmpty as error:
+            refused.append(number)
+            text = str(error)
+            assert "cursor 'report'" in text
+    return refused
+
+
+@pytest.mark.parametrize("before", [1, 2])
+@pytest.mark.parametrize("commits", ["before the growth", "after it"])
+def test_a_cursor_of_all_partitions_is_behind_in_added_ones(before, commits):
+    async def scenario(client):
+        await client.create_queue("events", retain="log", partitions=before)
+        reader = await client.reader("events", partition="all", cursor="report").open()
+        if commits == "before the growth":
+            await reader.commit()
+        ends = await grow(client, 4)
+        if commits == "after it":
+            await reader.commit()
+        assert await refused_trims(client, ends) == [0, 1, 2, 3]
+        [stats] = await client.queue_stats()
+        assert stats.cursor_lag == len(KEYS)
+        assert await read_all(client, partition="all") == len(KEYS)
+        assert await refused_trims(client, ends) == []
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)
+
+
+def test_other_cursors_in_added_partitions_do_not_hide_one_from_a_deletion():
+    async def scenario(client):
+        await client.create_queue("events", retain="log", partitions=2)
+        await read_all(client, partition="all")
+        ends = await grow(client, 3)
+        for number, cursor in enumerate(("report", "report", "other")):
+            position = {"partition": number, "offset": ends[number]}
+            await client._call(ops.COMMIT_CURSOR(name="events", cursor=cursor, **position))
+        await consume(client)
+        with pytest.raises(QueueNotEmpty, match=f"{ends[2]} of 20 messages unread"):
+            await client.delete_queue("events")
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("partition", [0, 1])
+def test_markers_and_a_cursor_of_one_partition_stay_out_of_added_ones(partition):
+    async def scenario(client):
+        await client.create_queue("events", retain="log", partitions=2)
+        await read_all(client, partition=partition)
+        for cursor in (*MARKERS, "raftq-first-pass", "raftq-mirrored-from"):
+            for number in range(2):
+                position = {"partition": number, "offset": 0}
+                await client._call(ops.COMMIT_CURSOR(name="events", cursor=cursor, **position))
+        ends = await grow(client, 4)
+        assert max(max(each) for each in (await client.cursors("events")).values()) == 1
+        assert await refused_trims(client, ends) == [partition]
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)
+
+
+def test_a_trim_stops_at_a_cursor_that_added_partitions_did_not_inherit():
+    async def scenario(client):
+        await client.create_queue("events", partitions=2)
+        await read_all(client, partition="all")
+        await client.update_queue("events", partitions=4)
+        await client.update_queue("events", retain="log")
+        ends = await grow(client, 4)
+        assert await client.cursors("events") == {"report": {0: 0, 1: 0}}
+        assert await refused_trims(client, ends) == [0, 1, 2, 3]
+        await client.trim("events", before=ends[3], partition=3, force=True)
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)

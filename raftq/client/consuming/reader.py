@@ -77,6 +77,7 @@ class Reader(Generic[AnyMessage]):
         self._reads: QueueReads | None = None
         self._partitions: dict[int, PartitionReader[AnyMessage]] = {}
         self._committed: dict[int, int] = {}
+        self._is_cursor_new = True
         self._turns: deque[PartitionReader[AnyMessage]] = deque()
         """The partitions that are left in this pass; with `follow`, those that may have messages."""
         self._ready: deque[AnyMessage] = deque()
@@ -185,6 +186,8 @@ class Reader(Generic[AnyMessage]):
         wanted = range(len(reads.info.groups)) if self.partition == "all" else [self.partition]
         numbers = [Partition(each) for each in wanted if each not in self._partitions]
         stored = await reads.cursor(self.cursor) if numbers and self.cursor else {}
+        if stored:
+            self._is_cursor_new = False
         if stored and self.partition == "all" and (self.starts_latest or start == "earliest"):
             start = 0  # A commit covers every partition, so the others were added since.
         found = {number: Beginning(offset) for number, offset in stored.items()}
@@ -229,6 +232,10 @@ class Reader(Generic[AnyMessage]):
         steps: list[Callable[[], Awaitable[None]]] = [store_if_dropped] if skipped else []
         steps += [partial(store, each) for each in positions if each not in skipped]
         await finish_all(map(self._reconnect.run, steps))
+        is_log = reads.info.config.get("retain") == "log"
+        if self._is_cursor_new and self.partition == "all" and is_log:
+            await self._reconnect.run(partial(_commit_in_added, reads, cursor, len(positions)))
+        self._is_cursor_new = False
 
     # --- Iterating ---------------------------------------------------------------------------
 
@@ -330,6 +337,16 @@ class Reader(Generic[AnyMessage]):
         poll = self._router.in_background(request)
         poll.add_done_callback(lambda _: self._poll_ended.set())
         return poll
+
+
+async def _commit_in_added(reads: QueueReads, cursor: str, known: int) -> None:
+    """Put a new cursor at the start of the partitions after the `known` ones.
+
+    They were added before the cursor existed, so they did not inherit it, and a trim would pass it.
+    """
+    await reads.refresh()
+    added = range(known, len(reads.info.groups))
+    await finish_all(reads.commit(cursor, Partition(each), 0) for each in added)
 
 
 async def _beginnings(

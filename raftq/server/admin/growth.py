@@ -4,7 +4,8 @@
 2. Once an existing partition has that configuration, it refuses queue-wide operations that were
    planned with the old count (`check_count`), so no subscription can miss a new partition.
 3. Each new partition is created with the confirmed subscriptions of the existing ones, in one command, and
-   then gets their holds.
+   then gets their holds. In a log, it also gets the cursors of readers of all partitions, at offset 0.
+   Otherwise a trim, a deletion and the reported lag would overlook what those have yet to read.
 4. `PartitionsAdded` makes them visible.
 """
 
@@ -13,10 +14,13 @@ from contextlib import suppress
 from raftq.ids import METADATA_GROUP, Micros, Partition, QueueId
 from raftq.metadata import Queue
 from raftq.metadata.commands import PartitionsAdded
+from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.core import encode_add_partition
 from raftq.queue.commands.holds import SetHold, encode_set_hold
+from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.queue.config import QueueConfig
 from raftq.queue_options import SubscriptionSpec
+from raftq.server.admin.shared_cursors import shared_cursors
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.fan_out import by_group
@@ -46,23 +50,36 @@ class QueueGrowth:
 
     async def _grow(self, queue: Queue) -> None:
         with suppress(*WIRE_ERRORS):
-            await _add_partitions(self._cluster, queue)
+            await _add_partitions(self._cluster, queue, await self._inherited_cursors(queue))
         self._running.discard(queue.queue)
 
+    async def _inherited_cursors(self, queue: Queue) -> list[str]:
+        """A standby inherits none, because it gets its cursors from its primary."""
+        if queue.config.get("retain") != "log" or queue.queue in self._context.metadata.standbys:
+            return []
+        return await shared_cursors(self._cluster, queue, {0, len(queue.groups) - 1})
 
-async def _add_partitions(cluster: Calls, queue: Queue) -> None:
+
+async def _add_partitions(cluster: Calls, queue: Queue, cursors: list[str]) -> None:
     replies = await cluster.gather([ops.GROUP_SUBSCRIPTIONS(**part) for part in by_group(queue)])
     subscriptions = [SubscriptionSpec(*row) for reply in replies for row in reply["subscriptions"]]
     # A node of release 0.2.0 reports no holds.
     targets = dict(pair for reply in replies for pair in reply.get("holds", ()))
-    config, creations, holds = QueueConfig.from_map(queue.config), [], []
+    config = QueueConfig.from_map(queue.config)
+    creations = []
+    positions = []
     for at, group in enumerate(queue.adding, len(queue.groups)):
         new = (queue.queue, Partition(at))
         header = encode_add_partition(*new, queue.version, config, subscriptions)
         creations.append(ops.GROUP_PROPOSE(group=group, header=header))
         for name, target in targets.items():
             header = encode_set_hold(SetHold(*new, name, 0, target))
-            holds.append(ops.GROUP_PROPOSE(group=group, header=header))
+            positions.append(ops.GROUP_PROPOSE(group=group, header=header))
+        for name in cursors:
+            header = encode_set_cursor(
+                SESSIONLESS, queue=queue.queue, partition=Partition(at), cursor=name, offset=0
+            )
+            positions.append(ops.GROUP_PROPOSE(group=group, header=header))
     await cluster.gather(creations)
-    await cluster.gather(holds)
+    await cluster.gather(positions)
     await cluster.propose(PartitionsAdded(queue.queue, queue.version))

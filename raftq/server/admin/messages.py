@@ -1,12 +1,15 @@
 """Operations on the contents of a queue: purge or trim it, and list and redrive its dead letters."""
 
+from contextlib import suppress
+
 from raftq import levels
-from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotEmpty
+from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotEmpty
 from raftq.ids import Offset
 from raftq.machine import Bound
 from raftq.queue.commands import sweep
 from raftq.queue.state.partition import Partition
 from raftq.server.admin.group_operations import DEAD_PAGE_BYTES
+from raftq.server.admin.shared_cursors import shared_cursors
 from raftq.server.admin.sweep import SweepCall
 from raftq.server.compat import single_step
 from raftq.server.handlers.standbys import check_in_service
@@ -16,6 +19,7 @@ from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.logs import needing
 from raftq.wire import control
 from raftq.wire import operations as ops
+from raftq.wire.errors import NotLeader
 
 
 @serves(ops.PURGE_QUEUE)
@@ -46,19 +50,35 @@ async def _trim(call: ServerCall, fields: ops.Trim) -> ops.Empty:
     name, before = fields["name"], Offset(fields["before"])
     where = f"partition {fields['partition']} of {name!r}"
     check_in_service(call.context.metadata, call.group, call.partition[0])
+    expected = [] if fields["force"] else await _expected_cursors(call, name)
     # An EXPIRE that a move overtakes does nothing, so the result is checked.
     while (log := _hosted_log(call, name)).floor < before:
         if before > log.next_offset:
             raise OffsetOutOfRange(
                 f"cannot trim {where} before {before}: its next offset is {log.next_offset}"
             )
-        if not fields["force"] and (behind := needing(log, name, before)):
+        if not fields["force"] and (behind := needing(log, name, before, expected)):
             raise QueueNotEmpty(
                 f"cannot trim {where} before {before}: {', '.join(behind[:3])}; trim less, or "
                 "use force=True"
             )
         await call.propose(call.machine.expire_command((Bound(*call.partition, before),)))
     return {}
+
+
+async def _expected_cursors(call: ServerCall, name: str) -> list[str]:
+    """The cursors of the first two partitions, whose readers are likely to read this one too.
+
+    A partition lacks such a cursor if it was added before the queue became a log or by an older node,
+    or if a commit failed halfway. That is rare, so a trim does not wait for a group that is down.
+    """
+    queue = call.queue(name)
+    _, number = call.partition
+    if number < 2 or not call.cluster.can_reach(queue.groups[:2]):
+        return []
+    with suppress(NotLeader, NoQuorum):
+        return await shared_cursors(call.cluster, queue, {0, 1})
+    return []
 
 
 def _hosted_log(call: ServerCall, name: str) -> Partition:

@@ -1,5 +1,7 @@
 """What a partition with retain="log" holds, and who has yet to read it."""
 
+from collections.abc import Iterable
+
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.queue.consuming.settle import RETENTION
 from raftq.queue.ordering.ready_queue import FifoQueue
@@ -26,11 +28,15 @@ def cursor_lags(partition: Partition, queue: str) -> dict[str, int]:
     }
 
 
-def needing(partition: Partition, queue: str, before: int) -> list[str]:
-    """Describe the cursors, subscriptions and mirrors that need a message below `before`."""
+def needing(partition: Partition, queue: str, before: int, expected: Iterable[str]) -> list[str]:
+    """Describe the cursors, subscriptions and mirrors that need a message below `before`.
+
+    The `expected` cursors count as unread if they are not committed here.
+    """
     positions = [
         ("cursor", name, partition.cursors[name]) for name in cursor_lags(partition, queue)
     ]
+    positions += [("cursor", name, 0) for name in expected if name not in partition.cursors]
     positions += [
         ("subscription", name, each.finished.first_missing(max(each.start, partition.earliest)))
         for name, each in partition.subscriptions.items()
