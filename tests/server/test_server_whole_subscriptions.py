@@ -88,6 +88,48 @@ def test_while_a_group_is_down_nothing_changes_and_existing_subscriptions_work(w
     world.carry_out(scenario, timeout=5)
 
 
+@pytest.mark.parametrize("partition", [0, 1])
+def test_an_existing_subscription_can_be_declared_while_a_group_is_down(world, down, partition):
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        await client.subscribe("q", "billing")
+        await client.subscribe("q", "brief", expires_after=20)
+        await client.send_many("q", KEYS, keys=KEYS)
+        groups = dict.fromkeys(each.group for each in (await client.describe_queue("q")).partitions)
+        down.add(list(groups)[partition])
+        for start in ("earliest", "latest", 3, 1.0):
+            await client.subscribe("q", "billing", start=start)
+        await client.subscribe("q", "default")
+        await asyncio.sleep(15)
+        await client.subscribe("q", "brief", expires_after=20)
+        down.clear()
+        await asyncio.sleep(15)
+        assert holders(world, "brief") == 6
+        assert await drain(client, "billing") == len(KEYS)
+
+    world.carry_out(scenario, timeout=2)
+
+
+@pytest.mark.parametrize("state", ["partial", "pending"])
+def test_an_incomplete_subscription_is_refused_while_a_group_is_down(
+    world, down, monkeypatch, state
+):
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        rows = (await client.describe_queue("q")).partitions
+        if state == "partial":
+            fields = {"name": "q", "partition": 0, "subscription": "billing"}
+            await client._call(ops.SUBSCRIBE_PARTITION(**fields, expires_after=0))
+        else:
+            await client.subscribe("q", "billing")
+            monkeypatch.setattr(copies, "token_of", lambda _partition, _name: 1)
+        down.add(next(each.group for each in rows if each.group != rows[0].group))
+        with pytest.raises(NoQuorum, match="needs every group"):
+            await client.subscribe("q", "billing")
+
+    world.carry_out(scenario, timeout=2)
+
+
 @pytest.mark.parametrize("goal", ["subscribe", "unsubscribe"])
 def test_a_change_that_stops_at_any_write_delivers_nothing_partly_and_is_recovered(
     world, monkeypatch, goal

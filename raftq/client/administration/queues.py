@@ -457,7 +457,7 @@ class Administration:
         Raises:
             InvalidArgument: An argument is invalid.
             QueueNotFound: The queue does not exist.
-            NoQuorum: One of the queue's groups is down.
+            NoQuorum: The subscription is new, and one of the queue's groups is down.
         """
         check_subscription(subscription)
         begin, now = read_start(start), self._router.outside.clock.wall()

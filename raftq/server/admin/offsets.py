@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Any
 
-from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotFound
+from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotFound
 from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue.commands import SESSIONLESS
@@ -14,9 +14,11 @@ from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.fan_out import by_group, each_partition
 from raftq.server.routing.server_call import ServerCall
-from raftq.server.subscriptions.coordinator import change_subscription
+from raftq.server.subscriptions.coordinator import change_subscription, check_reachable
+from raftq.server.subscriptions.existing import renew_if_complete
 from raftq.wire import operations as ops
 from raftq.wire.cursors import RESERVED_PREFIXES
+from raftq.wire.errors import NotLeader
 
 
 def known_queue(call: ServerCall, fields: ops.KnownQueue) -> Queue:
@@ -43,7 +45,19 @@ async def _find_offsets(call: ServerCall, queue: Queue, time: int) -> list[ops.G
 
 @serves(ops.SUBSCRIBE)
 async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
-    queue, name, start = call.queue(fields["name"]), fields["subscription"], fields["start"]
+    queue, name = call.queue(fields["name"]), fields["subscription"]
+    try:
+        check_reachable(call.cluster, queue, name)
+        await _create_subscription(call, queue, fields)
+    except (Busy, NoQuorum, NotLeader):
+        # An application declares its subscriptions when it starts, also while a group is down.
+        if not await renew_if_complete(call, queue, name):
+            raise
+    return {}
+
+
+async def _create_subscription(call: ServerCall, queue: Queue, fields: ops.Subscribe) -> None:
+    name, start = fields["subscription"], fields["start"]
     starts: list[Any] = [start] * len(queue.groups)
     if isinstance(start, dict):
         # The first offset may advance before the command applies, so propose "earliest".
@@ -54,7 +68,6 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Empty:
         _check_start(queue, name, start, [row for each in replies for row in each["partitions"]])
     spec = SubscriptionSpec(name, fields.get("expires_after") or 0)
     await change_subscription(call.context, call.cluster, queue.queue, "create", spec, starts)
-    return {}
 
 
 @serves(ops.UNSUBSCRIBE)

@@ -54,16 +54,26 @@ async def change_subscription(
     is_queue_wide = levels.QUEUE_WIDE_SUBSCRIPTIONS.at(context.host.identity.level)
     if goal == "complete" and not is_queue_wide:
         raise ended_error(queue_id, spec.name)
-    if cluster.can_reach(queue.groups):
-        with suppress(NotLeader):
-            if is_queue_wide:
-                await cluster.gather([ops.CHANGE_SUBSCRIPTION(**change)])
-            else:
-                await change_directly(cluster, queue, change)
-            return
-    raise NoQuorum(
-        f"creating or deleting subscription {spec.name!r} needs every group of queue "
-        f"{queue_id}, and one has no leader; see `raftq cluster status`"
+    check_reachable(cluster, queue, spec.name)
+    try:
+        if is_queue_wide:
+            await cluster.gather([ops.CHANGE_SUBSCRIPTION(**change)])
+        else:
+            await change_directly(cluster, queue, change)
+    except NotLeader:
+        raise _leaderless_error(queue_id, spec.name) from None
+
+
+def check_reachable(cluster: Calls, queue: Queue, name: str) -> None:
+    """Raises: NoQuorum if a change of the subscription would have to wait for a leader."""
+    if not cluster.can_reach(queue.groups):
+        raise _leaderless_error(queue.queue, name)
+
+
+def _leaderless_error(queue: QueueId, name: str) -> NoQuorum:
+    return NoQuorum(
+        f"creating or deleting subscription {name!r} needs every group of queue "
+        f"{queue}, and one has no leader; see `raftq cluster status`"
     )
 
 

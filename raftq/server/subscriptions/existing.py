@@ -1,0 +1,48 @@
+"""Recognizes a subscription that every partition has, without asking every group.
+
+A copy is confirmed only once every partition has one, and none is deleted until all are pending. So a
+confirmed copy shows that the groups which do not respond have theirs too.
+"""
+
+from raftq import levels
+from raftq.ids import GroupId
+from raftq.metadata import Queue
+from raftq.queue.commands.core import encode_renew_subscription
+from raftq.queue_options import SubscriptionSpec
+from raftq.server.routing.fan_out import by_group
+from raftq.server.routing.server_call import ServerCall
+from raftq.server.subscriptions.plan import Copy
+from raftq.wire import operations as ops
+from raftq.wire.errors import WireError
+
+
+async def renew_if_complete(call: ServerCall, queue: Queue, name: str) -> bool:
+    """Whether the subscription is complete. If so, this counts as its use. Raises: WireError."""
+    if not levels.QUEUE_WIDE_SUBSCRIPTIONS.at(call.context.host.identity.level):
+        return False  # Without markers, an interrupted change looks like a finished one.
+    confirmed = await _confirmed(call, queue, name)
+    expiring = [group for group, spec in confirmed.items() if spec.expires_us]
+    if not expiring:
+        return bool(confirmed)
+    header = encode_renew_subscription(queue.queue, name)
+    await call.cluster.gather([ops.GROUP_PROPOSE(group=each, header=header) for each in expiring])
+    # It may have begun to expire before the use was recorded.
+    return bool(await _confirmed(call, queue, name))
+
+
+async def _confirmed(call: ServerCall, queue: Queue, name: str) -> dict[GroupId, SubscriptionSpec]:
+    """The settings in each group that responds; empty unless all their copies are confirmed."""
+    parts = [part for part in by_group(queue) if call.cluster.can_reach([part["group"]])]
+    count = len(queue.groups) + len(queue.adding)  # New partitions inherit confirmed copies.
+    surveys = await call.cluster.each(
+        [ops.SURVEY_SUBSCRIPTION(**part, count=count, subscription=name) for part in parts]
+    )
+    specs = {}
+    for part, survey in zip(parts, surveys, strict=True):
+        if isinstance(survey, WireError):
+            continue
+        copies = [Copy(*row) for row in survey["copies"]]
+        if not survey["can_mark"] or any(each.state != "present" or each.token for each in copies):
+            return {}
+        specs[part["group"]] = SubscriptionSpec(*survey["specs"][0])
+    return specs
