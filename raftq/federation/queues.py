@@ -26,6 +26,7 @@ from raftq.client.results import (
     Redriven,
 )
 from raftq.errors import (
+    AccessDenied,
     Busy,
     ConnectionFailed,
     InvalidArgument,
@@ -37,9 +38,9 @@ from raftq.errors import (
 from raftq.federation.clusters.health import least_utilized
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_part
-from raftq.federation.member import MemberClient
+from raftq.federation.member import MemberClient, log
 from raftq.federation.sending import moving_error
-from raftq.federation.subscriptions import PartSubscriptions, specs_of, subscribe_like
+from raftq.federation.subscriptions import PartSubscriptions, copy_subscriptions
 from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
 from raftq.placement.federation import Layout, Preference, QueueRecord
@@ -131,8 +132,7 @@ async def extend_dead_letter_queue(
         _check_can_split(name, model.config)
         await extend_dead_letter_queue(registry, model.config, [member.name])
         part = await member.run(create_part(first, member, name, exported_options(model.config)))
-        specs = await specs_of(first, name, registry.timeout)
-        await together(subscribe_like(member, name, each) for each in specs.values())
+        await copy_subscriptions(first, member, name, registry.timeout)
         queue = await registry.update(queue, parts=queue.layout.parts | {member.name: part})
 
 
@@ -203,6 +203,9 @@ class QueueAdministration:
             agreed = (await first.create_queue(name, exist_ok=True, **options)).options
             await extend_dead_letter_queue(registry, agreed, clusters)
         made = await together(each.create_queue(name, **agreed) for each in members)
+        if adopted:
+            new = [each for each in members if each.name not in adopted]
+            await self._share_subscriptions(name, registry.member(min(adopted)), new)
         parts = {cluster: part.id for cluster, part in zip(clusters, made, strict=True)}
         layout = Layout(parts, tuple(clusters), prefer)
         with suppress(Busy):
@@ -215,6 +218,21 @@ class QueueAdministration:
                 with suppress(QueueNotFound):
                     await member.delete_queue(name)
         return await self._confirm(known, requested, prefer, options, exist_ok)
+
+    async def _share_subscriptions(
+        self, name: str, adopted: MemberClient, new: list[MemberClient]
+    ) -> None:
+        """Give new parts the subscriptions of an adopted queue, if the user may subscribe."""
+        for member in new:
+            try:
+                await copy_subscriptions(adopted, member, name, self._registry.timeout)
+            except AccessDenied as error:
+                log.warning(
+                    "the new part of queue %r on %r lacks the subscriptions of the others: %s",
+                    name,
+                    member.name,
+                    error,
+                )
 
     async def _confirm(
         self,
@@ -415,9 +433,15 @@ class QueueAdministration:
         start: Start = "earliest",
         expires_after: Duration | None = None,
     ) -> None:
-        """Create a subscription on every part."""
-        for part in await self._parts(name):
+        """Create a subscription on every part. One that exists needs only the available parts."""
+
+        async def subscribe_part(part: MemberClient) -> None:
             await part.subscribe(name, subscription, start=start, expires_after=expires_after)
+
+        layout = (await self._registry.fetch(name)).layout
+        if layout.move:
+            raise moving_error(name, layout)
+        await self._subscriptions.create(name, subscription, layout, subscribe_part)
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Remove a subscription from every part."""

@@ -1,5 +1,6 @@
 """Gives every part of a queue a subscription before a receiver takes a message from any of them."""
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -8,6 +9,7 @@ from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import PROBE_SECONDS, MemberClient, log
+from raftq.federation.mirrors.holds import HOLD_PREFIX
 from raftq.placement.federation import Layout
 from raftq.queue_options import SubscriptionSpec
 from raftq.tasks import together
@@ -30,6 +32,32 @@ async def subscribe_like(member: MemberClient, queue: str, spec: SubscriptionSpe
     await member.subscribe(queue, spec.name, expires_after=spec.expires_us / SECOND_US or None)
 
 
+async def copy_subscriptions(
+    model: MemberClient, part: MemberClient, queue: str, seconds: float
+) -> None:
+    """Give a new part the subscriptions of the part on `model`, and no other `default`.
+
+    A queue is created with a `default`, which would keep every message if nobody reads it.
+
+    Raises: RaftqError.
+    """
+    specs = await specs_of(model, queue, seconds)
+    # A mirror reads only the part in which it made its subscription.
+    wanted = {name: spec for name, spec in specs.items() if not name.startswith(HOLD_PREFIX)}
+    present = await specs_of(part, queue, seconds)
+    default = wanted.pop(DEFAULT_SUBSCRIPTION, None)
+    missing = [spec for name, spec in wanted.items() if name not in present]
+    await together(subscribe_like(part, queue, spec) for spec in missing)
+    if present.get(DEFAULT_SUBSCRIPTION) == default:
+        return
+    # A queue keeps its last subscription. An adopted one may hold messages for its `default`.
+    counts = (await part.describe_queue(queue)).subscriptions.get(DEFAULT_SUBSCRIPTION)
+    if wanted and counts is not None and not (counts.depth or counts.dead):
+        await part.unsubscribe(queue, DEFAULT_SUBSCRIPTION)
+    if default is not None:
+        await subscribe_like(part, queue, default)
+
+
 class PartSubscriptions:
     """Remembers which subscriptions were found in which parts, so that most receives need no check."""
 
@@ -41,6 +69,30 @@ class PartSubscriptions:
 
     def forget(self, queue: str, name: str) -> None:
         self._checked.pop((queue, name), None)
+
+    async def create(
+        self,
+        queue: str,
+        name: str,
+        layout: Layout,
+        subscribe: Callable[[MemberClient], Awaitable[None]],
+    ) -> None:
+        """Call `subscribe` for every part, or for the available ones if they all have it already.
+
+        Raises: ConnectionFailed if it is new and a part is unavailable; RaftqError.
+        """
+        members = list(map(self._registry.member, layout.involved))
+        key = (queue, name)
+        existing = []
+        if len(members) > 1 and key not in self._unfinished:
+            # An application declares its subscriptions when it starts, also while a part is down.
+            existing = await _available_if_subscribed(members, queue, name)
+        if not existing:
+            await together(member.reach() for member in members)
+            self._unfinished.add(key)
+        for member in existing or members:
+            await subscribe(member)
+        self._unfinished.discard(key)
 
     async def ensure(self, queue: str, name: str, layout: Layout) -> None:
         """Create the subscription where it is missing, and keep it from expiring in any part.
@@ -73,6 +125,16 @@ class PartSubscriptions:
         now, seconds = self._registry.now(), spec.expires_us / SECOND_US / 4 or _CHECK_SECONDS
         self._checked = {each: row for each, row in self._checked.items() if row[1] > now}
         self._checked[key] = parts, now + min(seconds, _CHECK_SECONDS)
+
+
+async def _available_if_subscribed(
+    members: list[MemberClient], queue: str, name: str
+) -> list[MemberClient]:
+    """The members whose parts respond; none if one of those lacks the subscription."""
+    replies = await together(_try_specs(each, queue) for each in members)
+    if any(specs is not None and name not in specs for specs in replies):
+        return []
+    return [member for member, specs in zip(members, replies, strict=True) if specs is not None]
 
 
 async def _try_specs(member: MemberClient, queue: str) -> dict[str, SubscriptionSpec] | None:

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from federation_world import numbered, simulated, take_all
+from federation_world import bodies, numbered, simulate, simulated, take_all
 
 import raftq
 from raftq.federation.subscriptions import specs_of
@@ -52,3 +52,82 @@ async def test_a_new_part_of_a_dead_letter_queue_gets_the_settings(world, client
     await client.create_queue("q", clusters=["b"], dead_letter_queue="dead")
     specs = await specs_of(client._registry.member("b"), "dead", 5)
     assert specs["debugging"].expires_us == 600_000_000
+
+
+async def expiries(client, cluster, queue="dead"):
+    """The `expires_after` of each subscription of one part, in seconds."""
+    specs = await specs_of(client._registry.member(cluster), queue, 5)
+    return {name: spec.expires_us // 1_000_000 for name, spec in specs.items()}
+
+
+@pytest.mark.parametrize("cause", ["creation", "update", "move", "split"])
+def test_a_new_part_has_no_default_subscription_unless_the_first_has(cause):
+    async def scenario(world, client):
+        async with world.direct("a") as a:
+            await a.create_queue("dead")
+            await a.subscribe("dead", "ops")
+            await a.subscribe("dead", "raftq-mirror-1-0")
+            await a.unsubscribe("dead", "default")
+        await client.create_queue("dead", clusters=["a", "b"] if cause == "split" else ["a"])
+        if cause == "creation":
+            await client.create_queue("q", clusters=["b"], dead_letter_queue="dead")
+        elif cause == "update":
+            await client.create_queue("q", clusters=["b"])
+            await client.update_queue("q", dead_letter_queue="dead")
+        elif cause == "move":
+            await client.create_queue("q", clusters=["a"], dead_letter_queue="dead")
+            await client.move_queue("q", to="b")
+        assert await expiries(client, "b") == {"ops": 0}
+
+    simulate(scenario, members="ab")
+
+
+@simulated
+async def test_a_default_subscription_that_expires_does_so_in_a_new_part(world, client):
+    await client.create_queue("dead", clusters=["a"])
+    await client.subscribe("dead", "ops")
+    await client.unsubscribe("dead", "default")
+    await client.subscribe("dead", "default", expires_after=600)
+    await client.create_queue("q", clusters=["b"], dead_letter_queue="dead")
+    assert await expiries(client, "b") == {"ops": 0, "default": 600}
+
+
+@simulated
+async def test_a_queue_that_becomes_a_part_keeps_the_messages_of_its_default(world, client):
+    await client.create_queue("dead", clusters=["a"])
+    await client.subscribe("dead", "ops")
+    await client.unsubscribe("dead", "default")
+    async with world.direct("b") as b:
+        await b.create_queue("dead")
+        await b.send("dead", b"earlier")
+        await client.create_queue("q", clusters=["b"], dead_letter_queue="dead")
+        assert bodies(await take_all(b, "dead")) == [b"earlier"]
+
+
+@pytest.mark.parametrize("down", ["a", "b"])
+def test_an_existing_subscription_can_be_declared_while_a_part_is_down(down):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"])
+        await client.subscribe("q", "billing")
+        world.power_loss(down)
+        async with world.client("restarted", timeout=5) as restarted:
+            await restarted.subscribe("q", "billing")
+            with pytest.raises(raftq.ConnectionFailed):
+                await restarted.subscribe("q", "new")
+
+    simulate(scenario, members="ab")
+
+
+@simulated
+async def test_a_subscribe_that_stopped_halfway_is_not_taken_for_done(world, client):
+    await client.create_queue("q", clusters=["a", "b"])
+
+    async def fail(*_arguments, **_options):
+        world.power_loss("b")
+        raise raftq.ConnectionFailed("cluster 'b' is gone")
+
+    client._registry.member("b").subscribe = fail
+    for _ in range(2):
+        with pytest.raises(raftq.ConnectionFailed):
+            await client.subscribe("q", "billing")
+        await asyncio.sleep(10)
