@@ -2,13 +2,15 @@
 
 import federation_world
 import pytest
-from federation_world import simulate
+from federation_world import bodies, numbered, simulate
 
 import raftq
 from raftq.backup.create import create
 from raftq.backup.repository import Repository
 from raftq.backup.restore import restore
+from raftq.client import partitions
 from raftq.federation.mirrors.mirror import Mirror
+from raftq.placement.partitioner import partition_for
 from raftq.sim.backups.store import MemoryStore
 from raftq.standby.mirror import StandbyMirror
 
@@ -77,3 +79,29 @@ def test_a_cluster_below_level_5_refuses(monkeypatch):
 
     monkeypatch.setattr(federation_world, "NodeConfig", config)
     simulate(scenario)
+
+
+def test_a_mirror_that_does_not_check_keys_stops_at_a_foreign_one_and_loses_nothing(monkeypatch):
+    keys = numbered(20)
+    own = [key for key in keys if partition_for(key, 2) == 0]
+    # Before release 0.5.0, a mirror did not check that a key belongs in the partition.
+    monkeypatch.setattr(partitions, "partition_for", lambda _key, _count: 0)
+
+    async def scenario(world, _client):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", retain="log")
+            for some in (own, keys, own):
+                await a.send_many("q", some, keys=some)
+            await a.update_queue("q", partitions=2)
+            await b.create_queue("q", retain="log", index_keys=True, partitions=2)
+            for _ in range(2):
+                with pytest.raises(raftq.InvalidArgument, match="without index_keys"):
+                    await Mirror(a, b, "q").run()
+            copied = [each.body async for each in b.reader("q", partition="all", follow=False)]
+            assert copied == own
+            for key in own:
+                assert bodies((await b.read_key("q", key)).messages) == [key]
+            with pytest.raises(raftq.QueueNotEmpty, match="mirror"):
+                await a.trim("q", before=len(own) + 1)
+
+    simulate(scenario, members="")

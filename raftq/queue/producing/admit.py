@@ -79,6 +79,7 @@ from raftq.queue.producing.apply_budget import (
     takers_micros,
 )
 from raftq.queue.producing.conditions import Conditions
+from raftq.queue.producing.key_placement import misplaced_key
 from raftq.queue.producing.publish import check_batch, message_sizes
 from raftq.queue.producing.state_budget import StateBudget
 from raftq.queue.replies import Published, no_partition
@@ -371,7 +372,8 @@ class QueueAdmission:
                 return verdict
         failed: Verdict | None = _too_many_spans(partition)
         if not failed and partition.versions is not None:
-            failed = self._check_key_limit(batch, body, partition.versions, index)
+            failed = misplaced_key(partition, column(body, batch, "key_hash") or ())
+            failed = failed or self._check_key_limit(batch, body, partition.versions, index)
         if not failed and not self._state_budget.has_room(key, batch.count, index):
             failed = self._state_budget.refuse_send(partition, self._log_time, acks=acks)
         if failed:

@@ -12,6 +12,7 @@ from raftq.batch.conditions import NONE, Condition
 from raftq.errors import Conflict, InvalidArgument, RaftqError
 from raftq.ids import Index
 from raftq.machine import Later
+from raftq.queue.producing.key_placement import misplaced_key
 from raftq.queue.replies import no_partition
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -79,6 +80,8 @@ class Conditions:
         for key_hash, _ in condition.versions:
             if partition.versions is None:
                 return InvalidArgument(f"queue {partition.queue} was created without index_keys")
+            if error := misplaced_key(partition, [key_hash]):
+                return error
             version = self._proposed.get((partition.queue, partition.number, key_hash))
             if version is None:
                 version = partition.versions.get(key_hash)
