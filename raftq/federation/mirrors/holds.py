@@ -5,7 +5,6 @@ subscriptions instead (`compat`), until it is upgraded.
 """
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -81,6 +80,8 @@ class Hold:
     def __init__(self, source: PartitionClient, queue: str, name: str, target: str) -> None:
         self.name = name
         self.subscriptions = compat.SubscriptionHold(source, queue, name)
+        self.is_denied = False
+        """Whether the source is a log on which the user may not set a hold."""
         self._source = source
         self._queue = queue
         self._target = target
@@ -97,13 +98,19 @@ class Hold:
             return
         page = await self._state()
         if self.subscriptions.can_give_way(page):
-            # A log keeps its messages without a hold, so permission to receive is enough to mirror it.
-            denied = (AccessDenied,) if config.get("retain") == "log" else ()
-            # Another partition's group may be a step behind in activating the level.
-            with suppress(UnsupportedVersion, *denied):
+            try:
                 await self._set(positions)
                 await self.subscriptions.remove()
+            except UnsupportedVersion:
+                pass  # Another partition's group may be a step behind in activating the level.
+            except AccessDenied:
+                # A log keeps its messages without a hold, so permission to receive is enough to mirror it.
+                if config.get("retain") != "log":
+                    raise
+                self.is_denied = True
+            else:
                 self._is_set = True
+                self.is_denied = False
                 return
         await self.subscriptions.secure(config, page, positions)
 

@@ -106,6 +106,7 @@ class Mirror:
         self._target_queue = target_queue or queue
         self._note = target_note(target.public_url, self._target_queue)
         self._allow_gaps = allow_gaps
+        self._has_warned = False
         self._stored: dict[int, int] = {}
         """By partition, the source offset up to which the target has acknowledged."""
         self._starting: set[int] = set()
@@ -193,7 +194,7 @@ class Mirror:
         while loop.time() < begun + _REOPEN_SECONDS:
             if checks := loop.time() >= check_at:
                 check_at = loop.time() + _CHECK_SECONDS
-                await session.hold.secure(session.queue.config, session.positions)
+                await self._secure(session)
                 session.target_queue = await self._target.current_queue(self._target_queue)
                 behind = session.copies
             else:
@@ -210,6 +211,16 @@ class Mirror:
             if once:
                 return True
         return False
+
+    async def _secure(self, session: _Session) -> None:
+        await session.hold.secure(session.queue.config, session.positions)
+        if session.hold.is_denied and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "the mirror has no hold on log %r, so a trim can delete messages that are not "
+                "copied yet; grant its user manage on that log",
+                self._queue,
+            )
 
     async def _copy(self, session: _Session, copies: list[RepublishingCopy]) -> bool:
         """Copy up to the present ends. Returns False if the session is out of date."""
