@@ -24,6 +24,25 @@ def test_depths_are_listed(tmp_path, run, objects, monkeypatch, fetched_max):
         assert [line.split()[-1] for line in table] == ["depth", "0", "7"]
 
 
+def test_a_consumed_log_shows_its_size_and_lag(tmp_path, run, objects):
+    with Cluster(1, data=tmp_path) as cluster, cluster.client() as client:
+        client.create_queue("jobs")
+        client.create_queue("events", retain="log")
+        client.send_many("events", [b"x"] * 8)
+        client.ack(client.receive("events", max_messages=8))
+        reader = client.reader("events", cursor="report")
+        next(reader)
+        reader.commit()
+        listed = objects("queue", "list", "--url", cluster.url)
+        assert [(q["retained_messages"], q["cursor_lag"]) for q in listed] == [(8, 7), (None, None)]
+        for command in (("queue", "list"), ("top", "--sort", "name")):
+            lines = run(*command, "--url", cluster.url).stdout.strip().splitlines()
+            header, events, jobs = (line.lower().split() for line in lines[-3:])
+            assert header[-2:] == ["retained", "lag"]
+            assert events[-2:] == ["8", "7"]
+            assert len(jobs) == len(events) - 2
+
+
 def row(name, ready, unavailable=0):
     names = (
         "in_flight delayed dead settled discarded oldest_age_us deliver_rate settle_rate consumers"

@@ -259,6 +259,46 @@ def test_a_log_that_is_only_read_is_healthy_and_warns_before_its_deletion(site):
     assert warning in text("/ui/queues/journal/delete")
 
 
+@pytest.mark.parametrize("subscription", ["default", "billing"])
+def test_a_consumed_log_is_listed_with_its_size_and_lag(site, subscription):
+    name = site.admin.create_queue(uuid4().hex, retain="log").name
+    if subscription != "default":
+        site.admin.subscribe(name, subscription)
+        site.admin.unsubscribe(name, "default")
+    site.admin.send_many(name, [b"x"] * 8)
+    site.admin.ack(site.admin.receive(name, subscription=subscription, max_messages=8))
+    reader = site.admin.reader(name, cursor="report")
+    next(reader)
+    reader.commit()
+    assert " log 8 retained, lag 7 0 " in site.visitor.read(f"/ui?q={name}")
+    site.admin.pause_queue(name)
+    assert " log 8 retained, lag 7 paused " in site.visitor.read(f"/ui?q={name}")
+
+
+@pytest.mark.parametrize("retain", ["log", "until_settled"])
+def test_the_overview_opens_on_the_subscription_that_needs_attention(site, retain):
+    def shown(query=""):
+        page = site.visitor.get(f"/ui/queues/{name}{query}").text
+        return re.search(r"<small>subscription (\w+)", page)[1]
+
+    def take(subscription):
+        return site.admin.receive(name, subscription=subscription, max_messages=3)
+
+    name = site.admin.create_queue(uuid4().hex, retain=retain).name
+    for subscription in ("billing", "shipping"):
+        site.admin.subscribe(name, subscription)
+    assert shown() == ("billing" if retain == "log" else "default")
+    site.admin.send_many(name, [b"x"] * 3)
+    if retain != "log":
+        site.admin.ack(take("default"))
+    billed = take("billing")
+    assert shown() == "shipping"
+    assert shown("?subscription=default") == shown("/purge") == "default"
+    site.admin.ack(take("shipping"))
+    site.admin.nack(billed, reject=True)
+    assert shown() == "billing"
+
+
 def test_cursor_lag_is_shown(site):
     site.admin.create_queue("events")
     site.admin.send_many("events", [b"x"] * 8)

@@ -99,7 +99,8 @@ def list_queues(
     """List queues with their depths. With --json, one line per queue.
 
     The depth counts the unacknowledged messages of the subscription that is furthest behind. If a
-    partition is unavailable, it is a lower bound (`depth_is_partial`) or unknown (null).
+    partition is unavailable, it is a lower bound (`depth_is_partial`) or unknown (null). A log also
+    shows the messages that it retains, and its lag: those that some cursor has not passed.
 
     ```
     raftq queue list --json | jq -r .name
@@ -115,12 +116,12 @@ def list_queues(
     if as_json:
         for queue, depth in queues:
             figures = {"depth": depth.messages, "depth_is_partial": depth.is_partial}
-            print_json(summary_map(queue) | figures)
+            log = {"retained_messages": depth.retained_messages, "cursor_lag": depth.cursor_lag}
+            print_json(summary_map(queue) | figures | log)
     elif queues:
-        rows = [(q.name, q.partitions, _state(q), q.id, d, _delivery(q.config)) for q, d in queues]
-        headers = ("queue", "partitions", "state", "id", "depth", "delivery")
-        width = len(headers) - (not any(row[-1] for row in rows))
-        print_table(headers[:width], [row[:width] for row in rows])
+        rows = [_listed(queue, depth) for queue, depth in queues]
+        headers = [name for name in rows[0] if any(row[name] != "" for row in rows)]
+        print_table(headers, [[row[name] for name in headers] for row in rows])
     else:
         print_text("there are no queues; create one: raftq queue create NAME")
 
@@ -184,6 +185,20 @@ def describe(
             for p in found.partitions
         ],
     )
+
+
+def _listed(queue: QueueSummary, depth: depths.Depth) -> dict[str, object]:
+    """A row of the list, by column. A cell that does not apply to the queue is empty."""
+    return {
+        "queue": queue.name,
+        "partitions": queue.partitions,
+        "state": _state(queue),
+        "id": queue.id,
+        "depth": depth,
+        "delivery": _delivery(queue.config),
+        "retained": depth.text(depth.retained_messages),
+        "lag": depth.text(depth.cursor_lag),
+    }
 
 
 def _state(queue: QueueSummary) -> str:

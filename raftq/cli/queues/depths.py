@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftq.client.administration.stats import queue_stats_of
+from raftq.client.administration.stats import QueueStats, queue_stats_of
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueSummary
 from raftq.errors import RaftqError
@@ -21,10 +21,17 @@ class Depth(NamedTuple):
 
     messages: int | None = None
     is_partial: bool = False
-    """Whether `messages` leaves out an unavailable partition."""
+    """Whether the figures leave out an unavailable partition."""
+    retained_messages: int | None = None
+    """This and `cursor_lag` are known only for a log."""
+    cursor_lag: int | None = None
 
     def __str__(self) -> str:
-        return "unknown" if self.messages is None else f"{'>=' * self.is_partial}{self.messages}"
+        return self.text(self.messages) or "unknown"
+
+    def text(self, figure: int | None) -> str:
+        """One of the figures, marked if it is a lower bound. Empty for None."""
+        return "" if figure is None else f"{'>=' * self.is_partial}{figure}"
 
 
 async def fetch(client: AsyncClient, queues: Sequence[QueueSummary], seconds: float) -> list[Depth]:
@@ -55,8 +62,13 @@ async def _read(
                 request = ops.QUEUE_STATS(**fields | {"after": after or None}).without_nulls()
                 reply = await asyncio.wait_for(client._call(request), PAGE_SECONDS)  # noqa: SLF001
                 for stats in map(queue_stats_of, reply["queues"]):
-                    is_partial = bool(stats.unavailable_partitions or stats.restoring_from)
-                    is_unknown = is_partial and not stats.depth
-                    found[stats.name] = Depth() if is_unknown else Depth(stats.depth, is_partial)
+                    found[stats.name] = _depth_of(stats)
                 after = reply["next"]
     return after
+
+
+def _depth_of(stats: QueueStats) -> Depth:
+    is_partial = bool(stats.unavailable_partitions or stats.restoring_from)
+    if is_partial and not stats.depth:
+        return Depth()
+    return Depth(stats.depth, is_partial, stats.retained_messages, stats.cursor_lag)

@@ -63,7 +63,7 @@ def top(
 ) -> None:
     """Watch nodes and queues: depth, age of the oldest message, rates and consumers.
 
-    DEAD includes the messages in a queue's dead-letter queue. Updates until Ctrl+C. In a pipe or with --json it prints once, unless --interval is given.
+    DEAD includes the messages in a queue's dead-letter queue. A log adds RETAINED, and LAG: the messages that some cursor has not passed. Updates until Ctrl+C. In a pipe or with --json it prints once, unless --interval is given.
 
     ```
     raftq top
@@ -117,6 +117,11 @@ def render(snapshot: Snapshot, problem: str = "", height: int | None = None) -> 
     if missing := sum(each.unavailable_partitions for each in snapshot.queues):
         problem = problem or f"Unavailable partitions: {missing}. Rows marked ! are incomplete."
     rows = [row for queue in snapshot.queues for row in _queue_rows(queue)]
+    headers = "QUEUE,DEPTH,IN FLIGHT,DELAYED,DEAD,OLDEST,IN/S,ACK/S,CONS"
+    if any(
+        each.retained_messages is not None for each in snapshot.queues if not each.restoring_from
+    ):
+        headers += ",RETAINED,LAG"
     footer = "" if rows else "No queues to show."
     if height is not None:
         nodes = nodes[: height // 3]
@@ -128,7 +133,7 @@ def render(snapshot: Snapshot, problem: str = "", height: int | None = None) -> 
         Text(escape_controls(problem), style="bold red", no_wrap=True),
         _table("NODE,STATE,LEADS,CLIENTS,IN/S,ACK/S,DISK FREE", list(map(_node_row, nodes))),
         Text(),
-        _table("QUEUE,DEPTH,IN FLIGHT,DELAYED,DEAD,OLDEST,IN/S,ACK/S,CONS", rows),
+        _table(headers, rows),
         Text(footer, style="dim"),
     )
 
@@ -167,9 +172,16 @@ def _queue_rows(queue: QueueStats) -> list[list[str]]:
             _dead(queue, each.dead),
             _age(each.oldest_age),
             *map(_number, (queue.publish_rate, each.settle_rate, each.consumers)),
+            *_log_cells(queue),
         ]
         for name, each in queue.subscriptions.items()
     ] or [[label]]
+
+
+def _log_cells(queue: QueueStats) -> list[str]:
+    if queue.retained_messages is None:
+        return []
+    return [_number(queue.retained_messages), _number(queue.cursor_lag or 0)]
 
 
 def _held(option: str | None) -> str:

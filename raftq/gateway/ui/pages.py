@@ -11,6 +11,7 @@ from raftq.client.administration.stats import QueueStats, SubscriptionStats
 from raftq.client.results import DEFAULT_SUBSCRIPTION, KeyBacklog, Reason
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.gateway.ui import many_queues, queue_settings
+from raftq.gateway.ui.attention import most_urgent
 from raftq.gateway.ui.banners import banner
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.health import lacks_leader, problems
@@ -179,14 +180,23 @@ async def cluster(visit: Visit, _params: Params) -> Context:
     }
 
 
-async def queue_context(visit: Visit, params: Params) -> Context:
-    """What all pages of one queue show. Works while partitions have no leader."""
+def _usual_subscription(queue: QueueStats) -> str:
+    names = queue.subscriptions
+    return DEFAULT_SUBSCRIPTION if DEFAULT_SUBSCRIPTION in names or not names else min(names)
+
+
+async def queue_context(
+    visit: Visit, params: Params, choose: Callable[[QueueStats], str] = _usual_subscription
+) -> Context:
+    """What all pages of one queue show. Works while partitions have no leader.
+
+    `choose` selects the subscription if the address names none.
+    """
     [stats] = await visit.client.queue_stats(params["name"])
     if lost_target := await _lost_target(visit, stats):
         stats = replace(stats, dead_letter_queue=None)
     names = stats.subscriptions
-    default = DEFAULT_SUBSCRIPTION if DEFAULT_SUBSCRIPTION in names or not names else min(names)
-    subscription = params.get("subscription", default)
+    subscription = params.get("subscription", choose(stats))
     if names and subscription not in names:
         raise InvalidArgument(f"queue {stats.name!r} has no subscription {subscription!r:.100}")
     totals = _totals([stats], [names[subscription]] if names else [])
@@ -200,7 +210,7 @@ async def queue_context(visit: Visit, params: Params) -> Context:
 
 
 async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
-    context = await queue_context(visit, params)
+    context = await queue_context(visit, params, most_urgent)
     client, name, subscription = visit.client, params["name"], context["subscription"]
     shown = without_unused_backlog(context["queue"])
     is_only_read = shown is not context["queue"] and subscription == DEFAULT_SUBSCRIPTION

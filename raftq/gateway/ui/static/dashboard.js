@@ -10,8 +10,16 @@ const pause = document.getElementById("pause");
 let paused = false;
 let updated = new Date();
 
+// An overview may have chosen its subscription. Refreshes keep that one, which the buttons act on.
+function liveUrl() {
+  const url = new URL(location.href);
+  const subscription = document.querySelector("[data-subscription]")?.dataset.subscription;
+  if (subscription) url.searchParams.set("subscription", subscription);
+  return url;
+}
+
 async function refresh() {
-  const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const response = await fetch(liveUrl(), { signal: AbortSignal.timeout(TIMEOUT_MS) });
   if (response.redirected) return location.assign(response.url); // The session has ended.
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
   if (!response.ok) throw new Error(page.getElementById("error")?.textContent ?? `HTTP ${response.status}`);
