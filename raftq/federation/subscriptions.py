@@ -9,8 +9,7 @@ from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import PROBE_SECONDS, MemberClient, log
-from raftq.federation.mirrors.holds import HOLD_PREFIX
-from raftq.placement.federation import Layout
+from raftq.placement.federation import HOLD_PREFIX, Layout
 from raftq.queue_options import SubscriptionSpec
 from raftq.tasks import together
 from raftq.wire import operations as ops

@@ -16,6 +16,8 @@ MOVE_LABEL: Final = "raftq:move"
 """Marks the target queue of an exact move, which refuses publishes while it has this label. The value is
 the revision that identifies the attempt."""
 
+HOLD_PREFIX: Final = "raftq-mirror-"
+"""Begins the name of a mirror's hold, and of the subscriptions that stand in for one."""
 NOTE_PREFIX: Final = "raftq-slot-"
 """Begins the cursors in which a part notes its place in the layout."""
 

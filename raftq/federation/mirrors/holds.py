@@ -13,10 +13,10 @@ from xxhash import xxh3_64_hexdigest
 from raftq.client.partitions import PartitionClient
 from raftq.errors import AccessDenied, UnsupportedVersion
 from raftq.federation.mirrors import compat
+from raftq.placement.federation import HOLD_PREFIX
 from raftq.tasks import together
 from raftq.wire import operations as ops
 
-HOLD_PREFIX: Final = "raftq-mirror-"
 _TARGET_BYTES_MAX: Final = 255
 
 

@@ -25,7 +25,6 @@ from raftq.federation.member import ClusterClient, log
 from raftq.federation.mirrors.first_pass import FirstPass
 from raftq.federation.mirrors.following import follow, grow, target_options
 from raftq.federation.mirrors.holds import (
-    HOLD_PREFIX,
     Hold,
     HoldStatus,
     hold_name,
@@ -36,6 +35,7 @@ from raftq.federation.mirrors.holds import (
 )
 from raftq.federation.mirrors.lineage import MirrorLineage
 from raftq.limits import MAX_MESSAGE_BYTES
+from raftq.placement.federation import HOLD_PREFIX
 from raftq.redaction import printable
 from raftq.tasks import together
 from raftq.wire import operations as ops
