@@ -67,7 +67,8 @@ def following(world, store, **options):
 
 
 def catch_up(world, job):
-    now = world.client_environment.clock.wall()
+    # `until` is a log time, which follows the nodes' clocks, and they can be ahead of the client's.
+    now = max(machine.clock.wall() for machine in world.machines.values())
     world.until(lambda: job.stats.until > now, 120)
 
 

@@ -251,7 +251,7 @@ def test_following_goes_on_after_a_forced_recovery_that_reuses_indexes(store):
 def test_pruning_keeps_what_is_recent_and_empties_an_idle_group(world, store):
     work(world, 20, partitions=1)
     with following(world, store, keep_for=20) as job:
-        world.run(25)
+        world.run(20 + 2 * archiver.ROUND_SECONDS)
         assert [each.entries for each in intervals(store, 1)] == [0]
         work(world, 2)
         world.run(12)
@@ -275,10 +275,12 @@ def test_a_reader_survives_the_replacement_of_the_last_chunk(world, store):
 def test_a_stop_copies_what_is_left(world, store):
     with following(world, store) as job:
         work(world, 1, partitions=1)
+        applied = world.group("n1", 1).applied_index
+        assert intervals(store, 1)[-1].end.index < applied
         job.stopping.set()
-        world.run(0.5)
-        assert store.names("locks") == []
-    check_whole(world, store)
+        world.until(lambda: not store.names("locks"), 0.5)
+    assert intervals(store, 1)[-1].end.index >= applied
+    assert life(world, store, 0) == LIFE
     assert job.stats.entries == sum(intervals(store, group)[-1].end.index for group in (0, 1))
 
 

@@ -25,6 +25,9 @@ def world(monkeypatch):
     with World() as world:
         world.until(lambda: all(node.metadata.machine for node in world.nodes.values()))
         world.until(lambda: all(node.metadata.machine.level >= 3 for node in world.nodes.values()))
+        # Some tests have short timeouts, which the start of the groups must not use up.
+        metadata = world.nodes["n1"].metadata.machine
+        world.until(lambda: {each.state for each in metadata.groups()} == {"active"})
         yield world
 
 
