@@ -27,7 +27,9 @@ def world(monkeypatch):
         world.until(lambda: all(node.metadata.machine.level >= 3 for node in world.nodes.values()))
         # Some tests have short timeouts, which the start of the groups must not use up.
         metadata = world.nodes["n1"].metadata.machine
-        world.until(lambda: {each.state for each in metadata.groups()} == {"active"})
+        world.until(
+            lambda: any(each.group and each.state == "active" for each in metadata.groups())
+        )
         yield world
 
 
