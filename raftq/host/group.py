@@ -255,6 +255,7 @@ class Group:
             environment,
             send_repair,
             budget,
+            propose=self._propose_internal,
             restore=self.restore,
             replace_core=self._replace_core,
             snapshot_soon=self.snapshotter.take_soon,

@@ -441,8 +441,12 @@ class Forgetful(Toy):
         raise AssertionError("there are no partitions")
 
 
-def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch):
-    """The leader sends none by itself: the end of the damaged log is as good as its own."""
+@pytest.mark.parametrize("restarts", [False, True])
+def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch, restarts):
+    """The leader sends none by itself: the end of the damaged log is as good as its own.
+
+    Both peers have a snapshot at the last entry, and nobody writes another entry.
+    """
     monkeypatch.setattr(host_world, "Toy", Forgetful)
     with World() as world:
         world.start()
@@ -460,12 +464,24 @@ def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch)
         for name in (*others, others[1]):
             take_snapshot(world, name)
         world.until(lambda: all(world.group(name).log.compaction.base.index for name in others))
+        world.group(leader).retention.paused_by["the test"] = None  # A release is an entry too.
+        world.run(0.3)
+        for name in others:
+            world.group(name).snapshotter.take_soon()
+        write(world, 1, prefix=b"last")
+        last = world.group(leader).applied_index
+        world.until(lambda: all(world.group(name).log.snapshot.index == last for name in others))
         world.start(victim)
         world.until(lambda: 1 in world.nodes[victim].host.groups)
         group = world.group(victim)
         assert group.log.holes[0].last <= world.group(leader).log.compaction.base.index
         world.until(lambda: group.applied_index == world.group(leader).applied_index)
         assert group.machine.restored == 1
+        if restarts:
+            assert group.log.holes
+            stop(world, victim)
+            world.start(victim)
+            world.until(lambda: 1 in world.nodes[victim].host.groups)
         world.until(lambda: is_healed(world))
         world.run(0.2)  # The leader hears that it is whole.
         world.group(leader).transfer(victim)

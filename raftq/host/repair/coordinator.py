@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from raftq.env import Environment
 from raftq.host.catch_up import CatchUpBudget, CatchUpShare
+from raftq.host.proposals.acks import Propose
 from raftq.host.repair.fetch import RepairFetcher
 from raftq.host.repair.kept import KeptFetcher
 from raftq.host.repair.scrubber import Scrubber
@@ -31,6 +32,7 @@ class RepairCoordinator:
         send: Callable[[str, GroupId, RepairMessage], None],
         budget: CatchUpBudget,
         *,
+        propose: Propose,
         restore: Callable[[], None],
         replace_core: Callable[[], None],
         snapshot_soon: Callable[[], None],
@@ -49,7 +51,7 @@ class RepairCoordinator:
             finish_snapshot=finish_snapshot,
         )
         self._kept = KeptFetcher(group, self._send)
-        self._server = RepairServer(group, self._send, CatchUpShare(budget))
+        self._server = RepairServer(group, self._send, CatchUpShare(budget), propose)
         self.allowance = CatchUpShare(budget)
         """The core's budget for sending old entries."""
         self.scrubber = Scrubber(group, environment.clock.monotonic(), snapshot_soon)
@@ -142,6 +144,15 @@ class RepairCoordinator:
     def snapshot_fetched(self) -> None:
         """The state machine can be restored from a peer's snapshot. Holes may remain."""
         self._core_is_stale = True
+
+    def holes_are_stuck(self) -> None:
+        """No peer could supply the missing entries. If they compacted them, none ever will.
+
+        This log can be compacted past applied entries too, once two snapshots follow them.
+        """
+        group, log = self._group, self._group.log
+        if any(log.compaction.bound < hole.last <= group.applied_index for hole in log.holes):
+            self._snapshot_soon()
 
     def _renew_core(self) -> None:
         group, old = self._group, self._group.raft

@@ -16,7 +16,8 @@ Rules:
 3. If no peer has the entries, the repair retries with a backoff of up to half a minute. It never
    gives up, and never deletes anything.
 4. The peers may have compacted the entries. If applying waits for them, a snapshot is fetched to skip
-   the hole, which disappears when this log is compacted past it.
+   the hole, which disappears when this log is compacted past it. That takes two snapshots, so
+   the leader of an idle group appends an entry for each (`serve.py`).
 5. The core is notified when all is repaired, or replaced (`coordinator.py`).
 """
 
@@ -66,6 +67,8 @@ class RepairProgress(Protocol):
     def repaired(self, *, renew_core: bool) -> None: ...
 
     def snapshot_fetched(self) -> None: ...
+
+    def holes_are_stuck(self) -> None: ...
 
 
 class RepairFetcher:
@@ -216,6 +219,7 @@ class RepairFetcher:
             if self._blocks_apply:
                 self._request_snapshot(now)
             else:
+                self._progress.holes_are_stuck()
                 self._wait(now)
             return
         last = Index(self._chunks[-1].first - 1) if self._chunks else hole.last

@@ -9,9 +9,10 @@ from collections.abc import Callable
 
 from raftq.errors import Corrupted
 from raftq.host.catch_up import CatchUpShare
+from raftq.host.proposals.acks import Propose
 from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros, ReplicaId
-from raftq.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
+from raftq.limits import REPAIR_RESPONSE_BYTES, SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.raft.membership import encode
 from raftq.storage.group_log import StoredBatch, suffix
 from raftq.storage.kept.writer import STEP_BYTES
@@ -31,9 +32,14 @@ class RepairServer:
     """Serves the repair requests of one group's other replicas."""
 
     def __init__(
-        self, group: ReplicaView, send: Callable[[RepairMessage], None], share: CatchUpShare
+        self,
+        group: ReplicaView,
+        send: Callable[[RepairMessage], None],
+        share: CatchUpShare,
+        propose: Propose,
     ) -> None:
         self._group = group
+        self._propose = propose
         self._send = send
         self._share = share
         self._requests: dict[tuple[ReplicaId, type], RepairRequest] = {}
@@ -68,7 +74,19 @@ class RepairServer:
                 group.replica, message.sender, message.number, message.last, chain, entries
             )
         )
+        if message.last < group.log.first_index:
+            self._advance_idle_log()
         return sum(entry.size for entry in entries)
+
+    def _advance_idle_log(self) -> None:
+        """Append an entry for a peer that lacks entries which this leader has compacted.
+
+        That peer gets past them by taking a snapshot, which it does at its next applied entry.
+        In an idle group none would come, and it would stay damaged.
+        """
+        group, raft = self._group, self._group.raft
+        if group.leading and raft.log_time() - raft.log.last_log_time >= SECOND:
+            self._propose(group.machine.tick_command(), lambda _reply, _position: None)
 
     def _send_batches(self, request: BatchesRequest) -> int:
         """Only applied ones, since no chain would reject those that are truncated later."""
