@@ -13,6 +13,13 @@ from raftq.sim.environment import entropy
 DERIVED_SEEDS_FROM = 2**64
 """The simulator's derived seeds have 128 bits, and already include the offset."""
 
+_SEED_GENERATOR = random.Random.seed
+
+
+def keep_generators_fixed(patch):
+    """For a test that compares a run with a transcript, which records one seed's draws."""
+    patch.setattr(random.Random, "seed", _SEED_GENERATOR)
+
 
 def shift_all(patch, offset):
     """Shift the seeds until `patch`, a `pytest.MonkeyPatch`, is undone."""

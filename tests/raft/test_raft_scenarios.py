@@ -19,6 +19,7 @@ import os
 from pathlib import Path
 
 import pytest
+import seeds
 from raft_harness import Cluster
 
 from raftq.ids import ReplicaId
@@ -195,7 +196,8 @@ def play(text):
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_scenario(path):
+def test_scenario(path, monkeypatch):
+    seeds.keep_generators_fixed(monkeypatch)
     written = path.read_text()
     found = play(written)
     if os.environ.get("RAFTQ_REWRITE_SCENARIOS"):
