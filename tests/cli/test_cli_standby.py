@@ -169,7 +169,7 @@ def test_promote_warns_of_copies_of_different_moments(run, monkeypatch, source, 
         {"name": "b", "source": source, "generation": 5, "cut_at": cut_at, "ends": [0]},
         {"name": "empty", "source": "east", "generation": 0, "cut_at": 0, "ends": []},
     ]
-    rows = [row | {"state": "promoted"} for row in rows]
+    rows = [row | {"state": "promoted", "queue": {"config": {}}} for row in rows]
     monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: rows)
     result = run("queue", "promote", "--all", "--url", "raftq://127.0.0.1:1")
     assert result.exit_code == 0
@@ -181,7 +181,7 @@ def test_promote_prints_the_others_if_a_queue_has_no_copy(run, monkeypatch):
         {"name": "new", "state": "copying", "generation": 0, "cut_at": 0, "ends": []},
         {"name": "old", "state": "promoted", "generation": 9, "cut_at": 2, "ends": [7]},
     ]
-    rows = [row | {"source": "east"} for row in rows]
+    rows = [row | {"source": "east", "queue": {"config": {}}} for row in rows]
     monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: rows)
     result = run("queue", "promote", "--all", "--json", "--url", "raftq://127.0.0.1:1")
     printed, error = json.loads(result.stdout), json.loads(result.stderr)
