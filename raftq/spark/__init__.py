@@ -1,6 +1,7 @@
 """Spark for raftq: an embedded local Spark, the data source "raftq", audits and replay.
 
     run.py       `audit`; report.py is its result, and ledger.py reads ledger_files.py in splits
+    engines.py   whether an audit runs in Spark tasks or in this process
     source.py    the data source; tables.py has its schemas, and options.py parses its options
     usage.py     adds up usage records
     audits/      audits data directories
@@ -8,7 +9,8 @@
     pipeline/    the live source, the sink, export and replay
     backups/     reads and audits a backup
     logs/        reads Raft logs from data directories
-    tasks.py     runs functions on executors; shuffle.py groups their output by key
+    tasks.py     runs functions on executors; shuffle.py groups their output by key, without
+                 Spark in sorted_blocks.py
     session.py   starts and stops a Spark session in this process; java.py finds a Java for it
     versions.py  what differs between versions of pyspark
 
@@ -18,7 +20,8 @@ Rules:
    they are imported inside functions, or in modules that only the user of Spark imports. Importing
    `raftq.spark`, or anything of raftq outside this package, needs none of them.
 2. A missing dependency raises `raftq.spark.java.SparkUnavailableError`, with the install command.
-3. Nothing in raftq depends on this package except the command line and the tests.
+3. An audit on the engine `in-process` imports no pyspark, so neither do the modules of the audits.
+4. Nothing in raftq depends on this package except the command line and the tests.
 
 It must not know the server: it reads files in the formats of `batch`, `storage` and `backup`, or a
 live cluster through `client`.

@@ -120,6 +120,8 @@ class AuditReport:
     """The id of the backup that was audited in place of logs."""
     archive: Timeline | None = None
     """What was covered, if a log archive was audited."""
+    engine: str = "in-process"
+    """Where the scans and checks ran: "spark" or "in-process"."""
 
     @property
     def proven(self) -> list[tuple[int, int]]:
@@ -153,19 +155,20 @@ class AuditReport:
         if self.verdict == "passed" and not self.is_whole:
             extent = " (partial)" if self.coverage.missing else " as far as history is held"
         if self.archive is not None:
-            return (
-                f"{self.verdict}{extent}: {self.messages:,} messages in {self.groups} groups of a log "
-                f"archive; read {self.archive.audited:,} of {self.archive.intervals:,} intervals, "
-                f"in {self.seconds:.1f} s"
+            source = (
+                f" in {self.groups} groups of a log archive; read {self.archive.audited:,} of "
+                f"{self.archive.intervals:,} intervals"
             )
-        if self.backup is not None:
-            return (
-                f"{self.verdict}{extent}: {self.messages:,} messages in backup {self.backup}, "
-                f"in {self.seconds:.1f} s"
+        elif self.backup is not None:
+            source = f" in backup {self.backup}"
+        else:
+            source = (
+                f", {self.copies:,} with all copies, on {len(self.nodes)} nodes in "
+                f"{self.groups} groups"
             )
         return (
-            f"{self.verdict}{extent}: {self.messages:,} messages, {self.copies:,} with all copies, "
-            f"on {len(self.nodes)} nodes in {self.groups} groups, in {self.seconds:.1f} s"
+            f"{self.verdict}{extent}: {self.messages:,} messages{source}, in {self.seconds:.1f} s "
+            f"(engine: {self.engine})"
         )
 
     def finding_lines(self) -> list[str]:
@@ -191,6 +194,7 @@ class AuditReport:
             "groups": self.groups,
             "messages": self.messages,
             "copies": self.copies,
+            "engine": self.engine,
             "seconds": round(self.seconds, 3),
             "is_whole": self.is_whole,
             **self.coverage.to_map(),

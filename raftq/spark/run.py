@@ -1,33 +1,31 @@
 """`audit`: what `raftq audit` does, from Python.
 
-Spark tasks check the intervals of the logs and read the ledgers. Message bodies never enter the JVM.
-With a local master, small local logs are scanned in this process while Spark starts. They are
-checked here too, which is faster than starting Python workers; Spark then only sorts the shuffle.
+Tasks scan and check the intervals of the logs, and read the ledgers. The engine `spark` runs them on
+executors, and the engine `in-process` runs the same functions here. Message bodies never enter the JVM.
 """
 
-import time
-from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, suppress
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Protocol
 
+from raftq.archive.repository import find_archive
 from raftq.errors import InvalidArgument
-from raftq.limits import MIB
 from raftq.parsing import normalize_choice
-from raftq.past.inventory import NodeFiles, data_directories, local_nodes
-from raftq.spark.audits.scanned_logs import Logs, read_logs
+from raftq.past.inventory import data_directories, local_nodes
+from raftq.spark.audits.scanned_logs import Logs
+from raftq.spark.engines import engine_for_master, engine_for_session
+from raftq.spark.java import SparkUnavailableError
+from raftq.spark.paths import local_path, source_path
 from raftq.spark.report import AUDITS, AuditReport, AuditSummary, Finding
-from raftq.spark.session import is_local, missing_package, session
+from raftq.spark.session import is_local, session
 from raftq.spark.tasks import IN_PROCESS, Tasks
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-    from raftq.spark.archives.audit import ArchiveAudit
-    from raftq.spark.backups.audit import BackupAudit
     from raftq.spark.ledger import Ledgers
 
 __all__ = ["AUDITS", "AuditReport", "AuditSummary", "Finding", "audit", "audit_with"]
@@ -35,11 +33,8 @@ __all__ = ["AUDITS", "AuditReport", "AuditSummary", "Finding", "audit", "audit_w
 MACHINE_ENTRIES_MAX: Final = 100_000
 """The `machine` audit replays this many entries of each group."""
 
-_SMALL_BYTES: Final = 4096 * MIB
-_SMALL_ENTRIES: Final = 200_000
-"""Up to both sizes, start-up time matters more than throughput."""
-_SMALL_ARCHIVE_BYTES: Final = 8 * MIB
-_SMALL_BACKUP_BYTES: Final = 1024 * MIB
+_PACKAGES: Final = ("numpy", "pyarrow")
+"""What both engines need of the extra `spark`."""
 
 Paths = str | Path | Iterable[str | Path]
 Progress = Callable[[str, int, int], None]
@@ -50,12 +45,31 @@ def _no_progress(_step: str, _done: int, _total: int) -> None:
     pass
 
 
-class _Request(NamedTuple):
-    sources: tuple[str, ...]
-    nodes: list[NodeFiles]
-    ledgers: "Ledgers | None"
-    chosen: tuple[str, ...]
-    begun: float
+class _Audit(Protocol):
+    """The audit of one kind of source."""
+
+    def is_small(self) -> bool:
+        """Whether starting Spark would cost more time than it saves."""
+
+    def run(self, tasks: Tasks, progress: Progress) -> AuditReport: ...
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class _Request:
+    """The arguments of `audit` that say what to check."""
+
+    directories: list[str]
+    url: str | None
+    tls_ca: str | Path | None
+    ledger: Paths | None
+    ledger_is_complete: bool
+    only: Sequence[str] | None
+    machine_entries_max: int
+    backup: str | None
+    ledger_is_before_cut: bool
+    full: bool
+    passphrase: str | Sequence[str] | None
+    logs: Logs | None = None
 
 
 def audit(
@@ -74,8 +88,9 @@ def audit(
     ledger_is_before_cut: bool = False,
     full: bool = False,
     passphrase: str | Sequence[str] | None = None,
+    engine: str = "auto",
 ) -> AuditReport:
-    """Start Spark, audit a cluster, a log archive or a backup, and stop Spark.
+    """Audit a cluster, a log archive or a backup.
 
     Args:
         directories: The data directories of all nodes, their parent, or the DEST of a log archive or a backup.
@@ -83,7 +98,7 @@ def audit(
         tls_ca: The CA file for a `raftqs://` URL; by default RAFTQ_TLS_CA.
         ledger: One or more ledgers of acknowledged publishes.
         ledger_is_complete: Their producers sent nothing else; any other message is a violation.
-        master: The Spark master.
+        master: The Spark master. A cluster's master, also that of spark-submit, means the engine "spark".
         only: Names from `AUDITS`; by default all. A backup has others, such as `needed`.
         machine_entries_max: Entries per group that the `machine` audit replays; 0 skips it.
         progress: Called before each step.
@@ -92,43 +107,40 @@ def audit(
         ledger_is_before_cut: The ledgers are older than the backup, so it must have all their rows.
         full: Read all of a log archive again, ignoring saved results.
         passphrase: That of a log archive, or several to try; without it, encrypted files are checked by checksum.
+        engine: "spark" starts Spark, runs the scans and checks as its tasks, and stops it.
+            "in-process" needs no Java. "auto" chooses by size. The report's `engine` says which ran.
 
     Raises: InvalidArgument, SparkUnavailableError, SparkQueryError, OSError; with `url`, what a
     client raises; Busy when a node stops or compacts a file during the audit.
     """
-    memory = "1g" if is_local(master) else None
+    engine = engine_for_master(engine, master)
     if ledger is None and only and "acknowledged" in _names(only):
         raise InvalidArgument(
             "the audit 'acknowledged' needs a ledger; a client writes one with ledger=PATH"
         )
-    directories, claims = _listed(directories), (ledger, ledger_is_complete, ledger_is_before_cut)
-    if archive := _prepare_archive(directories, url, backup, only, full, passphrase, *claims):
-        if archive.size < _SMALL_ARCHIVE_BYTES and archive.has_small_ledgers and is_local(master):
-            return archive.run(IN_PROCESS, progress, allow_partial=allow_partial)
-        progress("starting Spark", 0, 2)
-        with session(app_name="raftq audit", master=master, memory=memory, short_job=True) as spark:
-            return archive.run(Tasks(spark), progress, allow_partial=allow_partial)
-    if saved := _prepare_backup(directories, url, backup, only, *claims):
-        if saved.size < _SMALL_BACKUP_BYTES and saved.has_small_ledgers and is_local(master):
-            return _run_backup(saved, IN_PROCESS, progress, allow_partial=allow_partial)
-        progress("starting Spark", 0, 2)
-        with session(app_name="raftq audit", master=master, memory=memory, short_job=True) as spark:
-            return _run_backup(saved, Tasks(spark), progress, allow_partial=allow_partial)
-    request = _prepare(directories, url, tls_ca, ledger, only)
-    local = [node.directory for node in request.nodes if isinstance(node.directory, Path)]
-    is_small = sum(map(_stored_bytes, local)) < _SMALL_BYTES
-    progress("starting Spark", 0, len(request.chosen) + 2)
-    with _leased(request), ThreadPoolExecutor(1) as pool:
-        read_here = local and is_small and is_local(master)
-        early = pool.submit(read_logs, request.nodes, IN_PROCESS) if read_here else None
-        with session(
-            app_name="raftq audit", master=master, memory=memory, short_job=is_small
-        ) as spark:
-            logs = early.result() if early else None
-            report = _run(
-                spark, request, logs, machine_entries_max, progress, is_complete=ledger_is_complete
-            )
-    return replace(report, allow_partial=allow_partial)
+    request = _Request(
+        directories=_listed(directories),
+        url=url,
+        tls_ca=tls_ca,
+        ledger=ledger,
+        ledger_is_complete=ledger_is_complete,
+        only=only,
+        machine_entries_max=machine_entries_max,
+        backup=backup,
+        ledger_is_before_cut=ledger_is_before_cut,
+        full=full,
+        passphrase=passphrase,
+    )
+    with _opened(request) as opened, ExitStack() as stack:
+        if engine == "auto":
+            progress("measuring the input", 0, 2)
+            engine = "in-process" if opened.is_small() else "spark"
+        tasks = IN_PROCESS
+        if engine == "spark":
+            progress("starting Spark", 0, 2)
+            tasks = Tasks(_start_spark(stack, master))
+        report = opened.run(tasks, progress)
+    return replace(report, allow_partial=allow_partial, engine=engine)
 
 
 def audit_with(
@@ -148,33 +160,43 @@ def audit_with(
     ledger_is_before_cut: bool = False,
     full: bool = False,
     passphrase: str | Sequence[str] | None = None,
+    engine: str = "auto",
 ) -> AuditReport:
-    """Like `audit`, in the session `spark`. `logs` is a scan that this process has made already."""
-    directories, claims = _listed(directories), (ledger, ledger_is_complete, ledger_is_before_cut)
-    if archive := _prepare_archive(directories, url, backup, only, full, passphrase, *claims):
-        return archive.run(Tasks(spark), progress, allow_partial=allow_partial)
-    if saved := _prepare_backup(directories, url, backup, only, *claims):
-        return _run_backup(saved, Tasks(spark), progress, allow_partial=allow_partial)
-    request = _prepare(directories, url, tls_ca, ledger, only)
-    with _leased(request):
-        report = _run(
-            spark, request, logs, machine_entries_max, progress, is_complete=ledger_is_complete
-        )
-    return replace(report, allow_partial=allow_partial)
+    """Like `audit`, in the session `spark`, which the engine "auto" uses whatever the size.
+
+    `logs` is a scan that this process has made already.
+    """
+    engine = engine_for_session(engine, spark)
+    request = _Request(
+        directories=_listed(directories),
+        url=url,
+        tls_ca=tls_ca,
+        ledger=ledger,
+        ledger_is_complete=ledger_is_complete,
+        only=only,
+        machine_entries_max=machine_entries_max,
+        backup=backup,
+        ledger_is_before_cut=ledger_is_before_cut,
+        full=full,
+        passphrase=passphrase,
+        logs=logs,
+    )
+    with _opened(request) as opened:
+        report = opened.run(Tasks(spark) if engine == "spark" else IN_PROCESS, progress)
+    return replace(report, allow_partial=allow_partial, engine=engine)
 
 
-def _leased(request: _Request) -> AbstractContextManager[object]:
-    from raftq.spark.files.remote import leased  # noqa: PLC0415 - optional dependencies.
-
-    return leased(request.nodes)
-
-
-def _stored_bytes(directory: Path) -> int:
-    size = 0
-    for path in (*directory.glob("group-*/*.log"), *directory.glob("group-*/*.kept")):
-        with suppress(FileNotFoundError):  # A running node may delete it.
-            size += path.stat().st_size
-    return size
+def _start_spark(stack: ExitStack, master: str) -> "SparkSession":
+    """A session that ends with `stack`. Its JVM only moves blocks, so it can be small."""
+    memory = "1g" if is_local(master) else None
+    starting = session(app_name="raftq audit", master=master, memory=memory, short_job=True)
+    try:
+        return stack.enter_context(starting)
+    except SparkUnavailableError as error:
+        if not is_local(master):
+            raise
+        advice = "The engine in-process audits without Spark and Java."
+        raise SparkUnavailableError(f"{str(error).removesuffix('.')}. {advice}") from error
 
 
 def _listed(paths: Paths) -> list[str]:
@@ -194,140 +216,93 @@ def _chosen(only: Sequence[str] | None) -> tuple[str, ...]:
     return tuple(name for name in AUDITS if name in names)
 
 
-def _prepare_archive(
-    directories: Paths,
-    url: str | None,
-    backup: str | None,
-    only: Sequence[str] | None,
-    full: bool,
-    passphrase: str | Sequence[str] | None,
-    ledger: Paths | None,
-    is_complete: bool,
-    is_before_cut: bool,
-) -> "ArchiveAudit | None":
-    """None unless the arguments name a log archive."""
-    try:
-        from raftq.archive.repository import find_archive  # noqa: PLC0415
-        from raftq.spark.archives.audit import ArchiveAudit  # noqa: PLC0415 - optional dependencies.
-        from raftq.spark.files.options import source_path  # noqa: PLC0415
-        from raftq.spark.ledger import read_ledgers  # noqa: PLC0415
-    except ImportError as error:
-        raise missing_package(error) from error
-    if url or backup is not None or is_before_cut:
+@contextmanager
+def _opened(request: _Request) -> Iterator[_Audit]:
+    """Check the arguments and open the source, before Spark starts."""
+    for package in _PACKAGES:
+        try:
+            import_module(package)
+        except ImportError as error:
+            raise SparkUnavailableError(
+                f"an audit needs the package {package}: `pip install '.[spark]'` in a checkout"
+            ) from error
+    if stored := _open_archive(request) or _open_backup(request):
+        yield stored
+    else:
+        with _opened_logs(request) as logs:
+            yield logs
+
+
+def _ledgers(request: _Request) -> "Ledgers | None":
+    from raftq.spark.ledger import read_ledgers  # noqa: PLC0415 - optional dependencies.
+
+    return None if request.ledger is None else read_ledgers(_listed(request.ledger))
+
+
+def _open_archive(request: _Request) -> _Audit | None:
+    """None unless the request names a log archive."""
+    from raftq.spark.archives.audit import ArchiveAudit  # noqa: PLC0415 - optional dependencies.
+
+    if request.url or request.backup is not None or request.ledger_is_before_cut:
         return None
-    if (found := find_archive(list(map(source_path, _listed(directories))))) is None:
+    repository = find_archive(list(map(source_path, request.directories)))
+    if repository is None:
         return None
-    ledgers = None if ledger is None else read_ledgers(_listed(ledger))
     return ArchiveAudit(
-        found,
-        _chosen(only),
-        ledgers,
-        is_complete=is_complete,
-        is_full=full,
-        passphrases=_listed(passphrase or ()),
+        repository,
+        _chosen(request.only),
+        _ledgers(request),
+        is_complete=request.ledger_is_complete,
+        is_full=request.full,
+        passphrases=_listed(request.passphrase or ()),
     )
 
 
-def _prepare_backup(
-    directories: Paths,
-    url: str | None,
-    backup: str | None,
-    only: Sequence[str] | None,
-    ledger: Paths | None,
-    is_complete: bool,
-    is_before_cut: bool,
-) -> "BackupAudit | None":
-    """None if the arguments name logs."""
-    try:
-        from raftq.spark.backups.audit import BackupAudit, LedgerClaims, chosen_audits  # noqa: PLC0415
-        from raftq.spark.backups.location import find_backup  # noqa: PLC0415
-        from raftq.spark.files.options import source_path  # noqa: PLC0415 - optional dependencies.
-        from raftq.spark.ledger import read_ledgers  # noqa: PLC0415
-    except ImportError as error:
-        raise missing_package(error) from error
-    location = find_backup([] if url else list(map(source_path, _listed(directories))), backup)
-    if is_before_cut and (location is None or ledger is None):
+def _open_backup(request: _Request) -> _Audit | None:
+    """None if the request names logs."""
+    from raftq.spark.backups.audit import BackupAudit, LedgerClaims, chosen_audits  # noqa: PLC0415
+    from raftq.spark.backups.location import find_backup  # noqa: PLC0415 - optional dependencies.
+
+    paths = [] if request.url else list(map(source_path, request.directories))
+    location = find_backup(paths, request.backup)
+    if request.ledger_is_before_cut and (location is None or request.ledger is None):
         raise InvalidArgument("--before-cut needs a backup and a ledger")
     if location is None:
         return None
-    chosen = chosen_audits(_names(only or ()))
-    ledgers = None if ledger is None else read_ledgers(_listed(ledger))
-    return BackupAudit(location, chosen, LedgerClaims(ledgers, is_complete, is_before_cut))
+    chosen = chosen_audits(_names(request.only or ()))
+    claims = LedgerClaims(
+        _ledgers(request),
+        is_complete=request.ledger_is_complete,
+        is_before_cut=request.ledger_is_before_cut,
+    )
+    return BackupAudit(location, chosen, claims)
 
 
-def _run_backup(
-    saved: "BackupAudit", tasks: Tasks, progress: Progress, *, allow_partial: bool
-) -> AuditReport:
-    progress("reading the backup", 1, 2)
-    report = saved.run(tasks)
-    progress("done", 2, 2)
-    return replace(report, allow_partial=allow_partial)
-
-
-def _prepare(
-    directories: Paths,
-    url: str | None,
-    tls_ca: str | Path | None,
-    ledger: Paths | None,
-    only: Sequence[str] | None,
-) -> _Request:
-    """Check the arguments, before Spark starts."""
-    begun, chosen, paths = time.monotonic(), _chosen(only), _listed(directories)
-    if bool(paths) == bool(url):
-        raise InvalidArgument("give either data directories or the URL of a cluster (--url)")
-    try:
-        # Import before threads start: two that import at once may see a half-initialized package.
-        import_module("raftq.spark.audits.runner")
-    except ImportError as error:
-        raise missing_package(error) from error
-    from raftq.spark.files.options import local_path  # noqa: PLC0415 - optional dependencies.
-    from raftq.spark.files.remote import remote_nodes  # noqa: PLC0415
-    from raftq.spark.ledger import read_ledgers  # noqa: PLC0415
+@contextmanager
+def _opened_logs(request: _Request) -> Iterator[_Audit]:
+    """The nodes of a running cluster keep their files until the block ends."""
+    from raftq.spark.audits.log_audit import LogAudit  # noqa: PLC0415 - optional dependencies.
+    from raftq.spark.audits.runner import AuditOptions  # noqa: PLC0415
+    from raftq.spark.files.remote import leased, remote_nodes  # noqa: PLC0415
     from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
 
+    chosen = _chosen(request.only)
+    if bool(request.directories) == bool(request.url):
+        raise InvalidArgument("give either data directories or the URL of a cluster (--url)")
     # Ledgers are measured first, so that a running client's newest rows are in the logs too.
-    ledgers = None if ledger is None else read_ledgers(_listed(ledger))
-    if url:
-        connection = Connection.resolve(url, tls_ca=tls_ca, encryption_keys={})
-        return _Request((str(connection),), remote_nodes(connection), ledgers, chosen, begun)
-    sources = tuple(str(Path(local_path(path)).resolve()) for path in paths)
-    nodes = local_nodes(data_directories(sources, keep_empty=True))
-    return _Request(sources, nodes, ledgers, chosen, begun)
-
-
-def _run(
-    spark: "SparkSession",
-    request: _Request,
-    logs: Logs | None,
-    machine_entries_max: int,
-    progress: Progress,
-    *,
-    is_complete: bool,
-) -> AuditReport:
-    from raftq.spark.audits.runner import AuditOptions, AuditRunner  # noqa: PLC0415 - optional dependencies.
-
-    sources, nodes, ledgers, chosen, begun = request
-    steps = len(chosen) + 2
-    progress("reading headers", 1, steps)
-    tasks = IN_PROCESS if logs and logs.entries <= _SMALL_ENTRIES else Tasks(spark)
-    logs = logs or read_logs(nodes, tasks)
-    planned, evidence = logs
-    options = AuditOptions(chosen, ledgers, is_complete, machine_entries_max)
-    if ledgers and not ledgers.is_small:
-        tasks = Tasks(spark)
-    runner = AuditRunner(logs, options, tasks, spark)
-    summaries = list(runner.run(lambda name: progress(name, chosen.index(name) + 2, steps)))
-    progress("done", steps, steps)
-    coverage = evidence.coverage
-    return AuditReport(
-        directories=sources,
-        nodes=tuple(sorted({one.node for one in planned})),
-        groups=len({one.group for one in planned}),
-        messages=runner.messages,
-        copies=runner.copies,
-        seconds=time.monotonic() - begun,
-        audits=tuple(summaries),
-        history=tuple(found.to_map() for found in runner.history.beginnings),
-        coverage=coverage.plus(ledgers.coverage(evidence.cluster_ids)) if ledgers else coverage,
-        activity=runner.activity.rows(evidence.catalog.names),
+    options = AuditOptions(
+        chosen=chosen,
+        ledgers=_ledgers(request),
+        ledger_is_complete=request.ledger_is_complete,
+        machine_entries_max=request.machine_entries_max,
     )
+    sources: tuple[str, ...]
+    if request.url:
+        connection = Connection.resolve(request.url, tls_ca=request.tls_ca, encryption_keys={})
+        sources = (str(connection),)
+        nodes = remote_nodes(connection)
+    else:
+        sources = tuple(str(Path(local_path(path)).resolve()) for path in request.directories)
+        nodes = local_nodes(data_directories(sources, keep_empty=True))
+    with leased(nodes):
+        yield LogAudit(sources, nodes, options, request.logs)

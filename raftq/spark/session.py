@@ -129,14 +129,14 @@ def session(
             given["spark.sql.shuffle.partitions"] = str(shuffle_partitions)
         try:
             if _is_submitted():
-                if _names_local(master):
+                if names_local(master):
                     del given["spark.master"]
                 spark = _join_site({**given, **(settings or {})}, short_job=short_job)
             else:
                 if memory:
                     given["spark.driver.memory"] = memory
                 given |= settings or {}
-                start = _start_local if _names_local(given["spark.master"]) else _start_at_site
+                start = _start_local if names_local(given["spark.master"]) else _start_at_site
                 spark = start(given, scratch, short_job=short_job, quiet=quiet)
             with _silence(quiet=quiet), _printable_errors():
                 yield spark
@@ -145,22 +145,28 @@ def session(
             _undo_changes_of_pyspark(interrupt_handler, scratch)
 
 
-def _is_submitted() -> bool:
-    """Whether the JVM of spark-submit waits for this process to start Spark in it.
+def submitted_master() -> str | None:
+    """The master of spark-submit, if its JVM waits for this process to start Spark in it.
 
     A subprocess of a job or a notebook inherits the variables too, but finds that JVM in use or gone.
     """
+    if not all(map(os.environ.get, _GATEWAY_VARIABLES)):
+        return None
     from py4j.protocol import Py4JAuthenticationError  # noqa: PLC0415
     from pyspark.java_gateway import launch_gateway  # noqa: PLC0415
 
-    if not all(map(os.environ.get, _GATEWAY_VARIABLES)):
-        return False
     try:
         with closing(launch_gateway()) as gateway:  # type: ignore[no-untyped-call]
             companion = getattr(gateway.jvm, "org.apache.spark.SparkContext$")
-            return bool(getattr(companion, "MODULE$").getActive().isEmpty())
+            if getattr(companion, "MODULE$").getActive().isDefined():
+                return None
+            return str(gateway.jvm.System.getProperty("spark.master", "local[*]"))
     except (OSError, Py4JAuthenticationError):
-        return False
+        return None
+
+
+def _is_submitted() -> bool:
+    return submitted_master() is not None
 
 
 def _start_local(
@@ -280,10 +286,11 @@ def _prepare(scratch: Path) -> None:
 
 def is_local(master: str) -> bool:
     """Whether a session on `master` is certain to be raftq's own local Spark."""
-    return _names_local(master) and not all(map(os.environ.get, _GATEWAY_VARIABLES))
+    return names_local(master) and not all(map(os.environ.get, _GATEWAY_VARIABLES))
 
 
-def _names_local(master: str) -> bool:
+def names_local(master: str) -> bool:
+    """Whether `master` runs its tasks in the driver's JVM."""
     return master == "local" or master.startswith("local[")
 
 
@@ -352,7 +359,7 @@ def _variables(
         "JAVA_HOME": str(java_home),
         "PYTHONPATH": python_path(),
     }
-    if _names_local(master):
+    if names_local(master):
         return variables | {
             **dict.fromkeys(_FOREIGN_VARIABLES),
             **pythons,

@@ -8,18 +8,18 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import pyarrow as pa
-from pyspark import StorageLevel
 
 from raftq.errors import RaftqError
+from raftq.spark.sorted_blocks import Block, SortedBlocks
 from raftq.spark.tasks import Tasks, task_errors, task_frame
 
 if TYPE_CHECKING:
-    from pyspark.sql import DataFrame, SparkSession
+    from pyspark import StorageLevel
+    from pyspark.sql import DataFrame
 
 Result = TypeVar("Result")
 Key = tuple[int, int, int]
 """No part is negative."""
-_Block = tuple[int, int, int, bytes]
 _Reducer = Callable[[Iterable[tuple[Key, list[Any]]]], Result]
 
 _KEY: Final = ("a", "b", "c")
@@ -35,7 +35,7 @@ class Output:
     def __init__(self) -> None:
         self.count = 0
         self._items = defaultdict[Key, list[Any]](list)
-        self._blocks: list[_Block] = []
+        self._blocks: list[Block] = []
 
     def add(self, key: Key, item: object) -> None:
         self._items[key].append(item)
@@ -43,7 +43,7 @@ class Output:
         if not self.count % _ITEMS_UNPACKED:
             self.pack()
 
-    def pack(self) -> list[_Block]:
+    def pack(self) -> list[Block]:
         """All items so far."""
         self._blocks += [(*key, pickle.dumps(items)) for key, items in self._items.items()]
         self._items.clear()
@@ -51,14 +51,13 @@ class Output:
 
 
 class Shuffle:
-    """Keeps the items on the executors' disks until it is closed; without a session, in memory."""
+    """Keeps the items on the executors' disks until it is closed; without a session, on this machine's."""
 
-    def __init__(self, tasks: Tasks, sorter: "SparkSession | None" = None) -> None:
-        """`sorter` sorts the items of tasks that run in this process. It starts no Python worker."""
-        self._spark, self._sorter = tasks.spark, sorter
+    def __init__(self, tasks: Tasks) -> None:
+        self._spark = tasks.spark
         self._windows = tasks.windows
         self._frames: list[DataFrame] = []
-        self._blocks: list[_Block] = []
+        self._blocks = SortedBlocks()
         self._count = 0
 
     def map(self, work: Sequence[Callable[[Output], Result]]) -> list[Result]:
@@ -66,7 +65,7 @@ class Shuffle:
         if self._spark is None or not work:
             return list(map(self.map_here, work))
         frame = task_frame(self._spark, [partial(_mapped, each) for each in work], _COLUMNS)
-        self._frames.append(frame.persist(StorageLevel.DISK_ONLY))
+        self._frames.append(frame.persist(_disk_only()))
         rows = frame.where("a < 0").collect()
         self._count += sum(row.b for row in rows)
         return _results(rows)
@@ -83,16 +82,16 @@ class Shuffle:
             result = work(output)
         self._count += output.count
         if self._spark is None:
-            self._blocks += output.pack()
+            self._blocks.extend(output.pack())
         elif output.count:
             frame = self._spark.createDataFrame(pa.Table.from_batches([_batch(output.pack())]))
-            self._frames.append(frame.localCheckpoint(storageLevel=StorageLevel.DISK_ONLY))
+            self._frames.append(frame.localCheckpoint(storageLevel=_disk_only()))
         return result
 
     def reduce(self, work: _Reducer[Result], tasks_min: int = 1) -> list[Result]:
         """Call `work` in each of several tasks, with some of the keys and all of their items."""
         if not self._frames:
-            return [work(_grouped(self._sorted()))]
+            return [work(_grouped(self._blocks))]
         blocks = reduce(lambda one, other: one.union(other), self._frames).where("a >= 0")
         spread = blocks.repartition(max(tasks_min, 1 + self._count // _ITEMS_PER_TASK), *_KEY)
 
@@ -103,24 +102,23 @@ class Shuffle:
         results = spread.sortWithinPartitions(*_KEY).mapInArrow(run, "data binary").collect()
         return _results(results)
 
-    def _sorted(self) -> list[_Block]:
-        if self._sorter is None or not self._blocks:
-            return sorted(self._blocks)
-        keys = pa.Table.from_batches([_batch([(*each[:3], b"") for each in self._blocks])])
-        numbered = keys.append_column("at", pa.array(range(len(keys))))
-        frame = self._sorter.createDataFrame(numbered).coalesce(1).sortWithinPartitions(*_KEY)
-        return [self._blocks[row.at] for row in frame.collect()]
-
     def close(self) -> None:
+        self._blocks.close()
         for frame in self._frames:
             frame.unpersist()
+
+
+def _disk_only() -> "StorageLevel":
+    from pyspark import StorageLevel  # noqa: PLC0415 - the engine in-process needs no pyspark.
+
+    return StorageLevel.DISK_ONLY
 
 
 def _loads(data: bytes) -> Any:
     return pickle.loads(data)  # noqa: S301 - from our tasks.
 
 
-def _batch(blocks: Sequence[_Block]) -> pa.RecordBatch:
+def _batch(blocks: Sequence[Block]) -> pa.RecordBatch:
     return pa.record_batch(list(map(list, zip(*blocks, strict=True))), schema=_SCHEMA)
 
 
@@ -146,6 +144,6 @@ def _results(rows: Iterable[Any]) -> list[Any]:
     return results
 
 
-def _grouped(blocks: Iterable[_Block]) -> Iterator[tuple[Key, list[Any]]]:
+def _grouped(blocks: Iterable[Block]) -> Iterator[tuple[Key, list[Any]]]:
     for key, same in groupby(blocks, key=lambda block: block[:3]):
         yield key, [item for block in same for item in _loads(block[3])]

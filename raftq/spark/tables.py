@@ -47,6 +47,7 @@ from pyspark.sql.types import (
 )
 
 from raftq.errors import InvalidArgument
+from raftq.spark.bigint import signed as signed  # noqa: PLC0414 - for users of the tables.
 from raftq.spark.versions import ARROW_IN_UTC
 
 REPLICAS: Final = "replicas"
@@ -210,8 +211,3 @@ def schema_of(table: str, columns: Sequence[str] | None = None) -> StructType:
 def arrow_schema(schema: StructType) -> pa.Schema:
     """The exact Arrow schema that Spark expects of record batches."""
     return to_arrow_schema(schema, **ARROW_IN_UTC)
-
-
-def signed(value: int) -> int:
-    """An unsigned 64-bit number as the BIGINT with the same bits."""
-    return value - (1 << 64) if value >> 63 else value

@@ -40,7 +40,7 @@ class TaskFailed(Exception):
 
 @dataclass(frozen=True)
 class Tasks:
-    """Without a session, work runs in this process: for small logs that is faster than a worker."""
+    """Runs work in the tasks of a Spark session, or without one in this process."""
 
     spark: "SparkSession | None" = None
 

@@ -114,6 +114,16 @@ def test_an_audit_that_passes(audited, run, tmp_path):
     assert (options["ledger_is_complete"], options["only"]) == (True, ["replicas"])
 
 
+def test_an_audit_takes_and_names_its_engine(audited, run, tmp_path):
+    calls, answers = audited
+    answers.append(replace(report(0), engine="spark"))
+    assert run("audit", tmp_path).stdout.endswith("(engine: spark)\n")
+    result = run("audit", tmp_path, "--engine", "spark", "--json")
+    assert json.loads(result.stdout)["engine"] == "spark"
+    assert run("audit", tmp_path, "--engine", "fast").exit_code == 2
+    assert [options["engine"] for _, options in calls] == ["auto", "spark"]
+
+
 def test_an_audit_that_fails(audited, run, tmp_path):
     audited[1].append(report(3))
     result = run("audit", tmp_path, "--json")

@@ -395,6 +395,7 @@ def test_nobody_answering_is_an_error(tmp_path):
 @pytest.mark.spark
 @pytest.mark.timeout(320)
 def test_the_demo_proves_a_small_input(tmp_path):
+    """Its audit and its replay also show that a process can start one Spark after another."""
     source = Path(__file__).resolve().parents[2] / "raftq" / "raft"
     done = raftq("demo", "--input", source, "--keep", tmp_path / "kept", "--json", timeout=300)
     verdict = json.loads(done.stdout.splitlines()[-1])
@@ -405,6 +406,7 @@ def test_the_demo_proves_a_small_input(tmp_path):
     assert verdict["replicas_identical"] is True
     assert verdict["failover_ms"] < 5_000
     assert (verdict["audit"], verdict["audit_violations"]) == ("passed", [])
+    assert verdict["audit_engine"] == "spark"
     assert (verdict["replay"], verdict["replayed"]) == ("verified", verdict["messages"])
     ledger = tmp_path / "kept" / "ledger.jsonl"
     assert sum(row.count for row in read_ledger(ledger)) == verdict["messages"]

@@ -4,12 +4,14 @@ import asyncio
 import json
 import shutil
 from hashlib import sha256
+from unittest.mock import Mock
 
 import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
+from both_engines import on_both_engines
 from msgspec.structs import replace
 from server_world import World
 
@@ -35,6 +37,7 @@ from raftq.spark.tables import arrow_schema, columns_of, schema_of
 ORDERS = [b"order %d" % number for number in range(30)]
 EVENTS = [b"event %d " % number * 50 for number in range(8)]
 SAVED = len(ORDERS) + len(EVENTS) + 2
+SCANS = ["raftq.spark.backups.scan.ScanPieces.run", "raftq.spark.backups.scan.ScanState.run"]
 
 
 class Backups:
@@ -344,11 +347,19 @@ def test_spark_reads_and_audits_a_backup(backups, spark):
     rows = spark.read.load(str(backups.path), "raftq", queue="orders", payload="binary")
     assert sorted((r.offset, bytes(r.body)) for r in rows.collect()) == [*enumerate(ORDERS)]
     backups.file(backups.orders.pieces[1].digest).unlink()
-    report = audit_with(spark, backups.path, ledger=backups.ledger)
+    report = on_both_engines(spark, SCANS, backups.path, ledger=backups.ledger)
     assert (violated(report), figures(report)["missing"]) == ({"integrity", *LOST}, 10)
 
 
-def test_a_backup_in_s3_is_read_and_audited(backups, s3):
+def test_auto_starts_spark_only_for_a_large_backup(backups, monkeypatch):
+    monkeypatch.setattr("raftq.spark.run.session", Mock(side_effect=RuntimeError("Spark starts")))
+    assert backups.audit().engine == "in-process"
+    monkeypatch.setattr("raftq.spark.backups.audit.SMALL_BYTES", 100)
+    with pytest.raises(RuntimeError, match="Spark starts"):
+        backups.audit()
+
+
+def test_a_backup_in_s3_is_read_and_audited(backups, s3, spark):
     store = open_store(s3)
     for path in backups.path.glob("*/*"):
         store.write(str(path.relative_to(backups.path)), path.read_bytes())
@@ -357,5 +368,6 @@ def test_a_backup_in_s3_is_read_and_audited(backups, s3):
     assert bodies(f"{s3}/backups/{first}", queue="orders") == ORDERS[:10]
     assert open_recording(s3).messages == SAVED
     store.delete(f"objects/{backups.orders.pieces[1].digest}")
-    report = audit(s3, ledger=backups.ledger)
+    open_store(f"{s3}-ledgers").write("ledger.jsonl", backups.ledger.read_bytes())
+    report = on_both_engines(spark, SCANS, s3, ledger=f"{s3}-ledgers/ledger.jsonl")
     assert (report.directories, violated(report)) == ((s3,), {"integrity", *LOST})

@@ -1,12 +1,13 @@
 """Faults planted across the boundary of a log archive's intervals."""
 
 import asyncio
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
+from both_engines import on_both_engines
 from spark_compacted import Leader
 from spark_replicas import LOG_TIME, QUEUE, Author
 
@@ -21,7 +22,7 @@ from raftq.queue.consuming import deliver
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.spans import Span
 from raftq.raft.entry import Command
-from raftq.spark.run import audit, audit_with
+from raftq.spark.run import audit
 
 PRODUCER = {"producer": 9, "epoch": 0}
 
@@ -114,7 +115,17 @@ def test_a_double_delivery_is_found(log, monkeypatch):
     assert "deliveries" in log.failed()
 
 
-def test_executors_check_the_intervals(log, spark):
-    log.extend(log.delivery(2))
-    report = audit_with(spark, log.path, full=True)
-    assert (report.verdict, report.messages, report.archive.audited) == ("passed", 3, 2)
+def test_both_engines_find_a_loss_and_a_duplicate(log, spark):
+    log.extend(log.leader.command([b"c"], offset=4, sequence=2, **PRODUCER))
+    work = ["raftq.spark.archives.parts.check_interval"]
+    report = on_both_engines(spark, work, log.path, full=True)
+    assert (report.messages, report.archive.audited) == (4, 2)
+    assert {each.name for each in report.audits if not each.passed} >= {"offsets", "duplicates"}
+
+
+def test_auto_counts_only_the_intervals_without_a_saved_result(log, monkeypatch):
+    monkeypatch.setattr("raftq.spark.archives.audit.SMALL_BYTES", 1)
+    monkeypatch.setattr("raftq.spark.run.session", Mock(side_effect=RuntimeError("Spark starts")))
+    assert audit(log.path).engine == "in-process"
+    with pytest.raises(RuntimeError, match="Spark starts"):
+        audit(log.path, full=True)

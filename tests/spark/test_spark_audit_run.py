@@ -139,23 +139,9 @@ def test_spark_reads_what_the_reader_gives(spark, cluster):
     assert loaded.load(paths).where("kind = 'noop'").count() == 2
 
 
-def test_only_a_large_audit_starts_python_workers(spark, cluster, tmp_path, monkeypatch):
-    def refuse(*_):
-        raise RuntimeError("a worker")
-
-    monkeypatch.setattr(type(spark.range(1)), "mapInArrow", refuse)
-    options = {"logs": scanned(cluster), "ledger": ledger_of(build_author(), tmp_path / "ledger")}
-    audits = {each.name: each for each in audit_with(spark, cluster, **options).audits}
-    assert audits["acknowledged"].figures["present"] == 300
-    monkeypatch.setattr("raftq.spark.ledger.SPLIT_BYTES", 1000)
-    with pytest.raises(RuntimeError, match="a worker"):
-        audit_with(spark, cluster, **options)
-
-
 def test_the_whole_audit_fails_with_the_place_of_what_is_wrong(spark, tmp_path, monkeypatch):
     """One missing acknowledgement, one producer's key out of order. Findings are cut, not their count."""
     monkeypatch.setattr(tally, "FINDINGS_MAX", 2)
-    monkeypatch.setattr(run, "_SMALL_ENTRIES", 0)
     author = build_author(5)
     for sequence in (90, 80, 70, 60):
         author.publish({"bodies": [b"m"], "keys": [b"k"], "producer": 6, "sequence": sequence})

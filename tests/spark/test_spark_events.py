@@ -6,6 +6,7 @@ import shutil
 from collections import Counter
 from dataclasses import replace
 from itertools import combinations, pairwise
+from unittest.mock import Mock
 
 import pytest
 
@@ -35,7 +36,7 @@ from raftq.spark.files.remote import leased, remote_nodes
 from raftq.spark.logs.plan import plan
 from raftq.spark.pipeline.connection import Connection, loop_thread
 from raftq.spark.report import AUDITS, AuditReport
-from raftq.spark.run import audit_with
+from raftq.spark.run import audit, audit_with
 from raftq.spark.tasks import IN_PROCESS
 
 
@@ -195,7 +196,7 @@ def test_an_audit_by_url_runs_few_tasks_and_reports_no_secret(spark, cluster):
         assert spark.conf.get("spark.sql.shuffle.partitions") == "200"
     finally:
         spark.conf.set("spark.sql.shuffle.partitions", 1)
-    assert report.verdict == "passed", report.finding_lines()
+    assert (report.verdict, report.engine) == ("passed", "spark"), report.finding_lines()
     assert (report.nodes, report.messages, report.copies) == (("n1", "n2", "n3"), 9, 27)
     assert steps == ["reading headers", *AUDITS, "done"]
     audits = {each.name: each for each in report.audits}
@@ -207,6 +208,16 @@ def test_an_audit_by_url_runs_few_tasks_and_reports_no_secret(spark, cluster):
     jobs = map(tracker.getJobInfo, set(tracker.getJobIdsForGroup()) - before)
     stages = [tracker.getStageInfo(stage) for job in jobs for stage in job.stageIds]
     assert 0 < sum(stage.numTasks for stage in stages if stage) < 200
+
+
+def test_auto_measures_a_running_cluster(cluster, monkeypatch):
+    monkeypatch.setattr("raftq.spark.run.session", Mock(side_effect=RuntimeError("Spark starts")))
+    options = {"url": cluster.url, "ledger": cluster.data / "ledger", "machine_entries_max": 0}
+    report = audit(**options)
+    assert (report.verdict, report.engine, report.copies) == ("passed", "in-process", 27)
+    monkeypatch.setattr("raftq.spark.audits.log_audit.SMALL_BYTES", 1_000_000)
+    with pytest.raises(RuntimeError, match="Spark starts"):
+        audit(**options)
 
 
 def test_a_stopped_node_is_missing_evidence_and_never_damage(cluster, thread):

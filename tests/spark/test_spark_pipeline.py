@@ -148,9 +148,11 @@ def standalone(directory, workers=("worker1", "worker2")):
         yield url
 
 
+@pytest.mark.soak
 @pytest.mark.spark
 @pytest.mark.timeout(400)
 def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
+    """tools/lower-bounds runs this before a release."""
     log = tmp_path / "driver.log"
     with standalone(tmp_path) as master, live_cluster(tmp_path / "data", nodes=3) as cluster:
         cluster.client.create_queue("in", partitions=2)
@@ -189,7 +191,7 @@ def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
 @pytest.mark.spark
 @pytest.mark.timeout(600)
 def test_a_submitted_job_at_a_site(tmp_path):
-    """In CI, tools/lower-bounds runs this with the oldest Spark."""
+    """tools/lower-bounds runs this with the oldest Spark."""
     log = tmp_path / "driver.log"
     with standalone(tmp_path, ["worker"]) as master, live_cluster(tmp_path / "data") as cluster:
         with raftq.Client(cluster.url, ledger=tmp_path / "ledger.jsonl") as client:
@@ -223,9 +225,13 @@ def test_a_submitted_job_at_a_site(tmp_path):
 @pytest.mark.spark
 def test_this_versions_spark_submit_is_recognized(tmp_path):
     home, job, log = Path(pyspark.__file__).parent, tmp_path / "job.py", tmp_path / "driver.log"
-    job.write_text("from raftq.spark.session import _is_submitted\nassert _is_submitted()")
+    job.write_text(
+        "from raftq.spark.engines import engine_for_master\n"
+        "assert engine_for_master('auto', 'local[2]') == 'spark'"
+    )
+    submit = (home / "bin" / "spark-submit", "--master", "local-cluster[1,1,1024]")
     variables = {"SPARK_HOME": str(home), "PYSPARK_PYTHON": sys.executable}
-    with process(log, home / "bin" / "spark-submit", job, **variables) as driver:
+    with process(log, *submit, job, **variables) as driver:
         assert driver.wait() == 0, log.read_text()[-5000:]
 
 

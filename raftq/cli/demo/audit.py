@@ -13,17 +13,20 @@ class AuditOutcome(NamedTuple):
     seconds: float | None = None
     replicas_identical: bool | None = None
     violations: tuple[str, ...] = ()
+    engine: str | None = None
 
 
 def run_audit(data: Path, ledger: Path, progress: ProgressBar) -> AuditOutcome:
-    """Run all audits on the nodes' data and the producer's ledger."""
+    """Run all audits on the nodes' data and the producer's ledger, as Spark tasks whatever their size."""
     # Spark comes with an extra.
     from raftq.spark.java import SparkUnavailableError  # noqa: PLC0415
     from raftq.spark.run import audit  # noqa: PLC0415
     from raftq.spark.session import SparkQueryError  # noqa: PLC0415
 
     try:
-        report = audit([data], ledger=ledger, ledger_is_complete=True, progress=progress.step)
+        report = audit(
+            [data], ledger=ledger, ledger_is_complete=True, engine="spark", progress=progress.step
+        )
     except SparkUnavailableError as error:
         return AuditOutcome(f"not run: {error}")
     except SparkQueryError as error:
@@ -40,4 +43,5 @@ def run_audit(data: Path, ledger: Path, progress: ProgressBar) -> AuditOutcome:
             for finding in each.findings
             if not finding.is_note
         ),
+        engine=report.engine,
     )

@@ -33,6 +33,7 @@ class Verdict:
     drain_seconds: float = 0.0
     total_seconds: float = 0.0
     audit: str = "not run"
+    audit_engine: str | None = None
     audit_violations: tuple[str, ...] = ()
     replay: str = "not run"
     replayed: int | None = None
@@ -43,6 +44,7 @@ class Verdict:
         """Add the audit's result. Replicas count as identical only if the audit agrees with the digests."""
         self.audit = audited.verdict
         self.audit_seconds = audited.seconds
+        self.audit_engine = audited.engine
         self.audit_violations = audited.violations
         if audited.replicas_identical is False:
             self.replicas_identical = False
@@ -116,4 +118,4 @@ class Verdict:
     def _audit_text(self) -> str:
         if self.audit_seconds is None:
             return self.audit
-        return f"{self.audit} in {self.audit_seconds:.1f} s"
+        return f"{self.audit} in {self.audit_seconds:.1f} s (engine: {self.audit_engine})"

@@ -1,4 +1,4 @@
-"""`raftq audit`: check a cluster's logs, a log archive or a backup with Spark."""
+"""`raftq audit`: check a cluster's logs, a log archive or a backup."""
 
 import os
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftq.cli.backup.passphrases import PassphraseOption, possible_passphrases
-from raftq.cli.framework.options import FILE, JsonOption, given_source
+from raftq.cli.framework.options import FILE, JsonOption, choice, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import BackupOption
@@ -73,6 +73,13 @@ OnlyOption = Annotated[
     list[str] | None,
     typer.Option("--only", help="Run only this audit, such as replicas; may be repeated."),
 ]
+EngineOption = Annotated[
+    str,
+    typer.Option(
+        **choice(("auto", "spark", "in-process")),
+        help="Run as Spark tasks, or in this process without Java; auto chooses by size.",
+    ),
+]
 
 
 def audit(
@@ -84,8 +91,10 @@ def audit(
     before_cut: BeforeCutOption = False,
     only: OnlyOption = None,
     allow_partial: AllowPartialOption = False,
+    engine: EngineOption = "auto",
     master: Annotated[
-        str, typer.Option(help="A Spark master: local[CORES], or the URL of a cluster.")
+        str,
+        typer.Option(help="Spark's master: local[CORES], or a cluster's URL, which implies Spark."),
     ] = "local[2]",
     html: Annotated[
         Path | None, typer.Option(**FILE, help="Also write a report with plots.")
@@ -101,11 +110,12 @@ def audit(
 
     Given a log archive, it proves its whole span, and reads only what no earlier audit has read.
     Given a backup, it checks its files, offsets and acknowledged messages, and needs no cluster.
-    Needs the extra `spark`, which includes Java. Exits with status 1 on a violation (`failed`) or
-    when evidence is missing (`incomplete`).
+    Needs the extra `spark`, which includes Java. The report says which engine ran. Exits with
+    status 1 on a violation (`failed`) or when evidence is missing (`incomplete`).
 
     ```
     raftq audit raftq-data
+    raftq audit raftq-data --engine spark --master 'local[8]'
     raftq audit --url raftq://127.0.0.1:7400 --ledger ledger.jsonl --html audit.html
     raftq audit raftq-data/n1 raftq-data/n2 --allow-partial --only replicas --json
     raftq audit /archives/raftq --full
@@ -135,6 +145,7 @@ def audit(
                 ledger_is_before_cut=before_cut,
                 full=full,
                 passphrase=possible_passphrases(passphrase_file) if is_archive else None,
+                engine=engine,
                 master=master,
                 only=only or None,
                 allow_partial=allow_partial,

@@ -14,6 +14,7 @@ from raftq.archive.repository import ArchiveRepository
 from raftq.archive.writer import describe_break
 from raftq.errors import Corrupted
 from raftq.ids import METADATA_GROUP, GroupId
+from raftq.limits import MIB
 from raftq.past.coverage import Coverage
 from raftq.past.record import utc
 from raftq.spark.archives.cache import ResultCache, Saved
@@ -23,6 +24,9 @@ from raftq.spark.ledger import Ledgers
 from raftq.spark.report import AuditReport
 from raftq.spark.tasks import Tasks
 from raftq.spark.timeline import Span, Timeline, merged
+
+SMALL_BYTES: Final = 8 * MIB
+"""Below this size, this process is done about as soon as Spark would be."""
 
 _THREADS: Final = 16
 _ONE_COPY: Final = (
@@ -87,18 +91,19 @@ class ArchiveAudit:
             self._outcomes[group, number] = Outcome.of(error)
             return None
 
-    @property
-    def size(self) -> int:
-        """The most bytes of the archive that `run` reads."""
+    def is_small(self) -> bool:
+        """Only the intervals that `run` may read count."""
+        if self._ledgers is not None and not self._ledgers.is_small:
+            return False
         parts = (self._parts if self._ledgers else self._pending).values()
-        return sum(file.size for each in parts for file in each.interval.files)
-
-    @property
-    def has_small_ledgers(self) -> bool:
-        return self._ledgers is None or self._ledgers.is_small
+        return sum(file.size for each in parts for file in each.interval.files) < SMALL_BYTES
 
     def run(
-        self, tasks: Tasks, progress: Callable[[str, int, int], None], *, allow_partial: bool
+        self,
+        tasks: Tasks,
+        progress: Callable[[str, int, int], None],
+        *,
+        allow_partial: bool = False,
     ) -> AuditReport:
         chosen, ledgers = self._chosen, self._ledgers
         steps = len(self._pending) + 1

@@ -4,8 +4,9 @@ A task checks one interval of a group's log and returns a summary, and the drive
 `stored` does that for what the entries hold, and `lifecycle` for what a replay makes of them.
 `acknowledged`, `moves` and the suspects of `sequences` need a shuffle.
 
-`runner` audits replicas, which `cuts` divides into intervals and the spans of `replays`. `intervals` audits
-a log archive. `history` finds what compaction has removed, and `html_report` renders the result.
+`log_audit` measures and scans replicas, and `runner` audits them. `cuts` divides them into intervals and the
+spans of `replays`. `intervals` audits a log archive. `history` finds what compaction has removed,
+and `html_report` renders the result.
 
 A finding is a violation or a note. Only violations change the verdict.
 """

@@ -6,11 +6,11 @@ from typing import NamedTuple
 from xxhash import xxh3_64, xxh3_64_intdigest
 
 from raftq.spark.audits.integrity import Decoded, ReadEntry
+from raftq.spark.bigint import signed
 from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.offset_buckets import buckets_of
 from raftq.spark.logs.rows import bodies_of
 from raftq.spark.shuffle import Output
-from raftq.spark.tables import signed
 
 
 class BatchRecord(NamedTuple):

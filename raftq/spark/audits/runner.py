@@ -8,8 +8,6 @@ from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
-from pyspark.sql import SparkSession
-
 from raftq.ids import METADATA_GROUP
 from raftq.past.kept_comparison import differences
 from raftq.queue.structures.ranges import RangeSet, union
@@ -54,13 +52,11 @@ class AuditOptions(NamedTuple):
 
 
 class AuditRunner:
-    """Runs audits on one set of logs. `spark` sorts the shuffle, wherever the tasks run."""
+    """Runs audits on one set of logs."""
 
-    def __init__(
-        self, logs: Logs, options: AuditOptions, tasks: Tasks, spark: SparkSession | None
-    ) -> None:
+    def __init__(self, logs: Logs, options: AuditOptions, tasks: Tasks) -> None:
         self._logs, self._options = logs, options
-        self._tasks, self._spark = tasks, spark
+        self._tasks = tasks
         self._groups = by_group(logs.planned)
         self._moved = find_copies(logs.planned, logs.evidence.catalog, tasks)
         self._tally = Tally()
@@ -76,7 +72,7 @@ class AuditRunner:
     def run(self, begins: Callable[[str], None]) -> Iterator[AuditSummary]:
         """The time of the pass that the audits share counts for the first."""
         begun = time.monotonic()
-        with closing(Shuffle(self._tasks, self._spark)) as shuffle:
+        with closing(Shuffle(self._tasks)) as shuffle:
             self._check_intervals(shuffle)
             for name in self._options.chosen:
                 begins(name)

@@ -22,10 +22,10 @@ from raftq import batch
 from raftq.queue.structures.ranges import union
 from raftq.spark.audits.integrity import Decoded, Reader, decode
 from raftq.spark.audits.tally import Tally
+from raftq.spark.bigint import signed
 from raftq.spark.logs.offset_buckets import buckets_of, offsets_of
 from raftq.spark.report import Finding
 from raftq.spark.shuffle import Key, Output, Shuffle
-from raftq.spark.tables import signed
 from raftq.spark.tasks import Tasks
 
 NAMES: Final = ("duplicates", "order")

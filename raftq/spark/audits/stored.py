@@ -16,9 +16,9 @@ from raftq.queue.structures.ranges import union
 from raftq.spark.audits import integrity, offsets, sequences
 from raftq.spark.audits.integrity import Decoded, ReadEntry
 from raftq.spark.audits.tally import Tally
+from raftq.spark.bigint import signed
 from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.rows import KINDS
-from raftq.spark.tables import signed
 from raftq.storage.reader import Entry, commands
 
 

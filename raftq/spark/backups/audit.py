@@ -2,13 +2,14 @@
 
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from raftq.backup.manifest import Manifest
 from raftq.errors import Corrupted, InvalidArgument
+from raftq.limits import MIB
 from raftq.past.coverage import Coverage
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
     from raftq.spark.ledger import Ledgers
 
 Key = tuple[int, int]
+
+SMALL_BYTES: Final = 1024 * MIB
+"""Below this size, this process is done about as soon as Spark would be."""
 
 _LIMITS: Final = (
     "a backup has no log, so it cannot show whether replicas agreed, whether deliveries and "
@@ -84,17 +88,15 @@ class BackupAudit:
         except Corrupted as error:
             self._tally.violation("integrity", None, None, str(error))
 
-    @property
-    def size(self) -> int:
-        """The bytes that `run` reads."""
-        return self._manifest.size if self._manifest else 0
+    def is_small(self) -> bool:
+        ledgers = self._claims.ledgers
+        if ledgers is not None and not ledgers.is_small:
+            return False
+        return self._manifest is None or self._manifest.size < SMALL_BYTES
 
-    @property
-    def has_small_ledgers(self) -> bool:
-        return self._claims.ledgers is None or self._claims.ledgers.is_small
-
-    def run(self, tasks: Tasks) -> AuditReport:
+    def run(self, tasks: Tasks, progress: Callable[[str, int, int], None]) -> AuditReport:
         """Raises: UnsupportedVersion, NotInstalled, OSError."""
+        progress("reading the backup", 1, 2)
         manifest, messages, coverage = self._manifest, 0, Coverage()
         if manifest is not None:
             self._check_users(manifest)
@@ -104,6 +106,7 @@ class BackupAudit:
         if "integrity" not in self._chosen and self._tally.violations["integrity"]:
             unread = "some files are missing or damaged; the audit `integrity` lists them"
             coverage = coverage.plus(Coverage(missing=(unread,)))
+        progress("done", 2, 2)
         return AuditReport(
             directories=(str(self._repository.store),),
             nodes=(),

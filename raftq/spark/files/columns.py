@@ -11,9 +11,9 @@ import pyarrow as pa
 from xxhash import xxh3_64_intdigest
 
 from raftq.limits import MIB
+from raftq.spark.bigint import signed
 from raftq.spark.logs.plan import Planned
 from raftq.spark.logs.rows import KINDS, BatchRow, EntryRow, bodies_of
-from raftq.spark.tables import signed
 from raftq.storage.reader import commands, replaced
 
 Extracts = dict[str, Callable[[Any], object]]

@@ -2,12 +2,11 @@
 
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
-from urllib.parse import unquote, urlsplit
 
-from raftq.env.stores import is_s3
 from raftq.errors import InvalidArgument
-from raftq.parsing import normalize_choice, parse_path
+from raftq.parsing import normalize_choice
 from raftq.spark.options import COMMON, Options
+from raftq.spark.paths import source_path
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.tables import EVENTS, MESSAGES, columns_of
 
@@ -71,23 +70,6 @@ def parse_options(options: Mapping[str, Any]) -> FileOptions:
         all_copies=given.choice("copies", "one", "all") == "all",
         backup=given.text("backup"),
     )
-
-
-def source_path(text: str) -> str:
-    """As `local_path`, but the `s3://` URL of a backup is kept."""
-    return text if is_s3(text) else local_path(text)
-
-
-def local_path(text: str) -> str:
-    """The path that a plain path or a `file:` URL names. Raises: InvalidArgument."""
-    if "://" not in text and not text.lower().startswith("file:/"):
-        return str(parse_path(text))
-    url = urlsplit(text)
-    if url.scheme != "file" or url.netloc not in {"", "localhost"}:
-        raise InvalidArgument(
-            f"cannot read this {url.scheme}:// URL as a directory; give a local path or file:///path"
-        )
-    return unquote(url.path)
 
 
 def _selection(given: Options, name: str) -> frozenset[str] | None:

@@ -1,0 +1,91 @@
+"""Audits the logs of a cluster's nodes: measures them, scans them, and makes the report."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
+from typing import Final
+
+from raftq.errors import Busy
+from raftq.limits import MIB
+from raftq.past.inventory import NodeFiles
+from raftq.past.location import Location, list_names, open_file
+from raftq.spark.audits.runner import AuditOptions, AuditRunner
+from raftq.spark.audits.scanned_logs import Logs, read_logs
+from raftq.spark.report import AuditReport
+from raftq.spark.tasks import IN_PROCESS, Tasks
+from raftq.storage.offline import GROUP_PREFIX
+
+SMALL_BYTES: Final = 1024 * MIB
+SMALL_ENTRIES: Final = 200_000
+"""Up to both sizes, on all replicas together, this process is done about as soon as Spark would be."""
+
+
+class LogAudit:
+    """`sources` names the nodes in the report. `logs` is a scan that the caller has made already."""
+
+    def __init__(
+        self,
+        sources: tuple[str, ...],
+        nodes: Sequence[NodeFiles],
+        options: AuditOptions,
+        logs: Logs | None = None,
+    ) -> None:
+        self._begun = time.monotonic()
+        self._sources = sources
+        self._nodes = nodes
+        self._options = options
+        self._logs = logs
+
+    def is_small(self) -> bool:
+        """Only a scan can count the entries, so logs of few bytes are scanned here."""
+        ledgers = self._options.ledgers
+        if ledgers is not None and not ledgers.is_small:
+            return False
+        stored_bytes = 0
+        for size in self._file_sizes():
+            stored_bytes += size
+            if stored_bytes > SMALL_BYTES:
+                return False
+        logs = read_logs(self._nodes, IN_PROCESS)
+        if logs.entries > SMALL_ENTRIES:
+            return False
+        self._logs = logs
+        return True
+
+    def _file_sizes(self) -> Iterator[int]:
+        for node in self._nodes:
+            for group in node.groups:
+                # A running node may delete a file meanwhile. The scan reports what is missing.
+                with suppress(FileNotFoundError, Busy):
+                    yield from _log_sizes(node.directory / f"{GROUP_PREFIX}{group}")
+
+    def run(self, tasks: Tasks, progress: Callable[[str, int, int], None]) -> AuditReport:
+        chosen = list(self._options.chosen)
+        steps = len(chosen) + 2
+        progress("reading headers", 1, steps)
+        logs = self._logs or read_logs(self._nodes, tasks)
+        runner = AuditRunner(logs, self._options, tasks)
+        summaries = tuple(runner.run(lambda name: progress(name, chosen.index(name) + 2, steps)))
+        progress("done", steps, steps)
+        coverage = logs.evidence.coverage
+        if ledgers := self._options.ledgers:
+            coverage = coverage.plus(ledgers.coverage(logs.evidence.cluster_ids))
+        return AuditReport(
+            directories=self._sources,
+            nodes=tuple(sorted({one.node for one in logs.planned})),
+            groups=len({one.group for one in logs.planned}),
+            messages=runner.messages,
+            copies=runner.copies,
+            seconds=time.monotonic() - self._begun,
+            audits=summaries,
+            history=tuple(found.to_map() for found in runner.history.beginnings),
+            coverage=coverage,
+            activity=runner.activity.rows(logs.evidence.catalog.names),
+        )
+
+
+def _log_sizes(replica: Location) -> Iterator[int]:
+    for name in list_names(replica):
+        if name.endswith((".log", ".kept")):
+            with suppress(FileNotFoundError), closing(open_file(replica, name)) as file:
+                yield file.size()

@@ -1,0 +1,60 @@
+"""Where an audit runs: in Spark tasks, or in this process without a JVM."""
+
+from typing import TYPE_CHECKING, Final, Literal, cast
+
+from raftq.errors import InvalidArgument
+from raftq.parsing import parse_choice
+from raftq.spark.session import names_local, submitted_master
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+Engine = Literal["auto", "spark", "in-process"]
+ENGINES: Final = ("auto", "spark", "in-process")
+
+
+def engine_for_master(engine: str, master: str) -> Engine:
+    """The engine of an audit that starts its own Spark. It stays `auto` where the size decides.
+
+    Raises: InvalidArgument.
+    """
+    wanted = _parse(engine)
+    if not names_local(master):
+        return _on_cluster(wanted, "a master other than local[CORES] names")
+    submitted = submitted_master()
+    if submitted is not None and not names_local(submitted):
+        return _on_cluster(wanted, "spark-submit has sent this program to")
+    return wanted
+
+
+def engine_for_session(engine: str, spark: "SparkSession | None") -> Engine:
+    """The engine of an audit in the caller's session.
+
+    `auto` uses the session whatever the size, because its start is already paid for.
+
+    Raises: InvalidArgument.
+    """
+    wanted = _parse(engine)
+    if spark is None:
+        if wanted == "spark":
+            raise InvalidArgument("the engine spark needs a session; `audit` starts its own")
+        return "in-process"
+    is_connect = not hasattr(spark, "sparkContext")
+    if is_connect or not names_local(str(spark.sparkContext.master)):
+        return _on_cluster(wanted, "the session belongs to")
+    return "spark" if wanted == "auto" else wanted
+
+
+def _parse(engine: str) -> Engine:
+    return cast("Engine", parse_choice(engine, ENGINES, "engine"))
+
+
+def _on_cluster(wanted: Engine, origin: str) -> Engine:
+    # Ignoring either argument would run the audit on machines that the caller did not choose.
+    # The message leaves out the master, because a Spark Connect URL can hold a token.
+    if wanted == "in-process":
+        raise InvalidArgument(
+            f"the engine in-process runs on this machine, but {origin} a Spark cluster: "
+            "choose the engine spark or auto, or run without the cluster"
+        )
+    return "spark"

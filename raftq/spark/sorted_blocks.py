@@ -1,0 +1,58 @@
+"""Sorts the blocks of a shuffle that runs in this process, in bounded memory."""
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+Block = tuple[int, int, int, bytes]
+"""The three parts of a key, and pickled items."""
+
+_CACHE_KIB: Final = 16 * 1024
+
+
+class SortedBlocks:
+    """Blocks in a temporary SQLite database.
+
+    SQLite creates its file only when the cache is full, and unlinks it at once. So a small audit
+    writes nothing, and a killed one leaves nothing behind.
+    """
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect("")
+        self._database.executescript(
+            f"""
+            PRAGMA cache_size = -{_CACHE_KIB};
+            PRAGMA journal_mode = OFF;
+            CREATE TABLE blocks (a INTEGER, b INTEGER, c INTEGER, data BLOB);
+            CREATE INDEX by_key ON blocks (a, b, c);
+            """
+        )
+
+    def extend(self, blocks: Iterable[Block]) -> None:
+        """Raises: OSError."""
+        with _file_errors():
+            self._database.executemany("INSERT INTO blocks VALUES (?, ?, ?, ?)", blocks)
+
+    def __iter__(self) -> Iterator[Block]:
+        """All blocks, by key. Raises: OSError."""
+        with _file_errors():
+            cursor = self._database.execute("SELECT a, b, c, data FROM blocks ORDER BY a, b, c")
+            # `yield from` would close the cursor of an abandoned read, which fails once the
+            # database is closed.
+            while block := cursor.fetchone():
+                yield block
+
+    def close(self) -> None:
+        self._database.close()
+
+
+@contextmanager
+def _file_errors() -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        raise OSError(
+            f"the audit cannot use its temporary file: {error}; set TMPDIR to a directory with "
+            "free space"
+        ) from error
