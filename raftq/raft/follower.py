@@ -84,7 +84,9 @@ def on_append(follower: Replica, message: Append) -> None:
         return
     verified = Index(previous + len(message.entries))
     commit = min(message.commit_index, verified)
-    if commit > follower.commit_index:
+    # A damaged entry has no chain value to commit to. The commit index waits for its repair, or for
+    # the leader to commit a later entry.
+    if commit > follower.commit_index and log.chain(commit) is not None:
         follower.commit_to(commit)
     _acknowledge(follower, message, verified)
 

@@ -13,6 +13,7 @@ from raftq.raft.clock import VoterClocks
 from raftq.raft.entry import COMMANDS, GENESIS, MEMBERSHIP, build
 from raftq.raft.log import RaftLog
 from raftq.raft.membership import encode
+from raftq.raft.messages import Append, AppendReply
 from raftq.raft.persistence import Persistence
 
 ONE, TWO, THREE = (Membership(tuple(range(1, count + 1))) for count in (1, 2, 3))
@@ -181,6 +182,37 @@ def test_damage_inside_the_log_keeps_a_replica_from_leading_only():
     assert [entry.index for entry in all_applied(core)] == [2, 3, 4]
     core.tick(Micros(20_000_000), Micros(WALL))
     assert core.role is Role.PRE_CANDIDATE
+
+
+class LogWithHole(FakeLog):
+    """Not even the chain value of entry 2 can be read."""
+
+    def chain(self, index):
+        return None if index == 2 else super().chain(index)
+
+
+def test_a_follower_survives_a_commit_index_that_names_its_lost_entry():
+    cluster = Cluster(3)
+    cluster.elect(1)
+    for number in range(3):
+        cluster.propose(1, b"%d" % number)
+    cluster.advance(100_000)
+    log = LogWithHole(cluster.membership)
+    log.cache = log.platter = cluster[2].log.platter
+    log.platter.commit_index = 1
+    core = Raft(
+        replica=ReplicaId(2), state=log.hard_state(), log=log, draw=lambda n: 0,
+        monotonic=Micros(0), wall=Micros(WALL),
+    )  # fmt: skip
+    last, term = log.last_index, core.term
+
+    core.step(Append(1, 2, term, last, term, log.chain(last), commit_index=2, entries=()))
+    [reply] = core.ready().send_now
+    assert isinstance(reply, AppendReply)
+    assert (reply.success, reply.match_index, core.commit_index) == (True, last, 1)
+
+    core.step(Append(1, 2, term, last, term, log.chain(last), commit_index=3, entries=()))
+    assert core.commit_index == 3
 
 
 def test_completions_name_writes_not_indexes():
