@@ -217,7 +217,7 @@ def simulate(
     for result in _results(range(first, first + seeds), jobs, campaign):
         if not result.is_clean:
             failed.append(result.seed)
-        _show(result, as_json=as_json)
+        _show(result, bug, as_json=as_json)
     _conclude(failed, seeds, campaign, as_json=as_json)
 
 
@@ -317,7 +317,10 @@ def _soak(seconds: float, first: int, jobs: int, campaign: _Campaign, *, as_json
     _conclude(summary.failed, summary.seeds, campaign, as_json=as_json)
 
 
-def _show(result: "Result", *, as_json: bool) -> None:
+def _show(result: "Result", bug: str | None, *, as_json: bool) -> None:
+    from raftq.sim.bugs import KNOWN_BUGS  # noqa: PLC0415
+
+    is_found = bug is not None and KNOWN_BUGS[bug].is_found_in(result)
     if as_json:
         print_json(
             {
@@ -325,6 +328,7 @@ def _show(result: "Result", *, as_json: bool) -> None:
                 "nodes": result.nodes,
                 "clean": result.is_clean,
                 "violations": list(result.violations),
+                **({} if bug is None else {"bug_found": is_found}),
                 "trace_hash": result.trace_hash,
                 "counters": result.counters,
                 "events": [event._asdict() for event in result.events],
@@ -345,3 +349,7 @@ def _show(result: "Result", *, as_json: bool) -> None:
     )
     for violation in result.violations:
         print_text(f"  {violation}")
+    if is_found:
+        print_text(f"  {bug} is found: this is its expected violation")
+    elif bug is not None and result.violations:
+        print_text(f"  {bug} is not found: it is expected to cause another violation")

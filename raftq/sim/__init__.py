@@ -12,6 +12,7 @@ The layers, highest first:
     backups/      a run of backups, restores, a standby and promotions
     failover.py   one fault after another, during which every call must end in time
     fleet/        fleets of real workers, and the scheduling rules
+    delivery_scenario.py  used-up delivery limits and requeued messages
     kept_scenario.py    power losses and lost files, while releases pass old messages
     quiet_scenario.py   failovers of quiet groups, and their time limits
     summary.py    totals over many runs

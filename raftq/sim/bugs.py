@@ -3,9 +3,15 @@
 Each bug breaks one rule of a correct implementation. `faults/mutations.py` injects it on all nodes.
 Most need several events in a particular order, which the scenario arranges; the seed varies their
 timing. A bug that takes slow for dead needs no scenario, only the conditions of a progress run.
+A bug counts as found only if the run reports its expected violation.
 """
 
+import asyncio
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import partial
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from raftq.host.identity import group_directory
@@ -15,7 +21,12 @@ from raftq.limits import KIB
 from raftq.sim.ageing.run import AgeingPlan, run_ageing
 from raftq.sim.appends.run import AppendPlan, run_appends
 from raftq.sim.backups.run import run_backups
-from raftq.sim.failover import run_failover
+from raftq.sim.delivery_scenario import (
+    key_has_more_than_its_limit,
+    leader_changes_with_empty_bucket,
+    requeued_message_comes_first,
+)
+from raftq.sim.failover import run_failover, run_failover_scenario
 from raftq.sim.faults.mutations import planted
 from raftq.sim.fleet.plan import FleetPlan, Restart, Work, WorkerPlan
 from raftq.sim.fleet.run import run_fleet
@@ -25,7 +36,7 @@ from raftq.sim.progress.run import run_progress
 from raftq.sim.quiet_scenario import quiet_leader_fails
 from raftq.sim.reader_scenario import reader_stays_with_old_leader
 from raftq.sim.run import Plan, Result, run_plan
-from raftq.sim.scenario import ScenarioDriver
+from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.storage.sizes import Sizes
 
 SMALL_SEGMENTS = Tuning(sizes=Sizes(segment_bytes_first=64 * KIB, segment_bytes_max=64 * KIB))
@@ -42,9 +53,40 @@ class BackupPlan(NamedTuple):
 
 
 class FailoverPlan(NamedTuple):
-    """The faults of a run of the failover mode, in their order."""
+    """The faults of a run of the failover mode: kinds in their order, or a scenario."""
 
-    kinds: tuple[str, ...]
+    kinds: tuple[str, ...] = ()
+    scenario: Scenario | None = None
+
+
+Run = Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan | AgeingPlan | AppendPlan
+
+_UNRELATED: Final = (
+    "at 1.000000 s: a callback raised: KeyError(1) (raftq/host/group.py:1)",
+    "timed out after 60 s waiting for enough operations",
+)
+"""How a run reports a crash and a hang, which nearly any mistake can cause."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bug:
+    """The run that exposes a bug, and the violation with which the responsible checker reports it.
+
+    `expected` is a regular expression for the beginning of that violation. Any other violation
+    proves nothing about the checker: a crash, for example, ends a run even if the checker is broken.
+
+    Raises: ValueError if `expected` also matches a crash or a hang.
+    """
+
+    run: Run
+    expected: str
+
+    def __post_init__(self) -> None:
+        if any(re.match(self.expected, violation) for violation in _UNRELATED):
+            raise ValueError(f"{self.expected!r} must match only the violation of one checker")
+
+    def is_found_in(self, result: Result) -> bool:
+        return any(re.match(self.expected, violation) for violation in result.violations)
 
 
 async def power_fails_everywhere(driver: ScenarioDriver) -> None:
@@ -79,18 +121,21 @@ async def voter_forgets(driver: ScenarioDriver) -> None:
 
 
 async def power_fails_after_recovery(driver: ScenarioDriver) -> None:
-    """All nodes are killed right after a sync and recover; power fails before they write again."""
-    for _ in range(12):
+    """A follower is killed right after a sync and recovers; power fails before it writes again.
+
+    It recovers twice, because only the second recovery deletes the tail's previous copy.
+    """
+    for _ in range(30):
         follower = driver.others(await driver.leader())[0]
-        await driver.pause(0.5, 1.0)
         await driver.just_synced(follower)
-        driver.kill(*driver.nodes)
-        await driver.pause(0.0, 0.05)
-        driver.restart(*driver.nodes)
-        await driver.pause(0.001, 0.003)
-        driver.power_loss(*driver.nodes)
-        await driver.pause(0.2, 0.3)
-        driver.heal()
+        for _ in range(2):
+            driver.kill(follower)
+            driver.restart(follower)
+            await driver.check_recovery(follower)
+        driver.power_loss(follower)
+        driver.restart(follower)
+        await driver.check_recovery(follower)
+        await driver.pause(0.1, 0.2)
 
 
 async def tail_is_replaced_while_syncing(driver: ScenarioDriver) -> None:
@@ -138,25 +183,36 @@ async def power_fails_while_rolling(driver: ScenarioDriver) -> None:
     for _ in range(6):
         await driver.leader()
         for node in driver.nodes:
-            driver.stall(node, 0.03)
+            driver.stall(node, 0.015)
         await driver.pause(1.5, 2.5)
         driver.power_loss(*driver.nodes)
         await driver.pause(0.5, 0.6)
         driver.restart(*driver.nodes)
+        await driver.check_recovery(*driver.nodes)
 
 
 async def deposed_leader_returns(driver: ScenarioDriver) -> None:
-    """A leader is isolated with its clients and replaced, then rejoins on new connections."""
+    """An isolated leader with an uncommitted tail is replaced, then rejoins on new connections.
+
+    It has two successors. The second one's first append does not match the deposed leader's log,
+    so a heartbeat arrives while the tail is still there.
+    """
+    group = METADATA_GROUP
     for _ in range(5):
-        old = await driver.leader()
+        old = await driver.leader(group)
         others = driver.others(old)
         await driver.pause(0.3, 0.8)
         driver.cut(old, others)
-        await driver.pause(0.3, 1.0)
+        await driver.command(old, 5)
+        first = await driver.new_leader(old, seconds=2.0, group=group)
+        if first is not None:
+            second = driver.others(old, first)[0]
+            await driver.pause(0.1, 0.15)
+            driver.transfer(first, second)
+            await driver.leads(second, group, seconds=0.5)
         driver.reset(old, others)
-        await driver.pause(0.1, 0.2)
         driver.heal()
-        await driver.pause(0.3, 0.5)
+        await driver.pause(0.5, 0.8)
 
 
 async def client_repeats_to_deposed_leader(driver: ScenarioDriver) -> None:
@@ -196,17 +252,17 @@ async def deaf_node_campaigns(driver: ScenarioDriver) -> None:
 
 
 async def sync_fails_before_power(driver: ScenarioDriver) -> None:
-    """One sync fails on every node, and soon afterwards all of them lose power."""
-    for _ in range(4):
-        await driver.leader()
-        await driver.pause(0.3, 0.8)
-        for node in driver.nodes:
-            driver.fail_next_sync(node)
-        await driver.command(await driver.leader(METADATA_GROUP), 1)
+    """One of the leader's syncs fails, and soon afterwards it loses power."""
+    for _ in range(6):
+        await driver.pause(0.5, 0.8)
+        leader = await driver.leader(METADATA_GROUP)
+        driver.fail_next_sync(leader)
+        await driver.command(leader, 1)
         await driver.pause(0.001, 0.03)
-        driver.power_loss(*driver.nodes)
+        driver.power_loss(leader)
         await driver.pause(0.3, 0.5)
         driver.heal()
+        await driver.check_recovery(leader)
 
 
 async def link_breaks_while_disk_is_slow(driver: ScenarioDriver) -> None:
@@ -226,26 +282,29 @@ async def reply_outlives_its_term(driver: ScenarioDriver) -> None:
     """A follower's acknowledgements from an old term reach a leader that was re-elected since.
 
     The leader of five is isolated with one follower, whose disk is slow. It is deposed, both tails
-    are overwritten, and it leads again. Only then does the follower's sync from the old term
-    finish.
+    are overwritten, and it leads again. Just before the follower's sync from the old term finishes,
+    the leader appends entries that reach only one other node.
     """
-    group = METADATA_GROUP
+    group, stall_seconds = METADATA_GROUP, 2.0
+    loop = driver.cluster.loop
     for _ in range(6):
         old = await driver.leader(group)
         await driver.pause(0.1, 0.3)
         slow, *rest = driver.others(old)
-        delay = 0.7 + 0.5 * driver.choose.random()
-        driver.stall(slow, delay, times=1, where=group_directory(group))
+        driver.stall(slow, stall_seconds, times=1, where=group_directory(group))
+        stall_ends = loop.time() + stall_seconds
         driver.cut(old, rest)
-        await driver.command(old, 6)
+        await driver.command(old, 25)
         new = await driver.new_leader(old, seconds=1.0, group=group)
         if new is not None:
+            driver.reset(old, rest)
             for node in rest:
                 driver.reconnect(old, node)
             # A transfer needs the transferee to have reported an intact log in this term.
-            await driver.pause(0.1, 0.15)
+            await driver.pause(0.3, 0.4)
             driver.transfer(new, old)
             if await driver.leads(old, group, seconds=0.3):
+                await asyncio.sleep(stall_ends - 0.1 - loop.time())
                 driver.block(old, slow)
                 driver.cut(old, rest[1:])
                 await driver.command(old, 20)
@@ -287,12 +346,26 @@ async def copying_is_slow(driver: ScenarioDriver) -> None:
     await driver.pause(8.0, 10.0)
 
 
-async def leaders_take_turns(driver: ScenarioDriver) -> None:
-    """Leadership is transferred often, and so quickly that no token bucket refills meanwhile."""
-    for _ in range(12):
-        await driver.pause(0.5, 1.0)
-        old = await driver.leader(GroupId(1))
-        driver.transfer(old, driver.others(old)[0])
+async def follower_freezes_before_leader(driver: ScenarioDriver) -> None:
+    """A follower freezes again and again. Then the leader does, and that follower's vote is needed."""
+    leader = await driver.leader()
+    follower = driver.others(leader)[0]
+    for _ in range(3):
+        await driver.freeze(follower, 4.0)
+        await driver.pause(1.0, 1.2)
+    await driver.pause(3.0, 3.5)
+    await driver.freeze(await driver.leader(), 5.0)
+
+
+async def same_leader_keeps_failing(driver: ScenarioDriver) -> None:
+    """One node is made the leader of every group and then freezes, again and again."""
+    victim = driver.choose.choice(driver.nodes)
+    for _ in range(4):
+        for node in driver.others(victim):
+            driver.transfer(node, victim)
+        await driver.pause(1.0, 1.2)
+        await driver.freeze(victim, 4.0)
+        await driver.pause(1.0, 1.2)
 
 
 async def nothing_fails(driver: ScenarioDriver) -> None:
@@ -302,108 +375,227 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
 
 _plan = partial(Plan, nodes=3, seconds=20, operations=600)
 
-BUGS: Final[
-    dict[str, Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan | AgeingPlan | AppendPlan]
-] = {
-    "ack-before-fsync": _plan(scenario=power_fails_everywhere),
-    "vote-not-synced": _plan(scenario=voter_forgets),
-    "recovered-tail-not-synced": _plan(
-        scenario=power_fails_after_recovery, message_bytes=4_000, terms=60
+# The violations that several bugs are expected to cause.
+_REPLICA: Final = r"group \d+: \w+ as replica \d+"
+_UNSYNCED_ACK: Final = _REPLICA + r" acknowledges index \d+, which is in write"
+_NO_QUORUM: Final = _REPLICA + r" committed index \d+, but replicas acknowledged only"
+_LOST_IN_CRASH: Final = (
+    _REPLICA + r" acknowledged index \d+; after a restart|group \d+: \w+ lost synced data"
+)
+_MISSING_BATCH: Final = r"\w+ failed with ProtocolError: messages were delivered without a batch"
+_STAYS_QUIET: Final = r"\w+ stays quiet in group \d+ without a leader"
+_NO_SUBSCRIPTION: Final = r"a partition lacked \S+, or expired it during use"
+_SLOW_FAILOVER: Final = r"[\w -]+, begun at .* have been a fast, connected majority"
+_LATE_CALL: Final = r"[\w' -]+, begun at .*, did not end within its bound"
+_MANY_ELECTIONS: Final = r"group \d+ had \d+ elections"
+_GROWING: Final = r"still growing after \d+ rounds: .*"
+
+KNOWN_BUGS: Final[dict[str, Bug]] = {
+    "ack-before-fsync": Bug(_plan(scenario=power_fails_everywhere), _UNSYNCED_ACK),
+    "vote-not-synced": Bug(
+        _plan(scenario=voter_forgets), _REPLICA + r" votes in term \d+ by write"
     ),
-    "completion-by-index": _plan(scenario=tail_is_replaced_while_syncing, operations=2_000),
-    "completion-for-other-file": _plan(
-        scenario=power_fails_while_rolling, message_bytes=10_000, tuning=SMALL_SEGMENTS
+    "recovered-tail-not-synced": Bug(
+        _plan(scenario=power_fails_after_recovery, message_bytes=4_000, terms=60), _LOST_IN_CRASH
     ),
-    "heartbeat-commit-unchecked": _plan(scenario=deposed_leader_returns, operations=1_500),
-    "duplicate-answered-early": _plan(scenario=client_repeats_to_deposed_leader),
-    "no-dedup": _plan(scenario=responses_are_lost),
-    "failed-sync-repeated": _plan(scenario=sync_fails_before_power),
-    "truncates-what-agrees": _plan(
-        scenario=link_breaks_while_disk_is_slow, message_bytes=100_000, operations=1_500
+    "completion-by-index": Bug(
+        _plan(scenario=tail_is_replaced_while_syncing, operations=2_000), _UNSYNCED_ACK
     ),
-    "older-replies-counted": _plan(scenario=reply_outlives_its_term, nodes=5, terms=60),
-    "change-before-no-op": _plan(scenario=leaders_change_while_members_do, terms=60),
-    "no-pre-vote": _plan(scenario=deaf_node_campaigns),
-    "unfence-on-timeout": _plan(scenario=decision_is_slow, moves=True),
-    "last-batches-skipped": _plan(scenario=copying_is_slow, operations=2_000, moves=True),
-    "refill-on-election": _plan(scenario=leaders_take_turns, operations=2_000, limits=True),
-    "slot-not-counted": _plan(scenario=nothing_fails, limits=True),
-    "prediction-skips-requeued": _plan(scenario=nothing_fails, operations=2_000),
-    "answered-before-commit": _plan(scenario=nothing_fails),
-    "quiet-after-step-down": _plan(scenario=quiet_leader_fails),
-    "quiet-without-beats": _plan(scenario=quiet_leader_fails),
-    "end-not-confirmed": _plan(scenario=reader_stays_with_old_leader),
-    "pass-chases-end": _plan(scenario=nothing_fails),
-    "latest-at-first-read": _plan(scenario=nothing_fails),
-    "error-drops-batch": _plan(scenario=nothing_fails),
-    "cursor-by-name": _plan(scenario=nothing_fails),
-    "close-leaves-waiting": _plan(scenario=nothing_fails),
-    "duplicates-unmarked": _plan(scenario=nothing_fails),
-    "subscribed-in-part": _plan(scenario=nothing_fails, moves=True),
-    "polls-are-no-use": _plan(scenario=nothing_fails),
-    "kept-file-unsynced": _plan(scenario=power_fails_after_copy, old_messages=True),
-    "incomplete-leads": _plan(scenario=incomplete_replica_is_asked_to_lead, old_messages=True),
-    "loss-reads-as-gap": _plan(scenario=incomplete_replica_is_asked_to_lead, old_messages=True),
-    "own-pause-blames-peers": FailoverPlan(("freezes", "pause")),
-    "failures-pass-for-slowness": FailoverPlan(("isolate_leader", "pause") * 3),
-    "no-tunnels": FailoverPlan(("cut_link",) * 2),
-    "fixed-silence-limit": Conditions.parse("groups=1 client_round_trip=700ms"),
-    "upload-not-reported": Conditions.parse("groups=1 client_mbit=4 message=400KB"),
-    "fixed-attempt-limit": Conditions.parse("groups=1 client_mbit=4 message=4MB"),
-    "last-copy-pruned": BackupPlan(("back_up", "back_up", "promote")),
-    "prune-needs-space": BackupPlan(("back_up",) * 3),
-    "churn-fails-backup": BackupPlan(("back_up",) * 4, is_busy=True),
-    "churn-stalls-standby": BackupPlan(("back_up",) * 4, is_busy=True),
-    "copy-shares-dead-letters": BackupPlan(("back_up", "drill") * 2),
-    "restore-takes-sends": BackupPlan(("back_up", *("restore",) * 4)),
-    "transfer-without-evidence": Conditions.parse("groups=1 sync=500ms onset=1"),
-    "fixed-election-timeout": Conditions.parse("groups=1 cpu=0.1 cpu_period=1 onset=1"),
-    "arrival-is-silence": Conditions.parse("groups=1 mbit=4 message=1MB onset=1"),
-    "busy-worker-keeps-jobs": FleetPlan(
-        {"q": {}},
-        [WorkerPlan(("q",))] * 2,
-        [Work(2, "q", 30 if number == 150 else 0.01) for number in range(301)],
+    "completion-for-other-file": Bug(
+        _plan(scenario=power_fails_while_rolling, message_bytes=10_000, tuning=SMALL_SEGMENTS),
+        _LOST_IN_CRASH,
     ),
-    "limited-without-slot": FleetPlan(
-        {"reports": {}, "mails": {"delivery_rate": "12/m"}},
-        [WorkerPlan(("reports", "mails"))],
-        [Work(0, "reports", 2)] * 25 + [Work(0, "mails", 0.01)] * 10,
+    "heartbeat-commit-unchecked": Bug(
+        _plan(scenario=deposed_leader_returns), _REPLICA + " committed a different log"
     ),
-    "overdue-loses-key": FleetPlan(
-        {"q": {"max_in_flight_per_key": 1, "max_handling_time": 1}},
-        [WorkerPlan(("q",), concurrency=4)],
-        [Work(1, "q", 6, b"a"), Work(1, "q", 0.1, b"a")],
+    "duplicate-answered-early": Bug(
+        _plan(scenario=client_repeats_to_deposed_leader),
+        r"\S+ was \w+ at Position.*, where \S+ was before",
     ),
-    "suspect-takes-worker": FleetPlan(
-        {"q": {}},
-        [WorkerPlan(("q",), concurrency=2, processes=3)],
-        [Work(1, "q", 10)] * 2 + [Work(10, "q", 0.1)] * 20,
-        [Restart(3, 0), Restart(7, 0)],
+    "no-dedup": Bug(
+        _plan(scenario=responses_are_lost), r"\S+ was \w+ at Position.*, and before at"
     ),
-    "hot-key-fills-buffer": FleetPlan(
-        {"q": {"partitions": 1}},
-        [WorkerPlan(("q",), concurrency=4, prefetch=0)],
-        [Work(1, "q", 0.1, b"hot")] * 60 + [Work(2, "q", 0.1, b"cold")],
+    "failed-sync-repeated": Bug(_plan(scenario=sync_fails_before_power), _LOST_IN_CRASH),
+    "truncates-what-agrees": Bug(
+        _plan(scenario=link_breaks_while_disk_is_slow, message_bytes=100_000, operations=1_500),
+        _REPLICA + r" truncates index \d+, which .* has committed",
     ),
-    "suspects-take-all-processes": FleetPlan(
-        {"q": {}},
-        [WorkerPlan(("q",), processes=2)],
-        [Work(1, "q", 10)] * 2 + [Work(10, "q", 0.1)] * 5,
-        [Restart(3, 0), Restart(7, 0)],
+    "older-replies-counted": Bug(
+        _plan(scenario=reply_outlives_its_term, nodes=5, terms=60), _NO_QUORUM
     ),
-    "first-queue-first": FleetPlan(
-        {"a": {}, "b": {}}, [WorkerPlan(("a", "b"))], [Work(0, "a", 0.1)] * 80 + [Work(1, "b", 0.1)]
+    "change-before-no-op": Bug(
+        _plan(scenario=leaders_change_while_members_do, terms=60),
+        _REPLICA + " changes the membership before an entry of its own term",
     ),
-    "lost-update": AppendPlan(),
-    "false-conflict": AppendPlan(),
-    "conflict-not-confirmed": AppendPlan(),
-    "key-read-not-confirmed": AppendPlan(),
-    "release-stops-at-oldest": SHORT_AGEING,
-    "columns-not-folded": SHORT_AGEING,
-    "client-keeps-queues": QUEUE_CHURN,
-    "node-keeps-queues": QUEUE_CHURN._replace(has_users=True),
+    "no-pre-vote": Bug(_plan(scenario=deaf_node_campaigns), r"group \d+ went through \d+ terms"),
+    "unfence-on-timeout": Bug(
+        _plan(scenario=decision_is_slow, moves=True),
+        r"move \d+ has put .* into service in two groups",
+    ),
+    "last-batches-skipped": Bug(
+        _plan(scenario=copying_is_slow, operations=2_000, moves=True),
+        "acknowledged message lost|" + _MISSING_BATCH,
+    ),
+    "refill-on-election": Bug(
+        _plan(scenario=leader_changes_with_empty_bucket),
+        r"\(\d+, \d+\): default had \d+ deliveries in",
+    ),
+    "slot-not-counted": Bug(
+        _plan(scenario=key_has_more_than_its_limit),
+        r"\(\d+, \d+\): key \d+ has \d+ messages in flight",
+    ),
+    "prediction-skips-requeued": Bug(
+        _plan(scenario=requeued_message_comes_first),
+        r"\w+ as replica \d+ responded early .*, but applying it gave",
+    ),
+    "answered-before-commit": Bug(_plan(scenario=nothing_fails), _NO_QUORUM),
+    "quiet-after-step-down": Bug(_plan(scenario=quiet_leader_fails), _STAYS_QUIET),
+    "quiet-without-beats": Bug(_plan(scenario=quiet_leader_fails), _STAYS_QUIET),
+    "end-not-confirmed": Bug(
+        _plan(scenario=reader_stays_with_old_leader),
+        r"a pass beside \w+ missed acknowledged offset",
+    ),
+    "pass-chases-end": Bug(
+        _plan(scenario=nothing_fails), "a pass went on to .*, which was sent after it began"
+    ),
+    "latest-at-first-read": Bug(
+        _plan(scenario=nothing_fails), r"a reader of \S+ missed what was sent after it was opened"
+    ),
+    "error-drops-batch": Bug(_plan(scenario=nothing_fails), "an error moved a reader"),
+    "cursor-by-name": Bug(
+        _plan(scenario=nothing_fails), "a cursor was committed into another queue"
+    ),
+    "close-leaves-waiting": Bug(
+        _plan(scenario=nothing_fails), r"a closed reader of \S+ is still waiting"
+    ),
+    "duplicates-unmarked": Bug(
+        _plan(scenario=nothing_fails), r"a message and its retry in \S+ have duplicate="
+    ),
+    "subscribed-in-part": Bug(_plan(scenario=nothing_fails, moves=True), _NO_SUBSCRIPTION),
+    "polls-are-no-use": Bug(_plan(scenario=nothing_fails), _NO_SUBSCRIPTION),
+    "kept-file-unsynced": Bug(
+        _plan(scenario=power_fails_after_copy, old_messages=True),
+        r"\w+ lost kept messages of group \d+ on a sound disk",
+    ),
+    "incomplete-leads": Bug(
+        _plan(scenario=incomplete_replica_is_asked_to_lead, old_messages=True),
+        r"\w+ as replica \d+ leads group \d+ without all kept messages",
+    ),
+    "loss-reads-as-gap": Bug(
+        _plan(scenario=incomplete_replica_is_asked_to_lead, old_messages=True),
+        "a read skipped the old messages|" + _MISSING_BATCH,
+    ),
+    "own-pause-blames-peers": Bug(
+        FailoverPlan(scenario=follower_freezes_before_leader), _SLOW_FAILOVER
+    ),
+    "failures-pass-for-slowness": Bug(
+        FailoverPlan(scenario=same_leader_keeps_failing), _SLOW_FAILOVER
+    ),
+    "no-tunnels": Bug(FailoverPlan(("cut_link",) * 2), _SLOW_FAILOVER),
+    "fixed-silence-limit": Bug(Conditions.parse("groups=1 client_round_trip=700ms"), _LATE_CALL),
+    "upload-not-reported": Bug(
+        Conditions.parse("groups=1 client_mbit=4 message=400KB"), _LATE_CALL
+    ),
+    "fixed-attempt-limit": Bug(Conditions.parse("groups=1 client_mbit=4 message=4MB"), _LATE_CALL),
+    "last-copy-pruned": Bug(
+        BackupPlan(("back_up", "back_up", "promote")), "prune has deleted the last complete copy"
+    ),
+    "prune-needs-space": Bug(BackupPlan(("back_up",) * 3), "prune cannot free space"),
+    "churn-fails-backup": Bug(
+        BackupPlan(("back_up",) * 4, is_busy=True), "a backup has lost a cut"
+    ),
+    "churn-stalls-standby": Bug(
+        BackupPlan(("back_up",) * 4, is_busy=True), "the mirror has lost a cut"
+    ),
+    "copy-shares-dead-letters": Bug(
+        BackupPlan(("back_up", "drill") * 2), r"[\w -]+ has .* in .*'dead': \d+.*: it "
+    ),
+    "restore-takes-sends": Bug(
+        BackupPlan(("back_up", *("restore",) * 4)),
+        "during restore: QueueNotEmpty: a client has sent to queue",
+    ),
+    "transfer-without-evidence": Bug(
+        Conditions.parse("groups=1 sync=500ms onset=1"), r"group \d+ had \d+ transfers"
+    ),
+    "fixed-election-timeout": Bug(
+        Conditions.parse("groups=1 cpu=0.1 cpu_period=1 onset=1"), _MANY_ELECTIONS
+    ),
+    "arrival-is-silence": Bug(
+        Conditions.parse("groups=1 mbit=4 message=1MB onset=1"), _MANY_ELECTIONS
+    ),
+    "busy-worker-keeps-jobs": Bug(
+        FleetPlan(
+            {"q": {}},
+            [WorkerPlan(("q",))] * 2,
+            [Work(2, "q", 30 if number == 150 else 0.01) for number in range(301)],
+        ),
+        r"rule 1 \(in a worker\)",
+    ),
+    "limited-without-slot": Bug(
+        FleetPlan(
+            {"reports": {}, "mails": {"delivery_rate": "12/m"}},
+            [WorkerPlan(("reports", "mails"))],
+            [Work(0, "reports", 2)] * 25 + [Work(0, "mails", 0.01)] * 10,
+        ),
+        r"rule 2 \(waits\)",
+    ),
+    "overdue-loses-key": Bug(
+        FleetPlan(
+            {"q": {"max_in_flight_per_key": 1, "max_handling_time": 1}},
+            [WorkerPlan(("q",), concurrency=4)],
+            [Work(1, "q", 6, b"a"), Work(1, "q", 0.1, b"a")],
+        ),
+        r"rule 3 \(key\)",
+    ),
+    "suspect-takes-worker": Bug(
+        FleetPlan(
+            {"q": {}},
+            [WorkerPlan(("q",), concurrency=2, processes=3)],
+            [Work(1, "q", 10)] * 2 + [Work(10, "q", 0.1)] * 20,
+            [Restart(3, 0), Restart(7, 0)],
+        ),
+        r"rule 1 \(in a worker\)",
+    ),
+    "hot-key-fills-buffer": Bug(
+        FleetPlan(
+            {"q": {"partitions": 1}},
+            [WorkerPlan(("q",), concurrency=4, prefetch=0)],
+            [Work(1, "q", 0.1, b"hot")] * 60 + [Work(2, "q", 0.1, b"cold")],
+        ),
+        r"rule 1 \(on the server\)",
+    ),
+    "suspects-take-all-processes": Bug(
+        FleetPlan(
+            {"q": {}},
+            [WorkerPlan(("q",), processes=2)],
+            [Work(1, "q", 10)] * 2 + [Work(10, "q", 0.1)] * 5,
+            [Restart(3, 0), Restart(7, 0)],
+        ),
+        r"rule 4 \(last process\)",
+    ),
+    "first-queue-first": Bug(
+        FleetPlan(
+            {"a": {}, "b": {}},
+            [WorkerPlan(("a", "b"))],
+            [Work(0, "a", 0.1)] * 80 + [Work(1, "b", 0.1)],
+        ),
+        r"rule 5 \(queue\)",
+    ),
+    "lost-update": Bug(AppendPlan(), "lost update: "),
+    "false-conflict": Bug(AppendPlan(seconds=20), "false conflict at offset"),
+    "conflict-not-confirmed": Bug(AppendPlan(), "false conflict at offset"),
+    "key-read-not-confirmed": Bug(AppendPlan(), "wrong read: "),
+    "release-stops-at-oldest": Bug(SHORT_AGEING, _GROWING + "group-1/segment"),
+    "columns-not-folded": Bug(SHORT_AGEING, _GROWING + r"Column\._values"),
+    "client-keeps-queues": Bug(QUEUE_CHURN, _GROWING + r"AsyncClient\._producers"),
+    "node-keeps-queues": Bug(QUEUE_CHURN._replace(has_users=True), _GROWING + r"Guard\._allowed"),
 }
-"""The run that exposes each bug. Its mutation has the same name, with underscores."""
+"""The mutation of each bug has the same name, with underscores."""
+
+BUGS: Final[Mapping[str, Run]] = MappingProxyType(
+    {name: bug.run for name, bug in KNOWN_BUGS.items()}
+)
+"""The run that exposes each bug."""
 
 _OTHER_MUTATION_NAMES: Final = {
     "vote-not-synced": "vote_unsynced",
@@ -418,6 +610,8 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
     with planted(mutation) if inject else planted():
         if isinstance(run, Conditions):
             return run_progress(seed, run, table=table)
+        if isinstance(run, FailoverPlan) and run.scenario is not None:
+            return run_failover_scenario(seed, run.scenario, table=table)
         if isinstance(run, FailoverPlan):
             return run_failover(seed, run.kinds, table=table)
         if isinstance(run, AgeingPlan):

@@ -18,6 +18,7 @@ from raftq.sim.environment.loop import MICROS
 from raftq.sim.faults.nemesis import Nemesis
 from raftq.sim.faults.plan import KINDS, Fault, count_faults
 from raftq.sim.run import Result, simulation, violations_of
+from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads.probes import Probes
 
 FAILOVER_KINDS: Final = (
@@ -53,6 +54,24 @@ def run_failover(seed: int, kinds: Sequence[str] = (), *, table: bool = False) -
         counters = {"operations": probes.timer.calls} | probes.timer.counters() | setup.counters()
         counters |= count_faults([fault.kind for fault in nemesis.begun])
         return Result.of(loop, seed, nodes, violations, counters)
+
+
+def run_failover_scenario(seed: int, scenario: Scenario, *, table: bool = False) -> Result:
+    """Run one seed with scripted faults. It has three nodes, so a failover needs both survivors."""
+    with simulation(seed, table=table) as loop:
+        cluster = SimCluster(loop, seed, nodes=3, clients=1, groups=1)
+        probes = Probes(cluster, generator(seed, "probes"), pause=PAUSE_SECONDS)
+
+        async def run() -> None:
+            cluster.start()
+            await probes.start()
+            await asyncio.sleep(RECOVERY_SECONDS)
+            await scenario(ScenarioDriver(cluster, generator(seed, "stage")))
+
+        work = partial(loop.run_until_complete, run())
+        violations = violations_of(loop, work, cluster.monitor.violations)
+        counters = {"operations": probes.timer.calls} | probes.timer.counters()
+        return Result.of(loop, seed, len(cluster.nodes), violations, counters)
 
 
 def _in_turn(choose: random.Random, kinds: Sequence[str]) -> list[Fault]:

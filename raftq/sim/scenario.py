@@ -8,13 +8,15 @@ their timing. The run calls `heal` when the scenario ends, which undoes its faul
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any
 
-from raftq.ids import GroupId, Micros
+from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.raft import Role
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import MICROS
+from raftq.storage.group_log import Condition
 
 LEADER_SECONDS_MAX = 10
 POLL_SECONDS = 0.01
@@ -28,6 +30,9 @@ REPLACE_POLLS_MAX = 200
 ELECTION_POLL_SECONDS = 0.00005
 ELECTION_POLLS_MAX = 5_000
 STALLED_SYNCS = 1_000
+RECOVERY_SECONDS_MAX = 1
+RECOVERY_POLL_SECONDS = 0.00005
+"""Far shorter than a sync, so that a scenario can act before the first one after a recovery."""
 
 
 class ScenarioDriver:
@@ -168,6 +173,13 @@ class ScenarioDriver:
             self._down[node] = True
             self.cluster.kill(node)
 
+    async def freeze(self, node: str, seconds: float) -> None:
+        """Pause the node's process for this long."""
+        self._record(f"freezes for {seconds:.3f} s", node)
+        self.cluster.pause(node)
+        await asyncio.sleep(seconds)
+        self.cluster.resume(node)
+
     def stop(self, node: str) -> None:
         """Begin a graceful shutdown. Call `restart` after the process has ended."""
         self._record("planned stop", node)
@@ -192,6 +204,27 @@ class ScenarioDriver:
             self._record("restart", node)
             del self._down[node]
             self.cluster.restart(node)
+
+    async def check_recovery(self, *nodes: str) -> None:
+        """Check that these nodes, which have just been restarted, recover their logs whole.
+
+        A crash may only cut off an unsynced tail. A replica that reports damage is excused by
+        `Durability`, and its peers repair it, so no other check would notice the loss.
+        """
+        for node in nodes:
+            has_recovered = partial(self._has_recovered, node)
+            if not await _poll(has_recovered, RECOVERY_SECONDS_MAX, RECOVERY_POLL_SECONDS):
+                raise ViolationError(f"{node} does not recover")
+            for replica in self.cluster.servers[node].host.groups.values():
+                if replica.log.condition is not Condition.OK:
+                    raise ViolationError(
+                        f"group {replica.group}: {node} lost synced data in a crash: "
+                        f"{replica.log.damage[0]}"
+                    )
+
+    def _has_recovered(self, node: str) -> bool:
+        """A node opens all its replicas in one instant of virtual time."""
+        return node in self.cluster.replicas(METADATA_GROUP)
 
     async def replace(self, node: str) -> None:
         """Request the node's replacement as an operator would, and wait until it is accepted."""

@@ -54,6 +54,22 @@ def test_a_violation_fails_the_command_and_says_how_to_see_it(simulated, run):
     assert "raftq simulate --seed 5 --table" in result.stderr
 
 
+@pytest.mark.parametrize(
+    ("violation", "is_found"),
+    [("lost update: Append()", True), ("at 1.000000 s: a callback raised: KeyError(1)", False)],
+)
+def test_a_bug_is_found_only_by_its_expected_violation(
+    simulated, run, monkeypatch, violation, is_found
+):
+    result = sim_run.Result(1, 3, "ab", (violation,), {})
+    monkeypatch.setattr("raftq.sim.bugs.run_bug", lambda _name, _seed: result)
+    command = ("simulate", "--seed", 1, "--bug", "lost-update")
+    shown = run(*command)
+    assert shown.exit_code == 1
+    assert f"lost-update is {'found' if is_found else 'not found'}" in shown.stdout
+    assert json.loads(run(*command, "--json").stdout)["bug_found"] is is_found
+
+
 def test_the_hint_repeats_the_options_of_the_run(simulated, run):
     options = "--seed 5 --nodes 3 --seconds 6 --operations 20 --faults 0 --kind rot --kind kill"
     assert f"raftq simulate {options} --table" in run("simulate", *options.split()).stderr

@@ -1,30 +1,15 @@
-"""Files and objects level off under churn, and the check names what does not."""
+"""Files and objects level off under churn. `test_sim_bugs.py` shows that the check names what does not."""
 
 import pytest
 
 from raftq.sim.ageing.run import AgeingPlan, run_ageing
 from raftq.sim.ageing.sizes import Sizes, growing
-from raftq.sim.bugs import run_bug
-
-CULPRITS = {
-    "release-stops-at-oldest": "group-1/",
-    "columns-not-folded": "Column._values",
-    "client-keeps-queues": "AsyncClient._producers",
-    "node-keeps-queues": "Guard._allowed",
-}
 
 
 @pytest.mark.simulation
 def test_nothing_keeps_growing():
     plan = AgeingPlan(has_users=True, rounds=24)
     assert run_ageing(2, plan).violations == ()
-
-
-@pytest.mark.simulation
-@pytest.mark.parametrize("bug", CULPRITS)
-def test_a_violation_names_what_grows(bug):
-    [violation] = run_bug(bug, 1).violations
-    assert CULPRITS[bug] in violation
 
 
 def test_a_leak_is_told_from_a_cache_and_a_log():
