@@ -136,6 +136,16 @@ def no_machine_paths(source: str) -> Iterator[Finding]:
             yield Finding(number, f"{found[0]}: a path of one machine; use a relative one")
 
 
+def no_vague_failures(source: str) -> Iterator[Finding]:
+    """Every checker raises the same type, so the type alone lets an unrelated failure pass a test."""
+    vague = re.compile(
+        r"\s*with pytest\.raises\((Exception|BaseException|\w*Violat\w+|SimulationError)\):"
+    )
+    for number, line in enumerate(source.splitlines(), 1):
+        if found := vague.match(line):
+            yield Finding(number, f"any {found[1]} passes: name the expected one with `match`")
+
+
 def imported_names(nodes: Iterable[ast.AST]) -> dict[str, str]:
     """What each imported local name stands for, as a dotted name."""
     names: dict[str, str] = {}

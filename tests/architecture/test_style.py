@@ -77,6 +77,7 @@ Rule = Callable[[str], Iterator[rules.Finding]]
 
 SCOPES: dict[Rule, set[str]] = {
     rules.functions_are_short: set(PYTHON),
+    rules.no_vague_failures: set(PYTHON),
     rules.has_docstring: set(DOCUMENTED),
     rules.no_left_over_marks: set(TEXTS),
     rules.no_machine_paths: set(TEXTS),
@@ -151,6 +152,7 @@ BAD_SAMPLES = [
     (rules.has_docstring, "# A comment is not a docstring.\n"),
     (rules.no_left_over_marks, f"x = 1  # {MARK}: later\n"),
     (rules.no_machine_paths, f'x = "{PLACE}x"\n'),
+    (rules.no_vague_failures, "with pytest.raises(ViolationError):\n    f()\n"),
     (rules.no_outside_world, "import time\n"),
     (rules.no_outside_world, "import time as clock\nclock.monotonic()\n"),
     (rules.no_outside_world, "from time import monotonic\n"),
@@ -217,6 +219,7 @@ GOOD_SAMPLES = [
     (rules.no_set_iteration, "def f(y: dict[int, set[int]]):\n    for x in y:\n        pass\n"),
     (rules.no_set_iteration, "def f(y: set[int]): ...\ndef g(y: list[int]):\n    return list(y)\n"),
     (rules.no_own_backoff, "pause = 2 * round_trip\nsize = min(2 * size, LIMIT)\n"),
+    (rules.no_vague_failures, "with pytest.raises(Violated, match='lost'):\n    f()\n"),
     (rules.no_floats, "x = a // b\n"),
     (rules.no_bare_levels, "levels.BACKUPS.at(state.level) and len(groups) < 2\n"),
     (rules.no_bare_levels, "state.level < command.level <= FEATURE_LEVEL\n"),

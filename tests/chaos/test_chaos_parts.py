@@ -71,9 +71,25 @@ BROKEN = {
 }
 
 
+EXPECTED = {
+    "lost": "is not in the log",
+    "other payload": "was never sent there",
+    "stored twice": "a-1 is at orders/0 offsets 0 and 2",
+    "hole": "continues at offset 2, not 1",
+    "same delivery twice": "was delivered twice",
+    "after it was settled": "was settled at delivery count 1",
+    "refused and stored": "was refused as not applied",
+    "never delivered": "never reached default",
+    "unexpected error": "Corrupted, which no fault explains",
+    "full, but no disk was": "StorageFull, which no fault explains",
+    "a client broke": "a client broke",
+    "order": "has a-1 after a-2",
+}
+
+
 @pytest.mark.parametrize("name", BROKEN)
 def test_what_is_broken_is_found(tmp_path, name):
-    assert judged(tmp_path, *BROKEN[name]).violations
+    assert EXPECTED[name] in judged(tmp_path, *BROKEN[name]).violations[0]
 
 
 def test_losses_are_counted_where_the_message_was_sent(tmp_path):

@@ -32,7 +32,7 @@ def test_every_option_has_a_flag(client, objects, command):
 def test_pause_and_resume(client, objects, run, command):
     assert objects("queue", command, "orders") == [{"name": "orders", "paused": command == "pause"}]
     assert client.calls == [(f"{command}_queue", ("orders",), {})]
-    assert run("queue", command, "missing").exit_code != 0
+    assert run("queue", command, "missing").stderr.startswith("QueueNotFound")
 
 
 def test_a_pause_and_rates_are_shown(client, run, monkeypatch):

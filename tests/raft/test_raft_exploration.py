@@ -9,6 +9,9 @@ from raft_harness import Violated
 
 from raftq.sim.faults.mutations import planted
 
+SEEDS_MAX = 2_000
+"""The rarest complaint comes with about one seed in sixty."""
+
 
 @pytest.mark.campaign("block")
 @pytest.mark.parametrize("block", range(4))
@@ -44,15 +47,18 @@ def test_same_seed_same_world():
     assert first.now == second.now
 
 
-def found_by(switch, *, promises, seeds=400, **weights):
-    """The complaint of the first seed that finds the bug."""
-    for seed in range(seeds):
+def assert_is_found(switch, complaint, *, promises, **weights):
+    """Some seed must end with this complaint. Others do not count: the bug has several effects."""
+    others = []
+    for seed in range(SEEDS_MAX):
         try:
             with planted(switch):
                 Explorer(3, seed, promises=promises, **weights).run()
         except Violated as violated:
-            return str(violated)
-    return "nothing was found"
+            if complaint in str(violated):
+                return
+            others.append(str(violated))
+    pytest.fail(f"no seed complains that {complaint!r}; the others were {others}")
 
 
 CALM = {
@@ -72,25 +78,22 @@ CUTS = {"cut_leader": 2, "heal_some": 8, "propose_some": 10}
     [("vote_unsynced", {}), ("ack_before_fsync", {}), ("completion_by_index", SLOW_DISKS)],
 )
 def test_broken_promises_are_seen_as_they_are_made(switch, weights):
-    found = found_by(switch, promises=True, **weights)
-    assert "promises what is not durable" in found
+    assert_is_found(switch, "promises what is not durable", promises=True, **weights)
 
 
 @pytest.mark.parametrize(
     ("switch", "weights", "complaint"),
     [
         ("vote_unsynced", CRASHES, "both lead"),
-        ("ack_before_fsync", CRASHES, ""),
+        ("ack_before_fsync", CRASHES, "lacks"),
         ("heartbeat_commit_unchecked", CUTS, "another entry"),
-        ("truncates_what_agrees", CUTS, ""),
+        ("truncates_what_agrees", CUTS, "behind its log"),
         ("no_pre_vote", {}, "deposed a healthy leader"),
     ],
 )
 def test_damage_of_a_bug_is_found_in_the_end(switch, weights, complaint):
     """Without looking at promises: only at what replicas commit, apply and whom they elect."""
-    found = found_by(switch, promises=False, **weights)
-    assert found != "nothing was found"
-    assert complaint in found
+    assert_is_found(switch, complaint, promises=False, **weights)
 
 
 @pytest.mark.parametrize("weights", [SLOW_DISKS, CRASHES, CUTS], ids=["disks", "crashes", "cuts"])

@@ -78,7 +78,7 @@ def test_commit_counted_in_the_new_half_only_is_found():
     assert cluster.core(4).commit_index == cluster.core(4).last_index
     election.campaign(cluster.core(2))
     cluster.pump(cluster[2])
-    with pytest.raises(Violated):
+    with pytest.raises(Violated, match="both lead term"):
         cluster.advance(2_000_000)
 
 

@@ -52,33 +52,27 @@ def test_same_seed_same_changing_world():
     assert first.changes == second.changes
 
 
-def found_by(switch, *, size, seeds, first=0, promises=True, **weights):
-    """The complaint of the first seed that finds the mistake."""
-    for seed in range(first, first + seeds):
+def assert_is_found(switch, complaint, *, promises):
+    """Some seed must end with this complaint. Others do not count: the mistake has several effects."""
+    others = []
+    for seed in range(200):
         try:
             with planted(switch):
-                ChangingExplorer(size, seed, promises=promises, **weights).run()
+                ChangingExplorer(3, seed, promises=promises).run()
         except Violated as violated:
-            return str(violated)
-    return "nothing was found"
+            if complaint in str(violated):
+                return
+            others.append(str(violated))
+    pytest.fail(f"no seed complains that {complaint!r}; the others were {others}")
 
 
 @pytest.mark.parametrize(
     "switch", ["new_half_counted", "learners_counted", "membership_when_committed"]
 )
 def test_wrong_majorities_are_seen_as_they_are_counted(switch):
-    assert found_by(switch, size=3, seeds=60) != "nothing was found"
+    assert_is_found(switch, "is committed on", promises=True)
 
 
-@pytest.mark.parametrize(
-    ("switch", "size", "weights"),
-    [
-        pytest.param("change_before_noop", 2, SPLITS, marks=pytest.mark.soak),
-        ("change_while_pending", 4, SPLITS | {"first": 200}),  # About one seed in 400 finds it.
-        ("membership_when_committed", 3, {}),
-    ],
-)
-def test_damage_of_wrong_majorities_is_found_in_the_end(switch, size, weights):
-    """Without looking at platters: only at what replicas commit, and whether they go on at all."""
-    found = found_by(switch, size=size, seeds=150, promises=False, **weights)
-    assert found != "nothing was found"
+def test_a_configuration_that_waits_for_its_commit_stalls_a_group():
+    """The harm of the other mistakes is rare, so `test_raft_membership_scenarios.py` builds it."""
+    assert_is_found("membership_when_committed", "no agreement within", promises=False)

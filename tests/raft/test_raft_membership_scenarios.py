@@ -44,7 +44,7 @@ def test_change_before_the_no_op_loses_what_was_committed():
     assert cluster.core(2).commit_index == cluster.core(2).last_index
     election.campaign(cluster.core(1))
     cluster.pump(cluster[1])
-    with pytest.raises(Violated):
+    with pytest.raises(Violated, match="applied another entry"):
         cluster.advance(2_000_000)
 
 
@@ -74,7 +74,7 @@ def test_second_change_before_the_first_is_committed_loses_what_was_committed():
     cluster.advance(100_000)
     election.campaign(cluster.core(2))
     cluster.pump(cluster[2])
-    with pytest.raises(Violated):
+    with pytest.raises(Violated, match="applied another entry"):
         cluster.advance(1_000_000)
 
 

@@ -60,7 +60,7 @@ def test_what_is_committed_never_changes():
 def test_a_node_must_not_change_its_own_mind():
     checker = LogAgreement()
     checker.committed("n1", G, 5, chain("a"))
-    with pytest.raises(ViolationError):
+    with pytest.raises(ViolationError, match="committed a different log"):
         checker.committed("n1", G, 5, chain("b"))
 
 
@@ -206,7 +206,7 @@ def test_what_is_committed_is_promised_by_a_quorum():
     CommitQuorum.committed("n1", G, 9, promised=promised, memberships=[joint, single])
     with pytest.raises(ViolationError, match="n1 committed index 9"):
         CommitQuorum.committed("n1", G, 9, promised=promised, memberships=[joint])
-    with pytest.raises(ViolationError):
+    with pytest.raises(ViolationError, match="n1 committed index 10"):
         CommitQuorum.committed("n1", G, 10, promised=promised, memberships=[single])
 
 
@@ -402,7 +402,7 @@ def test_no_success_at_all():
     checker.succeeded(1)
     checker.healed(1_000_000)
     checker.finish(2_000_000)
-    with pytest.raises(ViolationError):
+    with pytest.raises(ViolationError, match="nothing succeeded for"):
         checker.finish(9_000_000)
 
 

@@ -104,7 +104,7 @@ def test_a_sync_completes_later_and_only_once_at_a_time():
     file = disk.open("a", create=True)
     answers = []
     file.sync(answers.append)
-    with pytest.raises(AssertionError):
+    with pytest.raises(AssertionError, match="at most one sync"):
         file.sync(answers.append)
     timers.run()
     assert (answers, timers.now, disk.syncs) == ([None], 700, 1)

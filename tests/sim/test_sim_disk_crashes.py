@@ -16,7 +16,7 @@ def test_a_kill_keeps_the_page_cache_and_ends_handles_and_completions():
     disk.kill()
     timers.run()
     assert answers == []
-    with pytest.raises(AssertionError):
+    with pytest.raises(AssertionError, match="opened before the crash"):
         file.read(0, 1)
     assert disk.open("a").read(0, 9) == b"cached"
     assert disk.names("")[0] == "a"

@@ -400,7 +400,7 @@ def test_a_protocol_that_raises_fails_the_run(world):
     near, far = world.connect()
     far.buffer_updated = lambda count: 1 // 0
     sent(world, near, b"x")
-    with pytest.raises(SimulationError):
+    with pytest.raises(SimulationError, match="ZeroDivisionError"):
         world.loop.run_for(SECOND)
 
 

@@ -392,6 +392,8 @@ def test_an_empty_replica_has_no_rows(tmp_path):
 
 
 def test_arrow_types_are_those_that_spark_expects(cluster):
-    for batch in read(cluster, "messages").to_batches():
+    batches = read(cluster, "messages").to_batches()
+    assert batches
+    for batch in batches:
         assert isinstance(batch, pa.RecordBatch)
         batch.validate(full=True)

@@ -60,7 +60,8 @@ def served(world: World) -> int:
     for entry in world.writer.entries:
         try:
             (found,) = log.entries(entry.index, entry.index + 1, 1)
-            assert b"".join(map(bytes, found.vectors)) == b"".join(map(bytes, entry.vectors))
+            stored_bytes = b"".join(map(bytes, found.vectors))
+            assert stored_bytes == b"".join(map(bytes, entry.vectors)), "another entry is served"
         except Corrupted:
             refused.append(entry.index)
     for offset in range(len(world.writer.entries)):

@@ -113,7 +113,7 @@ def test_a_log_that_does_not_ask_for_the_join_behind_serves_what_never_was():
     first, last = world.log.holes[0]
     world.log.patches.write(other_history(world, first, last), lambda _: None)
     world.time.run()
-    with pytest.raises(AssertionError):
+    with pytest.raises(AssertionError, match="another entry is served"):
         served(world)
 
 

@@ -256,9 +256,9 @@ def test_the_first_unit_of_a_segment_is_written_only_after_the_old_one_is_synced
     assert len(used) > 3
 
 
-def seeds_that_lose_data(story) -> int:
-    """How many of the cuts of a story break a promise."""
-    found = 0
+def broken_promises(story) -> list[str]:
+    """The complaint of each cut of a story that breaks a promise."""
+    found = []
     for crash_at, seed in itertools.product(range(1, 60), range(1, 6)):
         world, was_cut = play(story, seed, crash_at)
         if not was_cut:
@@ -266,18 +266,20 @@ def seeds_that_lose_data(story) -> int:
         crash(world, "power")
         try:
             run_to_the_end(world, "power")
-        except (AssertionError, Corrupted):
-            found += 1
+        except (AssertionError, Corrupted) as error:
+            found.append(str(error))
     return found
 
 
 def test_the_simulated_disk_finds_a_completion_taken_for_another_file():
-    assert seeds_that_lose_data(rolling) == 0
+    assert broken_promises(rolling) == []
     with planted("completion_for_other_file"):
-        assert seeds_that_lose_data(rolling) > 0
+        assert any("are damaged or missing" in each for each in broken_promises(rolling))
 
 
 def test_the_simulated_disk_finds_a_recovered_tail_that_was_not_synced():
-    assert seeds_that_lose_data(recovering_a_tail) == 0
+    assert broken_promises(recovering_a_tail) == []
     with planted("recovered_tail_unsynced"):
-        assert seeds_that_lose_data(recovering_a_tail) > 0
+        assert any(
+            "reported as persisted is gone" in each for each in broken_promises(recovering_a_tail)
+        )

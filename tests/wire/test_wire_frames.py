@@ -198,6 +198,7 @@ def test_held_slices_keep_their_bytes():
             buffer[: len(data) - count] = data[count:]
             got += reader.received(len(data) - count)
         held += got
+    assert len(held) == 2_000
     assert all(each.body == each.stream.to_bytes(4, "little") * 50 for each in held)
 
 

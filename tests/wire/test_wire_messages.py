@@ -243,11 +243,12 @@ CUT_IS_VALID = {
 }
 
 
-@pytest.mark.parametrize("name", BY_NAME)
+OPEN_ENDED = {"publish", "forward", "snapshot_chunk", "snapshot_chunk_anew", "snapshot_given"}
+
+
+@pytest.mark.parametrize("name", [name for name in BY_NAME if name not in OPEN_ENDED])
 def test_bytes_behind_the_end(name):
     encoded, decoder = BY_NAME[name]
-    if name in {"publish", "forward", "snapshot_chunk", "snapshot_chunk_anew", "snapshot_given"}:
-        return
     with pytest.raises(refusals(name)):
         decoder(memoryview(encoded + b"\x00"))
 
