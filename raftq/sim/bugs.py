@@ -471,7 +471,10 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     "duplicates-unmarked": Bug(
         _plan(scenario=nothing_fails), r"a message and its retry in \S+ have duplicate="
     ),
-    "subscribed-in-part": Bug(_plan(scenario=nothing_fails, moves=True), _NO_SUBSCRIPTION),
+    "subscribed-in-part": Bug(
+        _plan(scenario=nothing_fails, moves=True),
+        r"\S+ got a message before every partition had it|" + _NO_SUBSCRIPTION,
+    ),
     "polls-are-no-use": Bug(_plan(scenario=nothing_fails), _NO_SUBSCRIPTION),
     "kept-file-unsynced": Bug(
         _plan(scenario=power_fails_after_copy, old_messages=True),

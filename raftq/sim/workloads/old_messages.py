@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftq.client.client import AsyncClient
+from raftq.errors import OffsetOutOfRange
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.workloads.workload import EXPECTED_OF_CONSUMERS
@@ -69,8 +70,12 @@ class OldMessages:
                 self._dead.add(message.body)
 
     async def _read(self) -> None:
-        async with self._client.reader(LOG, partition="all", follow=False) as reader:
-            found = {each.body async for each in reader}
+        try:
+            async with self._client.reader(LOG, partition="all", follow=False) as reader:
+                found = {each.body async for each in reader}
+        except OffsetOutOfRange as error:  # This log has no retention limit.
+            with self._cluster.monitor.recording():
+                raise ViolationError(f"a read skipped the old messages: {error}") from None
         found |= {each.body for each in await self._client.dead_letters(JOBS)}
         if missing := (self._events | self._dead) - found:
             with self._cluster.monitor.recording():
