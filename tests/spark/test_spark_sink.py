@@ -508,3 +508,17 @@ def test_the_drivers_login_reaches_executors_and_a_repeat_needs_to_read(tmp_path
             writer.write_task(iter([rows([1, 2])]), "query", 3, 0)
         secure.client.grant("job", ["receive"], queues=name)
         assert writer.write_task(iter([rows([1, 2])]), "query", 3, 0) == Written(1, 1)
+
+
+def test_jobs_of_two_users_write_to_one_queue(tmp_path, monkeypatch):
+    password = "a long test password"
+    monkeypatch.setenv("RAFTQ_USER", "admin")
+    monkeypatch.setenv("RAFTQ_PASSWORD", password)
+    with live_cluster(tmp_path, admin_password=password) as secure:
+        options = {"servers": parse_url(secure.url).public_url, "queue": secure.queue()}
+        for user in ("billing", "shipping"):
+            secure.client.create_user(user, password=password)
+            secure.client.grant(user, ["send"], queues=options["queue"])
+            login = {"user": user, "password": password}
+            writer = QueueWriter(options | login | {"writeId": user}, SCHEMA)
+            assert writer.write_task(iter([rows([1])]), user, 0, 0) == Written(1, 0)

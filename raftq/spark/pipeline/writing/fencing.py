@@ -10,24 +10,32 @@ import time
 from collections.abc import Collection
 from typing import Final
 
+from raftq.client.compat import older_nodes
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import ProducerFenced, UnsupportedVersion
+from raftq.errors import ProducerFenced, ProtocolError, UnsupportedVersion
 from raftq.spark.pipeline.client import PipelineClient
 from raftq.tasks import together
 
-_TOKENS: Final = "spark:tokens"
 _PER_VERSION: Final = 1 << 32
 """The counters `first` and `tasks` hold a version, times this, plus their value for that version."""
 
 
 async def take_token(client: PipelineClient, queue: QueueInfo) -> int | None:
-    """A token above those of all earlier runs that wrote to the queue; None at feature level 1."""
+    """A token above those of this user's earlier runs on the queue; None at feature level 1."""
+    try:
+        user = await client.whoami()
+    except ProtocolError as error:
+        if not older_nodes.lacks_operation(error):
+            raise
+        return None
+    # A counter belongs to the user who opens it first, so a shared one would lock out all others.
+    name = f"spark:tokens/{user.name or ''}"
     # The cluster forgets an idle counter, so tokens follow the time. The counter keeps them rising
     # when one driver's clock is behind another's.
     now_micros = time.time_ns() // 1000
-    latest = await client.counter(queue, 0, _TOKENS)
+    latest = await client.counter(queue, 0, name)
     try:
-        return await client.counter(queue, 0, _TOKENS, max(now_micros, latest + 1))
+        return await client.counter(queue, 0, name, max(now_micros, latest + 1))
     except UnsupportedVersion:
         return None
 
