@@ -9,9 +9,15 @@ from federation_world import simulate
 sys.path.append(str(Path(__file__).parents[1] / "server"))
 from promotion_world import promote_beyond_cut
 
+from raftq.server.admin import group_operations
+
 
 @pytest.mark.usefixtures("without_admin")
-def test_cursors_keep_their_place_across_skipped_offsets():
+@pytest.mark.parametrize("lists_markers", [False, True], ids=["current", "older leader"])
+def test_cursors_keep_their_place_across_skipped_offsets(lists_markers, monkeypatch):
+    if lists_markers:
+        monkeypatch.setattr(group_operations, "RESERVED_PREFIXES", ("raftq-pending-",))
+
     async def scenario(world, client):
         async with world.direct("a") as a, world.direct("b") as b, world.direct("c") as c:
             await promote_beyond_cut(c, a, retain="log")

@@ -38,10 +38,13 @@ from raftq.placement.federation import Destination, Move, Phase, QueueRecord
 from raftq.queue_options import SubscriptionSpec, exported_options
 from raftq.tasks import together
 from raftq.wire import operations as ops
+from raftq.wire.cursors import RESERVED_PREFIXES
 
 Progress = Callable[[str, int, int | None], None]
 """Takes a description of the step, the messages copied so far, and their total if it is known."""
 
+_UNCOPIED_CURSORS: Final = (ORIGIN_PREFIX, *RESERVED_PREFIXES)
+"""An older leader lists reserved cursors too. They describe the source's offsets, and a target refuses them."""
 _GUARD: Final = "raftq-move"
 _POLL_SECONDS: Final = 0.2
 _SETTLE_SECONDS_MAX: Final = 60.0
@@ -204,7 +207,7 @@ class RepublishingMove:
             ends = await target.bounds(new)
             for cursor, offsets in (await source.cursors(name)).items():
                 for partition, offset in (
-                    () if cursor.startswith(ORIGIN_PREFIX) else offsets.items()
+                    () if cursor.startswith(_UNCOPIED_CURSORS) else offsets.items()
                 ):
                     unread = range(offset, copies[partition].position)
                     behind = len(unread) - (await source.skipped(old, partition)).count_in(unread)
