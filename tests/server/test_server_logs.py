@@ -260,3 +260,16 @@ def test_a_trim_stops_at_a_cursor_that_added_partitions_did_not_inherit():
 
     with World("n1", groups=2) as world:
         world.carry_out(scenario)
+
+
+def test_readers_that_divide_the_partitions_do_not_stop_each_others_trims():
+    async def scenario(client):
+        await client.create_queue("events", retain="log", partitions=4)
+        ends = await grow(client, 4)
+        for number, cursor in enumerate(("report", "report", "other", "other")):
+            position = {"partition": number, "offset": ends[number]}
+            await client._call(ops.COMMIT_CURSOR(name="events", cursor=cursor, **position))
+        assert await refused_trims(client, ends) == []
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)

@@ -1,7 +1,5 @@
 """Operations on the contents of a queue: purge or trim it, and list and redrive its dead letters."""
 
-from contextlib import suppress
-
 from raftq import levels
 from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotEmpty
 from raftq.ids import Offset
@@ -16,7 +14,7 @@ from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.server_call import ServerCall
-from raftq.server.stats.logs import needing
+from raftq.server.stats.logs import cursor_lags, needing
 from raftq.wire import control
 from raftq.wire import operations as ops
 from raftq.wire.errors import NotLeader
@@ -76,9 +74,14 @@ async def _expected_cursors(call: ServerCall, name: str) -> list[str]:
     _, number = call.partition
     if number < 2 or not call.cluster.can_reach(queue.groups[:2]):
         return []
-    with suppress(NotLeader, NoQuorum):
-        return await shared_cursors(call.cluster, queue, {0, 1})
-    return []
+    try:
+        shared = await shared_cursors(call.cluster, queue, {0, 1})
+    except (NotLeader, NoQuorum):
+        return []
+    # Readers may have divided the partitions among them. The reader of the first two would then
+    # never commit here, and would stop every trim.
+    own_cursors = cursor_lags(_hosted_log(call, name), name).keys() - shared
+    return [] if own_cursors and not queue.has_grown else shared
 
 
 def _hosted_log(call: ServerCall, name: str) -> Partition:
