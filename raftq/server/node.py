@@ -221,7 +221,8 @@ class Node:
         SettleHandler(router, stats, relay)
         TransactionHandler(context, router, calls, stats, relay)
         ReadHandler(context, router)
-        add(ReadKeyOperation(KeyIndexer(context)))
+        self._skipped_offsets = add(SkippedOffsets(context))
+        add(ReadKeyOperation(KeyIndexer(context), self._skipped_offsets.of))
         disconnects = add(DisconnectHandler(context, calls, relay))
         upkeep = self.receive_handler.upkeep
         add(SubscriptionCopies(upkeep.is_idle))
@@ -284,7 +285,6 @@ class Node:
         add(BackupCuts(context, calls))
         add(BackupCatalog(context, self.access.master_keys))
         add(StandbyPartitions(context, imports))
-        self._skipped_offsets = add(SkippedOffsets(context))
 
     def _build_registry(self, context: NodeContext, dial: Dial | None) -> None:
         links = ShardLinks(context, self.calls, self.access.master_keys, dial)

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import contextmanager, nullcontext, suppress
 from itertools import count
 from random import Random
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from backup_world import drain, new_repository
@@ -24,6 +24,8 @@ from test_server_kept import TUNING, find
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.client.browse import FINISHED, Browser, Position
+from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.skipped import Skipped
 from raftq.errors import Conflict, InvalidArgument, OffsetOutOfRange
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
@@ -96,9 +98,13 @@ def test_the_check_notices_messages_beyond_the_cut(sites):
     async def scenario(east, west):
         committed = await promote_beyond_cut(east, west, **INDEXED)
         history = await checked(west, committed, ends=[CUT])
-        for module, source in ("standby.skipped", "a reader"), ("keys.read", "read_key"):
+        answer = AsyncMock(return_value=Skipped([(CUT, 7)]))
+        for source in "a reader", "read_key":
             with (
-                patch(f"raftq.server.{module}.skipped", lambda _: ()),
+                patch("raftq.server.standby.skipped.skipped", lambda _: ()),
+                patch.object(QueueReads, "skipped", answer)
+                if source == "read_key"
+                else nullcontext(),
                 pytest.raises(ViolationError, match=f"{source}.* offset=3.* not in the prefix"),
             ):
                 await CopyCheck(west, "orders", history).check()
@@ -244,6 +250,20 @@ def test_a_log_that_was_promoted_without_markers_gets_them(sites, start, has_gap
     restart(sites.west)
     sites.run(use, sites.west)
     assert markers(partition_of(sites.west)) == [(CUT, 7)]
+
+
+def test_skipped_messages_are_hidden_before_their_marker_commits(sites):
+    async def promote(east, west):
+        committed = await promote_beyond_cut(east, west, **INDEXED)
+        await replace_subscriptions(west)
+        return committed
+
+    with without_markers():
+        committed = sites.run(promote)
+    with patch("raftq.server.standby.skipped._commands", lambda *_: []):
+        restart(sites.west)
+        sites.run(lambda west: checked(west, committed, ends=[CUT]), sites.west)
+    sites.west.until(lambda: markers(partition_of(sites.west)))
 
 
 @pytest.mark.parametrize("options", [{}, {"message_ttl": 1}], ids=["own", "queue"])

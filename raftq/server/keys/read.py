@@ -2,17 +2,18 @@
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
 from raftq.batch import DEDUP, Batch, read_header
 from raftq.errors import Busy, Corrupted, InvalidArgument, RaftqError, ReplicaDamaged
+from raftq.host import Group
 from raftq.limits import KIB, MIB, SECOND
-from raftq.queue.administration.skipped import skipped
 from raftq.queue.administration.unsettled import is_duplicate
 from raftq.queue.state.partition import Partition
+from raftq.queue.structures.ranges import RangeSet
 from raftq.server.admin.offsets import known_queue
 from raftq.server.keys.indexer import KeyIndexer, ReplicaIndexes, rebuild
 from raftq.server.routing.dispatcher import serves
@@ -36,6 +37,8 @@ class ReadKeyOperation:
     """Handles `read_key`."""
 
     indexer: KeyIndexer
+    skipped: Callable[[Group, Partition], RangeSet]
+    """The offsets that promotions have skipped. The index has their rows, but no version counts them."""
 
     @serves(ops.READ_KEY)
     async def _read_key(self, call: ServerCall, fields: ops.ReadKey) -> ops.KeyPage:
@@ -59,6 +62,8 @@ class ReadKeyOperation:
                 page["first"] = partition.earliest
                 if len(offsets) == limit:
                     page["last"] = _skip_gone(partition, offsets[-1], reverse=fields["reverse"])
+                if skipped := self.skipped(call.group, partition):
+                    offsets = [each for each in offsets if not skipped.overlaps(each, each + 1)]
                 _fill(page, self.indexer.of(call.group), partition, offsets)
             except (Corrupted, OSError) as problem:
                 raise ReplicaDamaged(f"the key cannot be read here: {problem}") from problem
@@ -103,8 +108,6 @@ def _fill(
     """Add the retained messages among `offsets`, until the page is full. Raises: Corrupted, OSError."""
     if partition.lost or partition.keep_from > partition.earliest:
         offsets = [each for each in offsets if not partition.may_lack(each, each + 1)]
-    if beyond_cut := skipped(partition):
-        offsets = [each for each in offsets if not beyond_cut.overlaps(each, each + 1)]
     at = read = size = 0
     while at < len(offsets):
         if not (found := indexes.batches(partition, offsets[at], offsets[at] + 1)):

@@ -15,7 +15,7 @@ from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
-from raftq.queue.structures.ranges import union
+from raftq.queue.structures.ranges import RangeSet, union
 from raftq.server.admin.offsets import known_queue
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.dispatcher import serves
@@ -38,14 +38,21 @@ class SkippedOffsets:
 
     def __init__(self, context: NodeContext) -> None:
         self._postponed: dict[tuple[Group, QueueId], None] = {}
-        """Until the next tick."""
+        """The queues to look at again in the next tick."""
+        self._revealed: dict[tuple[Group, QueueId, int], list[tuple[int, int]]] = {}
+        """By partition, the ranges that only batches have revealed. Readers must not see them before their markers commit."""
         context.events.led.listen(self._led)
         context.events.tick.listen(self._tick)
 
     @serves(ops.SKIPPED_OFFSETS)
     async def _report(self, call: ServerCall, fields: ops.GetSkipped) -> ops.Skipped:
         known_queue(call, fields)
-        return {"ranges": list(skipped(open_partition(call.machine, *call.partition)))}
+        return {"ranges": list(self.of(call.group, open_partition(call.machine, *call.partition)))}
+
+    def of(self, group: Group, partition: Partition) -> RangeSet:
+        """All skipped offsets of a partition that this node leads."""
+        revealed = self._revealed.get((group, partition.queue, partition.number), ())
+        return union((*skipped(partition), *revealed))
 
     def _led(self, group: Group) -> None:
         if isinstance(group.machine, QueueMachine):
@@ -54,6 +61,8 @@ class SkippedOffsets:
 
     def _tick(self, _now: Micros) -> None:
         postponed, self._postponed = self._postponed, {}
+        postponed |= dict.fromkeys((group, queue) for group, queue, _ in self._revealed)
+        self._revealed = {}
         for group, queue in postponed:
             if group.leading and not group.stopped:
                 self.record(group, queue)
@@ -62,11 +71,13 @@ class SkippedOffsets:
         """Propose the markers that the queue's partitions lack."""
         done = partial(self._proposed, group, queue)
         for partition in machine_of(group).partitions_of(queue):
-            unmarked = _unmarked(partition)
             try:
-                unmarked += _without_record(group, partition)
+                revealed = _without_record(group, partition)
             except (Corrupted, OSError):
-                self._postponed[group, queue] = None
+                revealed, self._postponed[group, queue] = [], None
+            if revealed:
+                self._revealed[group, queue, partition.number] = revealed
+            unmarked = _unmarked(partition) + revealed
             if unmarked and len(partition.cursors) >= MAX_CURSORS:
                 self._postponed[group, queue] = None
             elif unmarked:
