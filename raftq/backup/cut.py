@@ -6,9 +6,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftq.backup.cluster import ClusterRequests
+from raftq.client.compat import older_nodes
 from raftq.errors import InvalidArgument, QueueNotFound, SessionExpired
 from raftq.ids import GroupId, QueueId
-from raftq.limits import SECOND
+from raftq.limits import FEATURE_LEVEL, SECOND
 from raftq.tasks import together
 from raftq.wire import operations as ops
 
@@ -90,9 +91,19 @@ class HoldTime:
 class Cut:
     """`take` and `renew` raise SessionExpired if another cut is needed."""
 
-    def __init__(self, cluster: ClusterRequests, known: Mapping[Key, int] | None = None) -> None:
-        """Partitions that still have their `known` revision are not captured."""
+    def __init__(
+        self,
+        cluster: ClusterRequests,
+        known: Mapping[Key, int] | None = None,
+        *,
+        level: int = FEATURE_LEVEL,
+    ) -> None:
+        """Partitions that still have their `known` revision are not captured.
+
+        `level` is the feature level of what will load the states.
+        """
         self._cluster = cluster
+        self._level = level
         self._known = None if known is None else dict(known)
         self._shipments: dict[Key, list[ops.ShipmentRow]] = {}
         """By the partition that they were sent to."""
@@ -194,7 +205,7 @@ class Cut:
         if (known := self._known) is not None:
             request["known"] = [[at, known[key]] for at, key in enumerate(keys) if key in known]
         try:
-            reply = await self._cluster.call(request)
+            reply = await self._call_with_level(request)
         except QueueNotFound:
             if len(keys) > 1:
                 await together(self._capture_some(group, [key]) for key in keys)
@@ -207,6 +218,17 @@ class Cut:
             queue, partition, subscription, *_, sequence = row
             if sequence < following:
                 self._arrived.append(((queue, partition), subscription))
+
+    async def _call_with_level(
+        self, request: ops.Call[ops.CapturedPartitions]
+    ) -> ops.CapturedPartitions:
+        try:
+            with_level = ops.Call[ops.CapturedPartitions](request, level=self._level)
+            return await self._cluster.call(with_level)
+        except InvalidArgument as error:
+            if not older_nodes.lacks_field(error, "level"):
+                raise
+        return await self._cluster.call(request)
 
     def is_captured(self, key: Key) -> bool:
         return self.partitions[key].revision != (self._known or {}).get(key)

@@ -321,7 +321,7 @@ class MirrorRun:
             assert one.revision == cut.partitions[one.key].revision, "it has the state at the cut"
 
         known = {one.key: one.revision for _, one in self._partitions() if one.revision}
-        cut, began = Cut(self._source, known), self._now()
+        cut, began = Cut(self._source, known, level=self._target_level), self._now()
         try:
             with renewing(cut.renew):
                 taken, _ = await cut.take(before, self._shared.hold, narrow)

@@ -83,8 +83,8 @@ def _run_jobs(client, queue):
     settle(client, queue, len(JOBS))
 
 
-def fill(client, url, prefix, after_round=lambda: None):
-    """Returns the number of jobs that each queue has settled.
+def fill(client, url, prefix, *, beside=None, until_folded=True, after_round=lambda: None):
+    """Returns the number of jobs that each queue has settled. They are colocated with the queue `beside`.
 
     The offsets of a queue are a dead letter, perhaps a reminder, jobs, the second dead letter,
     a duplicate of that, more jobs, and the ready messages.
@@ -92,7 +92,7 @@ def fill(client, url, prefix, after_round=lambda: None):
     log = f"{prefix}-events"
     queues = [f"{prefix}-{kind}" for kind in KINDS]
     shared = {"audit_retention": 0, "compression": "none", "dedup_window": DAY}
-    client.create_queue(log, retain="log", **shared)
+    client.create_queue(log, retain="log", colocate_with=beside, **shared)
     client.send_many(log, EVENTS[:3])
     client.send_many(log, EVENTS[3:])
     for queue, options in zip(queues, KINDS.values(), strict=True):
@@ -105,7 +105,7 @@ def fill(client, url, prefix, after_round=lambda: None):
         _send(client, queue, [DEAD[1]])
         after_round()
     settled, deadline = len(JOBS), time.monotonic() + WAIT_SECONDS
-    while not all(is_folded(url, queue) for queue in queues):
+    while until_folded and not all(is_folded(url, queue) for queue in queues):
         assert time.monotonic() < deadline, "timed out waiting for the queues to be folded"
         for queue in queues:
             _run_jobs(client, queue)

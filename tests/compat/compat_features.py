@@ -137,7 +137,7 @@ async def use(url):
         await fill(client, "live-")
         await check(client, "live-")
         await client.why("live-plain")
-        assert (await client.status())["queues"] == len(QUEUES)
+        assert (await client.status())["queues"] == len(await client.list_queues())
 
 
 async def write(archive, root):

@@ -4,7 +4,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from compat_processes import WAIT_SECONDS, wait_for
+from compat_processes import WAIT_SECONDS, Nodes, wait_for
+from compat_site import PASSWORD
 
 import raftq
 
@@ -68,6 +69,21 @@ def restart(nodes, name, tree, *options):
     nodes.stop(name)
     nodes.start(name, tree, *options)
     wait_for(f"{name} to rejoin", lambda: is_serving(nodes, name))
+
+
+@contextmanager
+def released_clusters(tree, root, program=("-m", "raftq")):
+    """Yields `east` and `west` of `compat_site.Site`, each a node process of that release."""
+    password = root / "password"
+    password.write_text(PASSWORD)
+    for name in ("east", "west"):
+        (root / name).mkdir()
+    with Nodes(root / "east", 1, program) as east:
+        east.start("n1", tree)
+        wait_for("the first node", lambda: is_serving(east, "n1"))
+        with Nodes(root / "west", 1, program) as west:
+            west.start("n1", tree, "--admin-password-file", password)
+            yield east, west
 
 
 def check_healthy(nodes):

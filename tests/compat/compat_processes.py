@@ -34,11 +34,11 @@ def spawn(tree, *arguments, **options):
     return subprocess.Popen(command, cwd=tree, env=environment, text=True, **options)
 
 
-def run_script(tree, name, *arguments):
+def run_script(tree, name, *arguments, seconds=WAIT_SECONDS):
     """The standard output of a script of this directory, which must succeed."""
     with spawn(tree, HERE / name, *arguments, stdout=subprocess.PIPE) as process:
         try:
-            output, _ = process.communicate(timeout=WAIT_SECONDS)
+            output, _ = process.communicate(timeout=seconds)
         finally:
             process.kill()
     assert process.returncode == 0, output

@@ -14,7 +14,15 @@ import compat_services
 import pytest
 from compat_archive import clusters
 from compat_fifth_services import FIFTH_SERVICES
-from compat_load import check_healthy, is_serving, levels, restart, under_load, wait_for_level
+from compat_load import (
+    check_healthy,
+    is_serving,
+    levels,
+    released_clusters,
+    restart,
+    under_load,
+    wait_for_level,
+)
 from compat_moves import with_pipelines
 from compat_processes import (
     CURRENT,
@@ -44,13 +52,12 @@ from raftq.limits import FEATURE_LEVEL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
-FROM_THE_SECOND = [
-    pytest.param(commit, marks=() if commit in LAST_TWO else pytest.mark.soak)
-    for commit in since(SECOND)
-]
+OLDER = [commit for commit in since(SECOND) if commit not in LAST_TWO]
+"""`test_compat_tools.py` does this and more for the last two releases."""
 
 
-@pytest.mark.parametrize("commit", FROM_THE_SECOND)
+@pytest.mark.soak
+@pytest.mark.parametrize("commit", OLDER)
 def test_the_released_client_works_against_current_nodes(tree_of, commit, tmp_path):
     with clusters(tmp_path) as (east, west), east.client() as client:
         wait_for("the current level", lambda: client.status()["feature_level"] == FEATURE_LEVEL)
@@ -123,18 +130,11 @@ def test_the_released_audit_refuses_nodes_with_more_queues(tree_of, tmp_path, mo
         assert "acknowledged" in run_python(tree_of(THIRD), "-m", "raftq", *history)
 
 
-@pytest.mark.parametrize("commit", FROM_THE_SECOND)
+@pytest.mark.soak
+@pytest.mark.parametrize("commit", OLDER)
 def test_the_current_client_works_against_released_nodes(tree_of, commit, tmp_path):
-    password = tmp_path / "password"
-    password.write_text(PASSWORD)
-    for name in ("east", "west"):
-        (tmp_path / name).mkdir()
-    with Nodes(tmp_path / "east", 1) as east:
-        east.start("n1", tree_of(commit))
-        wait_for("the first node", lambda: is_serving(east, "n1"))
-        with Nodes(tmp_path / "west", 1) as west:
-            west.start("n1", tree_of(commit), "--admin-password-file", password)
-            compat_services.use(east.url, west.url, tmp_path, LEVELS[commit])
+    with released_clusters(tree_of(commit), tmp_path) as (east, west):
+        compat_services.use(east.url, west.url, tmp_path, LEVELS[commit])
         assert levels(east, "n1") == {LEVELS[commit]}
 
 

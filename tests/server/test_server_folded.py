@@ -10,6 +10,7 @@ from backup_world import new_repository
 from standby_world import Sites, sync
 
 from raftq.backup.create import create
+from raftq.backup.cut import Cut
 from raftq.backup.restore import restore
 from raftq.errors import OffsetOutOfRange, UnsupportedVersion
 from raftq.machine import PastBound
@@ -98,6 +99,35 @@ def test_an_older_standby_postpones_folding(older_west):
     assert not pass_all(older_west.east).is_folded
     older_west.run(promoted)
     assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
+
+
+def test_an_older_standby_begins_to_follow_a_folded_queue(older_west):
+    assert pass_all(older_west.east).is_folded
+    older_west.run(promoted)
+    assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
+
+
+@pytest.fixture
+def captures_without_level(monkeypatch):
+    """As the backups and mirrors of releases 0.4.0 and 0.5.0 make them."""
+    monkeypatch.setattr(Cut, "_call_with_level", lambda cut, request: cut._cluster.call(request))
+
+
+@pytest.mark.usefixtures("captures_without_level")
+@pytest.mark.parametrize("travel", [restored, promoted])
+def test_an_older_tool_copies_a_folded_queue_to_an_older_cluster(older_west, travel):
+    assert pass_all(older_west.east).is_folded
+    older_west.run(travel)
+    assert older_west.run(remaining, older_west.west) == [b"a", b"c"]
+
+
+@pytest.mark.usefixtures("captures_without_level")
+def test_a_mirror_that_names_its_level_only_for_revisions_gets_folded_state():
+    with Sites() as sites:
+        sites.run(fill)
+        pass_all(sites.east)
+        sites.run(promoted)
+        assert list(hosted(sites.west)[1].folded) == [(1, 3)]
 
 
 def test_an_older_cluster_refuses_folded_state(older_west):

@@ -8,10 +8,11 @@ from raftq import levels
 from raftq.errors import RaftqError
 from raftq.ids import Index, Micros, QueueId, SessionId, Term
 from raftq.ids import Partition as PartitionNumber
+from raftq.limits import FEATURE_LEVEL, MAX_STATE_BYTES
 from raftq.machine import Meta, finish
 from raftq.queue.administration.operations import forward
 from raftq.queue.commands.forward import Forward
-from raftq.queue.moving import loading, losses, source, state_stream
+from raftq.queue.moving import loading, losses, source, state_stream, unfolding
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.transit import VERIFIED, Export, Transit
@@ -25,16 +26,27 @@ class Captures:
         self._state = state
         self._unchanged: dict[object, tuple[int, int, int]] = {}
         self._streams: dict[object, Iterator[bytes]] = {}
+        self._to_unfold: set[object] = set()
+        self._room_bytes = MAX_STATE_BYTES
+        """What unfolding may still add. Beyond that, a group would have no room to restore the cut."""
         state.open_snapshots.append(ref(self, state.open_snapshots.remove))
 
-    def add(self, partition: Partition, now: int) -> None:
+    def add(self, partition: Partition, now: int, *, level: int = FEATURE_LEVEL) -> None:
+        """`level` is the highest feature level of what will load the state."""
+        if not levels.KEPT_FILES.at(level) and unfolding.is_possible(partition):
+            added_bytes = unfolding.added_bytes(partition)
+            if added_bytes <= self._room_bytes:
+                self._room_bytes -= added_bytes
+                self._to_unfold.add(partition)
         shared = self._state.shared
         self._unchanged[partition] = shared.next_delivery, now, shared.unfinished_tick
 
     def keep(self, item: object) -> None:
         """The item is about to change."""
         if isinstance(item, Partition) and (found := self._unchanged.pop(item, None)):
-            stream = state_stream.encode(Export(item, [], {}, found[0], b"", {}, *found[1:]))
+            shown = unfolding.unfolded(item) if item in self._to_unfold else item
+            self._to_unfold.discard(item)
+            stream = state_stream.encode(Export(shown, [], {}, found[0], b"", {}, *found[1:]))
             self._streams[item] = chain((next(stream),), stream)
 
     def stream(self, partition: Partition) -> Iterator[bytes]:

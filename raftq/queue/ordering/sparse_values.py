@@ -81,6 +81,14 @@ class SparseValues:
         self.size = 0
         """In bytes."""
 
+    def frozen(self) -> "SparseValues":
+        """A copy that shares the pages, and that later changes do not reach."""
+        found = SparseValues()
+        found.pages = self.pages.copy()
+        found._stops = self._stops.copy()
+        found.size = self.size
+        return found
+
     def get(self, offset: int) -> int:
         """The value, or 0 if it has none."""
         number = bisect_right(self._stops, offset)

@@ -16,8 +16,9 @@ from operator import ne
 from typing import Any, Final, Literal
 
 from raftq.queue.ordering.sparse_values import Run, SparseValues
+from raftq.queue.structures import chunks
 from raftq.queue.structures.chunks import Chunks, Steps
-from raftq.queue.structures.deferred import array_chunks, read_bytes
+from raftq.queue.structures.deferred import Deferred, array_chunks, byte_chunks, read_bytes
 from raftq.queue.structures.offset_index import OffsetIndex
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import Span, SpanFields, as_spans, joined
@@ -71,6 +72,31 @@ class Column:
     def encoded(self) -> tuple[Any, ...]:
         folded = [(self._dense, self._sparse.encoded())] if self._sparse else []
         return self._first, array_chunks(self._values, self._dense - self._base), *folded
+
+    @property
+    def folded_bytes(self) -> int:
+        """The size of the folded part in `encoded_unfolded`."""
+        return (self._dense - self._first) * self._values.itemsize
+
+    def encoded_unfolded(self, filler: int) -> tuple[int, Chunks]:
+        """As `encoded`, but as if nothing was folded and the dropped values were `filler`."""
+        sparse = (self._sparse or SparseValues()).frozen()
+        code, dense = self._values.typecode, self._dense
+        step = chunks.CHUNK_BYTES // self._values.itemsize
+        starts = range(self._first, dense, step)
+        rest = array_chunks(self._values, dense - self._base).parts
+
+        def produce() -> Iterator[bytes]:
+            for start in starts:
+                stop = min(start + step, dense)
+                piece = array(code, (filler,)) * (stop - start)
+                for values, base, low, high in sparse.runs(start, stop):
+                    piece[low - start : high - start] = values[low - base : high - base]
+                yield piece.tobytes()
+            yield from rest
+
+        size = self.folded_bytes + self.size - sparse.size
+        return self._first, byte_chunks(Deferred(len(starts) + len(rest), produce), size)
 
     def restore(
         self, first: int, values: Chunks | bytes, folded: tuple[int, Chunks] | None = None

@@ -21,7 +21,7 @@ from raftq.server.admin.partition_export import (
     find_partition,
     read_piece,
 )
-from raftq.server.compat.old_standbys import postpone_folding
+from raftq.server.compat.old_standbys import StandbyLevels, postpone_folding
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.dead_letters.forwarder import producer_of
 from raftq.server.routing.calls import Calls
@@ -52,9 +52,9 @@ class _Captured:
     """One partition at the cut."""
 
     def __init__(
-        self, group: Group, captures: Captures, partition: PartitionState, now: int
+        self, group: Group, captures: Captures, partition: PartitionState, now: int, level: int
     ) -> None:
-        captures.add(partition, now)
+        captures.add(partition, now, level=level)
         self.partition = partition
         self.released, self.end = partition.released, partition.next_offset
         self._reader = StateReader(excusing_gaps(group, partition, captures.stream(partition)))
@@ -117,6 +117,7 @@ class BackupCuts:
         self._budget = ReadBudget(context)
         self._cuts: dict[int, _Cut] = {}
         self._revisions: dict[GroupId, Revisions] = {}
+        self._standby_levels = StandbyLevels()
         self._damage = DamageCheck(context, calls)
         context.events.deposed.listen(self._deposed)
         context.events.closed.listen(self._end_all)
@@ -127,6 +128,7 @@ class BackupCuts:
 
     def _deposed(self, group: Group) -> None:
         self._revisions.pop(group.group, None)
+        self._standby_levels.forget(group.group)
         for cut in [each for each in self._cuts.values() if each.group is group]:
             cut.end()
 
@@ -140,7 +142,9 @@ class BackupCuts:
     async def _read_revisions(self, call: ServerCall, fields: ops.GetRevisions) -> ops.Revisions:
         group = call.group
         found = [find_partition(group, *key) for key in fields["partitions"]]
-        postpone_folding(call, filter(None, found), fields.get("level") or 0)
+        level = fields.get("level") or 0
+        self._standby_levels.note(group.group, level)
+        postpone_folding(call, filter(None, found), level)
         rows = [
             (self._revision(group, each), each.next_offset) if each else (0, 0) for each in found
         ]
@@ -195,9 +199,12 @@ class BackupCuts:
         known = {each[0]: each[1] for each in fields.get("known") or ()}
         is_followed = fields.get("known") is not None
         revisions = [self._revision(group, each) if is_followed else 0 for each in found]
+        level = fields.get("level")
+        if level is None:
+            level = self._standby_levels.lowest(group.group) if is_followed else 0
         for at, (key, partition) in enumerate(zip(keys, found, strict=True)):
             if revisions[at] != known.get(at):
-                cut.captured[key] = _Captured(group, cut.states, partition, now)
+                cut.captured[key] = _Captured(group, cut.states, partition, now, level)
         producers = [found[at].producers.get(number) for at, number in fields["producers"]]
         return {
             "bounds": [(each.released, each.next_offset) for each in found],

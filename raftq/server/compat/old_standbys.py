@@ -1,9 +1,10 @@
-"""Keeps partitions unfolded while a standby follows them that could not load folded state."""
+"""Serves the standby mirrors of releases 0.4.0 and 0.5.0, and standbys below feature level 5."""
 
 from collections.abc import Iterable
 from typing import Final
 
 from raftq import levels
+from raftq.ids import GroupId
 from raftq.limits import MAX_CURSORS, SECOND
 from raftq.queue.administration.folding import UNFOLDED_UNTIL
 from raftq.queue.commands import SESSIONLESS
@@ -15,8 +16,32 @@ _RENEWAL_MICROS: Final = 24 * 3_600 * SECOND
 _LEASE_MICROS: Final = 7 * _RENEWAL_MICROS
 
 
+class StandbyLevels:
+    """The levels that mirrors have named to each group's leader when they asked for revisions.
+
+    A mirror of 0.5.0 names its standby's level only there. Without this, its captures would be unfolded, and
+    it would read a value for every message behind a dead letter in each generation.
+    """
+
+    def __init__(self) -> None:
+        self._lowest: dict[GroupId, int] = {}
+
+    def note(self, group: GroupId, level: int) -> None:
+        self._lowest[group] = min(level, self._lowest.get(group, level))
+
+    def lowest(self, group: GroupId) -> int:
+        """What every mirror of the group can load; 0 if none has asked."""
+        return self._lowest.get(group, 0)
+
+    def forget(self, group: GroupId) -> None:
+        self._lowest.pop(group, None)
+
+
 def postpone_folding(call: ServerCall, partitions: Iterable[Partition], standby_level: int) -> None:
-    """The mirror's next request repeats a proposal that fails."""
+    """Keep every outcome on record for a standby that cannot load folded state, because unfolding loses them.
+
+    The mirror's next request repeats a proposal that fails.
+    """
     if not levels.KEPT_FILES.begins(standby_level, call.context.host.identity.level):
         return
     until = call.group.raft.log_time() + _LEASE_MICROS

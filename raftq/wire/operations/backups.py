@@ -123,6 +123,7 @@ class CapturePartitions(InCut):
     partitions: Annotated[list[list[int]], Field(high=BACKUP_CAPTURES_MAX)]
     producers: list[list[int]]
     known: NotRequired[list[list[int]] | None]
+    level: NotRequired[int]
 
 
 class CapturedPartitions(TypedDict):
@@ -143,7 +144,9 @@ BACKUP_CAPTURE = Operation(
 )
 """Captures partitions, given as pairs of queue id and number. Each of the `producers` is a position in that
 list and a producer id, whose next sequence number is returned. With `known`, pairs of position and revision,
-it returns `revisions` as `partition_revisions` does, and does not capture the partitions that are unchanged."""
+it returns `revisions` as `partition_revisions` does, and does not capture the partitions that are unchanged.
+`level` is the feature level of what will load the states. Without level 5, folded partitions are
+unfolded to version 1 of the state's format, where that is possible."""
 
 BACKUP_RELEASE = Operation(
     "backup_release", InCut, Empty, "admin", "group leader", audit="first read"

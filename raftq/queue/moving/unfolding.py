@@ -1,0 +1,80 @@
+"""Presents a folded partition as one that never was, for backup tools and standbys below feature level 5.
+
+A group folds by itself, so without this their copies would begin to fail some time after an upgrade.
+
+The copy delivers the same messages, and has the same counts. Its folded messages read as settled, whatever
+their outcome was.
+"""
+
+from copy import copy
+from typing import Any, Final
+
+from raftq.limits import MAX_PRIORITIES
+from raftq.queue.ordering.traits import Traits
+from raftq.queue.state import empties
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import SETTLED, Subscription
+
+_NO_PRIORITY: Final = MAX_PRIORITIES
+"""A ready queue finds a priority's backlog by searching the column. With a real priority, even 0, a folded
+message between two waiting ones would be delivered again."""
+
+
+class _UnfoldedTraits(Traits):
+    """Encodes the columns of other traits with a value for every message."""
+
+    __slots__ = ()
+
+    def __init__(self, folded: Traits) -> None:
+        self.keys, self.levels, self.times = folded.keys, folded.levels, folded.times
+
+    def encoded(self) -> list[Any]:
+        return [
+            None if column is None else column.encoded_unfolded(filler)
+            for column, filler in ((self.keys, 0), (self.levels, _NO_PRIORITY), (self.times, 0))
+        ]
+
+
+def is_possible(partition: Partition) -> bool:
+    """Whether it is folded, and needs level 5 for nothing else.
+
+    Below that level, a copy has no versions of keys, and must have every message that a log retains.
+    """
+    return (
+        partition.is_folded
+        and not partition.config.index_keys
+        and all(partition.is_gone(start, stop) for start, stop in partition.lost)
+    )
+
+
+def added_bytes(partition: Partition) -> int:
+    """How much larger its encoded state becomes."""
+    traits = partition.traits
+    columns = (traits.keys, traits.levels, traits.times)
+    return sum(column.folded_bytes for column in columns if column is not None)
+
+
+def unfolded(partition: Partition) -> Partition:
+    """A view that shares the partition's structures. It serves only to be encoded, before they change."""
+    view = copy(partition)
+    view.is_folded = False
+    view.folded = view.lost = empties.RANGES
+    view.origins = copy(partition.origins)
+    view.origins.folded_below = 0
+    view.traits = _UnfoldedTraits(partition.traits)
+    view.subscriptions = {
+        name: _unfolded_subscription(each) for name, each in partition.subscriptions.items()
+    }
+    return view
+
+
+def _unfolded_subscription(subscription: Subscription) -> Subscription:
+    if not subscription.folded:
+        return subscription
+    view = copy(subscription)
+    view.folded = empties.RANGES
+    # Folding has added these messages to the totals, and the copy's release will add them again as
+    # settled. The total may be negative until then.
+    settled = subscription.released.get(SETTLED, 0) - subscription.folded.count()
+    view.released = subscription.released | {SETTLED: settled}
+    return view
