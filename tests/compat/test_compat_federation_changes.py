@@ -11,7 +11,9 @@ from raftq.placement.federation import Layout
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
 
-def test_layouts_stay_fresh_through_an_upgrade_of_the_home_cluster(tree_of, tmp_path):
+@pytest.mark.campaign("count")
+@pytest.mark.parametrize("count", [1, 2])
+def test_layouts_stay_fresh_through_an_upgrade_of_the_home_cluster(tree_of, count, tmp_path):
     async def change(writer, readers, part, revision):
         layout = Layout({"a": part}, ("a",))
         revision = await writer._registry.write("q", revision, layout)
@@ -22,11 +24,11 @@ def test_layouts_stay_fresh_through_an_upgrade_of_the_home_cluster(tree_of, tmp_
         return revision
 
     async def scenario(nodes):
-        first, second = (f"raftq://{address}" for address in nodes.listen.values())
+        urls = [f"raftq://{address}" for address in nodes.listen.values()]
         async with (
             AsyncFederatedClient(nodes.url, timeout=WAIT_SECONDS) as writer,
-            AsyncFederatedClient(first, timeout=WAIT_SECONDS) as one,
-            AsyncFederatedClient(second, timeout=WAIT_SECONDS) as two,
+            AsyncFederatedClient(urls[0], timeout=WAIT_SECONDS) as one,
+            AsyncFederatedClient(urls[-1], timeout=WAIT_SECONDS) as two,
         ):
             await writer.add_cluster("a", nodes.url)
             revision = 0
@@ -36,10 +38,10 @@ def test_layouts_stay_fresh_through_an_upgrade_of_the_home_cluster(tree_of, tmp_
                     nodes.start(name, CURRENT)
                 for part in range(3):
                     revision = await change(writer, [one, two], 3 * step + part, revision)
-                if step != 1:  # In between, it depends on which nodes accept and lead.
+                if step in (0, count):  # In between, it depends on which nodes accept and lead.
                     assert [each._registry._follows("q") for each in (one, two)] == [bool(step)] * 2
 
-    with Nodes(tmp_path, 2) as nodes:
+    with Nodes(tmp_path, count) as nodes:
         for name in nodes.names:
             nodes.start(name, tree_of(THIRD))
         for name in nodes.names:

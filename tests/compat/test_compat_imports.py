@@ -6,7 +6,7 @@ from typing import get_type_hints
 
 import pytest
 from compat_pickles import contents
-from compat_processes import RELEASES, run_script
+from compat_processes import LAST_TWO, RELEASES, run_script
 
 import raftq
 from raftq.past import record
@@ -60,6 +60,11 @@ def classes(value):
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "tree",
+    [pytest.param(each, marks=() if each in LAST_TWO else pytest.mark.soak) for each in RELEASES],
+    indirect=True,
+)
 def test_released_pickles_load_with_all_their_fields(tree, tmp_path):
     run_script(tree, "compat_pickles.py", tmp_path / "pickles")
     pairs = pickle.loads((tmp_path / "pickles").read_bytes())

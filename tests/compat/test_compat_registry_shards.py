@@ -22,9 +22,11 @@ def command(url, line, status=0):
     return json.loads(result.stdout) if "--json" in line else result.output
 
 
-def test_a_released_client_follows_the_shards(tree_of, tmp_path):
+@pytest.mark.campaign("count")
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_released_client_follows_the_shards(tree_of, count, tmp_path):
     with ExitStack() as stack:
-        home = stack.enter_context(Nodes(tmp_path, 2))
+        home = stack.enter_context(Nodes(tmp_path, count))
         for name in home.names:
             home.start(name, tree_of(THIRD))
         members = {name: stack.enter_context(Node(data=tmp_path / name)) for name in ("a", "b")}

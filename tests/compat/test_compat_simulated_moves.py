@@ -54,7 +54,15 @@ async def transfer_leaders(admin, names, draw):
             await admin._router.call(transfer, 2)
 
 
-@pytest.mark.parametrize(("commit", "seed"), [(FIRST, 1), (SECOND, 4), (SECOND, 11), (THIRD, 2)])
+@pytest.mark.parametrize(
+    ("commit", "seed"),
+    [
+        (FIRST, 1),
+        (SECOND, 4),
+        pytest.param(SECOND, 11, marks=pytest.mark.soak),
+        pytest.param(THIRD, 2, marks=pytest.mark.soak),
+    ],
+)
 def test_every_message_arrives_once_and_no_receipt_is_stale(
     tree_of, commit, seed, tmp_path, monkeypatch
 ):
