@@ -14,7 +14,7 @@ from spark_audits import audited, scanned
 from spark_compacted import BODIES, PRODUCER, Leader, Replica
 from spark_replicas import QUEUE, Author, write_ledger, write_replica
 
-from raftq.errors import Corrupted
+from raftq.errors import Corrupted, InvalidArgument
 from raftq.past.events import LogEvent, changes
 from raftq.past.record import BEGINNING, Start
 from raftq.past.replay import Replay
@@ -27,6 +27,7 @@ from raftq.spark.audits.lifecycle import NAMES, EventSummary
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.stored import StoredSummary
 from raftq.spark.ledger import read_ledgers
+from raftq.spark.logs import offset_buckets
 from raftq.spark.logs.plan import plan
 from raftq.spark.report import AUDITS
 from raftq.spark.run import audit_with
@@ -87,6 +88,31 @@ def join(parts, ledger=None):
 
 def failed(audits):
     return {name for name, each in audits.items() if each.violations}
+
+
+def test_a_task_that_fails_halfway_through_a_ledger_changes_no_figure(tmp_path, monkeypatch):
+    jobs, try_rows, sent = Jobs(3), offset_buckets._try_rows, []
+    ledger = write_ledger(tmp_path / "ledger", jobs.rows)
+    expected = join(jobs.parts(), ledger)[0]["acknowledged"]
+
+    def send_two(send, row, output):
+        if len(sent) == 2:
+            raise InvalidArgument("the ledger cannot be read")
+        send(row, output)
+        sent.append(row)
+
+    def failing(send, split, output):
+        assert try_rows(partial(send_two, send), split, output) is None
+        assert output.count == 2
+
+    monkeypatch.setattr(offset_buckets, "_try_rows", failing)
+    found = join(jobs.parts(), ledger)[0]["acknowledged"]
+    assert (found.checked, found.figures, found.violations) == (
+        expected.checked,
+        expected.figures,
+        0,
+    )
+    assert len(sent) == 2
 
 
 def test_boundaries_change_no_figure(tmp_path, monkeypatch):

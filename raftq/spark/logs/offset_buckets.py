@@ -55,6 +55,7 @@ def send_ledgers(
 
 
 def _try_rows(send: _Send, split: Split, output: Output) -> Survey | None:
+    """The rows before a failure stay in `output`, and are sent again. Receivers count equal rows once."""
     try:
         return _send_rows(send, split, output)
     except InvalidArgument:
