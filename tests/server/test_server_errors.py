@@ -76,8 +76,15 @@ def test_names_of_deleted_queues_are_not_kept_for_ever(monkeypatch):
         assert told == [f"queue {numbers[0]}", f"queue {numbers[1]}", "queue 'q2'", "queue 'q3'"]
 
 
-def test_all_who_wait_for_room_hear_that_there_is_none():
+@pytest.mark.parametrize("timers_early_by", [0, 0.0002])
+def test_all_who_wait_for_room_hear_that_there_is_none(monkeypatch, timers_early_by):
     """The first one's number is a hole then, which is no answer for those behind it."""
+    sleep = asyncio.sleep
+
+    def early_sleep(seconds):
+        return sleep(seconds - timers_early_by if seconds > 0.001 else seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", early_sleep)
 
     async def scenario(client):
         await client.send("full", b"first")

@@ -403,7 +403,13 @@ class Outbox:
         """Back off before a retry, but not past the earliest deadline."""
         pause = pause_before(self._router.outside, self._tries, self._error)
         self._tries += 1
-        await asyncio.sleep(min(pause, self._left_us()) / SECOND_US)
+        left = self._left_us()
+        deadline = self._clock.monotonic() + left
+        await asyncio.sleep(min(pause, left) / SECOND_US)
+        # A timer can fire early. An attempt in the instant that remains would time out, and turn a
+        # clear refusal into a Timeout with an unknown outcome.
+        while pause >= left and (now := self._clock.monotonic()) < deadline:
+            await asyncio.sleep((deadline - now) / SECOND_US)
 
     def _left_us(self) -> int:
         """Microseconds until the earliest batch deadline."""
