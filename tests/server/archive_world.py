@@ -83,6 +83,7 @@ def work(world, count, name="jobs", size=100, **config):
             await client.ack(await client.receive(name, wait=5))
 
     world.carry_out(scenario)
+    world.run(0.1)  # The end of the client's session is an entry too.
 
 
 def intervals(store, group):

@@ -232,6 +232,7 @@ def test_following_goes_on_after_a_forced_recovery_that_reuses_indexes(store):
             world.kill("n1")
             for _ in range(4):
                 world.send()
+            world.run(0.2)  # The client's clock can be behind the nodes'.
             moment = world.client_environment.clock.wall() / SECOND
             world.run(2)
             world.send()

@@ -45,6 +45,7 @@ def test_a_message_that_is_delivered_after_a_move_has_its_time_in_queue():
 
     with World("n1", groups=2) as world:
         world.carry_out(scenario)
+        world.run(1)  # The closed client's message is requeued, and both archives must have that.
         archive(world, whole := MemoryStore())
         archive(world, divided := MemoryStore(), sizes=Sizes(interval_micros=0))
     assert audit(whole).activity[0]["time_in_queue_ms"]

@@ -156,7 +156,7 @@ def test_only_who_asked_for_it_hears_of_detours(world):
     group = next(number for number in world.nodes["n1"].host.groups if number != METADATA_GROUP)
     if world.leader(group) == "n1":
         world.machines["n1"].process.call(world.group("n1", group).transfer, "n2")
-        world.until(lambda: world.leader(group) == "n2")
+        world.leader(group, among=["n2"])
     newer = world.connect("n1", greet=False)
     newer.greet(FORWARDED_REPLIES)
     for each, flags in ((client, 0), (newer, FORWARDED_REPLY)):

@@ -227,8 +227,10 @@ def test_the_past_of_a_replaced_node_begins_where_its_log_is_whole(retention, tm
         async def starts(source):
             return (await source.record(group).extent()).starts
 
-        live = ask(world, starts)
-        assert live == asyncio.run(starts(Files(written(world, tmp_path))))
+        before = ask(world, starts)
+        stored = asyncio.run(starts(Files(written(world, tmp_path))))
+        # A snapshot can be finished between the two.
+        assert stored in {before, ask(world, starts)}
         assert (log.compaction.base.index == 0) == bool(retention)
         assert log.first_index > COUNT, "it began with a snapshot"
         if retention:
@@ -348,7 +350,9 @@ def test_an_index_is_of_one_group():
             ask(world, history, "jobs", 0)
         (then,) = ask(world, queue_at, "jobs", index=2, partition=1)
         assert (then.partition, then.index) == (1, 2)
+        world.run(0.2)  # The client's clock can be behind the nodes'.
         now = world.machines["client"].clock.wall()
+        world.run(0.2)  # Or ahead.
         found = ask(world, queue_at, "jobs", time=now / SECOND)
         assert [each.next_offset for each in found] == [2, 0]
 
