@@ -86,6 +86,7 @@ def with_a_fair_queue(root):
         yield node.url
 
 
+@pytest.mark.soak
 def test_the_released_history_replays_the_logs_of_current_nodes(tree_of, tmp_path):
     with with_a_fair_queue(tmp_path) as url:
         history = ("queue", "history", "fair", "--offset", 0, "--url", url)

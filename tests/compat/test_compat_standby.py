@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from compat_processes import RELEASES
+from compat_processes import FIRST, LAST_TWO, RELEASES
 from test_compat_simulated_moves import load_client
 
 sys.path.append(str(Path(__file__).parents[1] / "server"))
@@ -14,7 +14,13 @@ from standby_world import Sites, sync
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize(
+    "commit",
+    [
+        pytest.param(each, marks=() if each in (FIRST, *LAST_TWO) else pytest.mark.soak)
+        for each in RELEASES
+    ],
+)
 def test_a_released_client_is_told_to_promote(tree_of, commit, tmp_path, monkeypatch):
     released = load_client(tree_of(commit), f"standby_{commit}", tmp_path, monkeypatch)
 
