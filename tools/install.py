@@ -37,13 +37,14 @@ PIP_SECTIONS = ("global", "install", ":env:")
 
 UV_VARIABLES = {
     "index-url": ("UV_DEFAULT_INDEX",),
-    "cert": ("SSL_CERT_FILE",),
-    "client-cert": ("SSL_CLIENT_CERT",),
     "proxy": ("HTTP_PROXY", "HTTPS_PROXY"),
     "retries": ("UV_HTTP_RETRIES",),
     "keyring-provider": ("UV_KEYRING_PROVIDER",),
 }
 """Settings of pip that uv takes unchanged. Variables keep passwords off the command line."""
+
+UV_PATHS = {"cert": "SSL_CERT_FILE", "client-cert": "SSL_CLIENT_CERT"}
+"""Settings of pip that name a file. pip expands a leading `~` in them, and uv does not."""
 
 UV_LISTS = {
     "extra-index-url": ("UV_INDEX", " "),
@@ -77,27 +78,47 @@ def list_pip_settings() -> str:
     """Return the output of `pip config list`. It can hold passwords, so it stays out of the log.
 
     Raises:
-        OnlyPipError: if that command fails.
+        OnlyPipError: if that command fails, or leaves settings out.
     """
     command = [sys.executable, "-m", "pip", "config", "list"]
-    listing = subprocess.run(command, capture_output=True, text=True, check=False)
-    if listing.returncode != 0:
+    # With its setting `quiet`, pip would list nothing, and uv would use the public index.
+    variables = os.environ | {"PIP_QUIET": "0"}
+    listing = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+    # A listing that lacks the variable set above may lack other settings too.
+    if listing.returncode != 0 or ":env:.quiet=" not in listing.stdout:
         raise OnlyPipError("pip's settings cannot be read")
     return listing.stdout
 
 
 def parse_pip_settings(listing: str) -> dict[str, str]:
-    """Return the settings that `pip install` obeys, from the output of `pip config list`."""
-    settings = {}
+    """Return the settings that `pip install` obeys, from the output of `pip config list`.
+
+    Raises:
+        OnlyPipError: if the listing does not show which of two values pip obeys.
+    """
+    settings: dict[str, str] = {}
     for section in PIP_SECTIONS:
-        for line in listing.splitlines():
-            key, _, quoted = line.partition("=")
-            value = ast.literal_eval(quoted) if key.startswith(f"{section}.") else ""
-            if value:  # pip ignores empty values.
-                settings[key.removeprefix(f"{section}.")] = value
+        values = _parse_section(listing, section)
+        # pip ignores empty values.
+        settings |= {name: value for name, value in values.items() if value}
     # `pip config` itself has already read this file.
     settings.pop("config-file", None)
     return settings
+
+
+def _parse_section(listing: str, section: str) -> dict[str, str]:
+    values: dict[str, str] = {}
+    for line in listing.splitlines():
+        key, _, quoted = line.partition("=")
+        if not key.startswith(f"{section}."):
+            continue
+        name = key.removeprefix(f"{section}.")
+        value = ast.literal_eval(quoted)
+        # Newer versions of pip list every file's value, sorted by file name and not by precedence.
+        if name in values and values[name] != value and name not in IRRELEVANT_SETTINGS:
+            raise OnlyPipError(f"pip's configuration files give {key} several values")
+        values[name] = value
+    return values
 
 
 def uv_environment(settings: Mapping[str, str], inherited: Mapping[str, str]) -> dict[str, str]:
@@ -120,12 +141,15 @@ def uv_environment(settings: Mapping[str, str], inherited: Mapping[str, str]) ->
     for name, value in settings.items():
         if name in UV_VARIABLES:
             variables |= dict.fromkeys(UV_VARIABLES[name], value)
+        elif name in UV_PATHS:
+            variables[UV_PATHS[name]] = _expand_home(value)
         elif name in UV_LISTS:
             variable, separator = UV_LISTS[name]
             values = value.split()
             if name == "find-links":
+                links = map(_expand_home, values)
                 # pip skips a directory that does not exist, but uv would fail.
-                values = [each for each in values if "://" in each or Path(each).exists()]
+                values = [each for each in links if "://" in each or Path(each).exists()]
             if values:
                 variables[variable] = separator.join(values)
         elif name in {"timeout", "default-timeout"}:
@@ -135,6 +159,10 @@ def uv_environment(settings: Mapping[str, str], inherited: Mapping[str, str]) ->
         elif name not in IRRELEVANT_SETTINGS:
             raise OnlyPipError(f"pip's setting {name} is not passed on to uv")
     return variables
+
+
+def _expand_home(location: str) -> str:
+    return os.path.expanduser(location)  # noqa: PTH111 - Path would rewrite the slashes of a URL.
 
 
 def read_project() -> dict[str, Any]:
@@ -193,7 +221,7 @@ class Installer:
         # A relative path, because uv splits the values of these options at spaces.
         pins = str(PINS.relative_to(ROOT))
         constraint = ["--constraint", pins] if pinned else []
-        # Otherwise Python writes the bytecode of each module when it is first imported.
+        # Compiling is left to each module's first import, unless Python may not save the result.
         needs_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
         try:
             variables = self._prepare_uv(constraint)

@@ -70,6 +70,41 @@ def test_uv_gets_the_settings_that_pip_itself_reports(tmp_path):
     assert "config-file" not in given
 
 
+def test_a_quiet_pip_still_reports_its_index(tmp_path, monkeypatch):
+    settings = tmp_path / "pip.conf"
+    settings.write_text("[global]\nquiet = 1\n[install]\nindex-url = https://private.invalid/\n")
+    monkeypatch.setenv("PIP_CONFIG_FILE", str(settings))
+    monkeypatch.delenv("PIP_INDEX_URL", raising=False)
+    given = install.parse_pip_settings(install.list_pip_settings())
+    assert given["index-url"] == "https://private.invalid/"
+
+
+def test_a_listing_without_pips_variables_leaves_the_work_to_pip(monkeypatch):
+    monkeypatch.setenv("PIP_ISOLATED", "1")
+    with pytest.raises(install.OnlyPipError, match="cannot be read"):
+        install.list_pip_settings()
+
+
+def test_a_setting_that_two_files_dispute_leaves_the_work_to_pip():
+    """Newer versions of pip list each file's value, in the order of the files' names."""
+    private = "global.index-url='https://private.invalid/'\n"
+    agreed = private * 2 + "global.quiet='1'\nglobal.quiet='2'\n"
+    assert install.parse_pip_settings(agreed)["index-url"] == "https://private.invalid/"
+    for other in ("https://machine.invalid/", ""):
+        with pytest.raises(install.OnlyPipError, match=r"global\.index-url"):
+            install.parse_pip_settings(f"{private}global.index-url={other!r}\n")
+
+
+def test_uv_gets_paths_in_the_home_directory_expanded(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "wheels").mkdir()
+    settings = {"find-links": "~/wheels", "cert": "~/ca.pem", "client-cert": "~/me.pem"}
+    variables = install.uv_environment(settings, {})
+    assert variables["UV_FIND_LINKS"] == str(tmp_path / "wheels")
+    assert variables["SSL_CERT_FILE"] == str(tmp_path / "ca.pem")
+    assert variables["SSL_CLIENT_CERT"] == str(tmp_path / "me.pem")
+
+
 @pytest.mark.parametrize("name", ["no-index", "constraint", "require-hashes", "a-future-setting"])
 def test_a_setting_that_uv_would_miss_leaves_the_work_to_pip(name):
     with pytest.raises(install.OnlyPipError, match=name):
