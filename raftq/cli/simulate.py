@@ -305,6 +305,8 @@ def _soak(seconds: float, first: int, jobs: int, campaign: _Campaign, *, as_json
         summary.add(result)
         if not result.is_clean:
             print_note(f"seed {result.seed}: {result.violations[0]}")
+            if campaign.bug is not None:
+                print_note(_describe_search(campaign.bug, result))
     totals = summary.as_map(time.monotonic() - begun)
     if as_json:
         print_json(totals)
@@ -317,10 +319,20 @@ def _soak(seconds: float, first: int, jobs: int, campaign: _Campaign, *, as_json
     _conclude(summary.failed, summary.seeds, campaign, as_json=as_json)
 
 
-def _show(result: "Result", bug: str | None, *, as_json: bool) -> None:
+def _is_found(bug: str, result: "Result") -> bool:
     from raftq.sim.bugs import KNOWN_BUGS  # noqa: PLC0415
 
-    is_found = bug is not None and KNOWN_BUGS[bug].is_found_in(result)
+    return KNOWN_BUGS[bug].is_found_in(result)
+
+
+def _describe_search(bug: str, result: "Result") -> str:
+    """The line that follows the violations of a run with a planted bug."""
+    if _is_found(bug, result):
+        return f"  {bug} is found: the run has its expected violation"
+    return f"  {bug} is not found: it is expected to cause another violation"
+
+
+def _show(result: "Result", bug: str | None, *, as_json: bool) -> None:
     if as_json:
         print_json(
             {
@@ -328,7 +340,7 @@ def _show(result: "Result", bug: str | None, *, as_json: bool) -> None:
                 "nodes": result.nodes,
                 "clean": result.is_clean,
                 "violations": list(result.violations),
-                **({} if bug is None else {"bug_found": is_found}),
+                **({} if bug is None else {"bug_found": _is_found(bug, result)}),
                 "trace_hash": result.trace_hash,
                 "counters": result.counters,
                 "events": [event._asdict() for event in result.events],
@@ -349,7 +361,5 @@ def _show(result: "Result", bug: str | None, *, as_json: bool) -> None:
     )
     for violation in result.violations:
         print_text(f"  {violation}")
-    if is_found:
-        print_text(f"  {bug} is found: this is its expected violation")
-    elif bug is not None and result.violations:
-        print_text(f"  {bug} is not found: it is expected to cause another violation")
+    if bug is not None and result.violations:
+        print_text(_describe_search(bug, result))

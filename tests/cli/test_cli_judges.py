@@ -68,6 +68,9 @@ def test_a_bug_is_found_only_by_its_expected_violation(
     assert shown.exit_code == 1
     assert f"lost-update is {'found' if is_found else 'not found'}" in shown.stdout
     assert json.loads(run(*command, "--json").stdout)["bug_found"] is is_found
+    monkeypatch.setattr("raftq.cli.simulate._results_until", lambda *_: [result])
+    soaked = run("simulate", "--for", 1, "--bug", "lost-update")
+    assert f"lost-update is {'found' if is_found else 'not found'}" in soaked.stderr
 
 
 def test_the_hint_repeats_the_options_of_the_run(simulated, run):
