@@ -3,7 +3,8 @@
 Any change of timing in the product redraws a simulated run, just as another seed does. The offset
 reaches the simulator and every `random.Random` with a number for a seed, in this process only:
 a test that gives a seed to a child process adds the fixture `seed_offset` to it.
-Simulator seed S under offset N is the run of `raftq simulate --seed S+N`.
+To repeat a failure, run the test with the same offset. `raftq simulate --seed S+N` can differ from
+seed S under offset N: what a run derives from the seed's remainder, such as having users, stays.
 """
 
 import random

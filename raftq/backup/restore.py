@@ -234,19 +234,26 @@ class _Run:
         self._total = sum(each.saved.size for each in targets)
         for first in range(0, len(targets), _QUEUES_AT_ONCE):
             some = targets[first : first + _QUEUES_AT_ONCE]
-            unfilled = some
-            while unfilled:
-                try:
-                    await self._fill(unfilled, keeps_dead_letter_queue=keeps_dead_letter_queue)
-                    break
-                except InvalidArgument:
-                    # The last request of an interrupted restore can arrive after this one has
-                    # begun. It completes its queue, which then refuses to be filled again.
-                    still_open = await self._not_switched(unfilled)
-                    if len(still_open) == len(unfilled):
-                        raise
-                    unfilled = still_open
+            await self._fill_unless_switched(some, keeps_dead_letter_queue=keeps_dead_letter_queue)
             await self._switch(some)
+
+    async def _fill_unless_switched(
+        self, targets: list[_Target], *, keeps_dead_letter_queue: bool
+    ) -> None:
+        """An interrupted restore's request to switch a queue can arrive while this restore runs.
+
+        That queue is then complete, and refuses to be filled again. The others are still filled.
+        """
+        while targets:
+            try:
+                await self._fill(targets, keeps_dead_letter_queue=keeps_dead_letter_queue)
+            except InvalidArgument:
+                unswitched = await self._not_switched(targets)
+                if len(unswitched) == len(targets):
+                    raise
+                targets = unswitched
+            else:
+                return
 
     async def _fill(self, targets: list[_Target], *, keeps_dead_letter_queue: bool) -> None:
         copies = [copy for each in targets for copy in await self._copies(each)]

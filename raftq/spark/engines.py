@@ -20,10 +20,10 @@ def engine_for_master(engine: str, master: str) -> Engine:
     """
     wanted = _parse(engine)
     if not names_local(master):
-        return _on_cluster(wanted, "a master other than local[CORES] names")
+        return _on_cluster(wanted, "the master names a Spark cluster")
     submitted = submitted_master()
     if submitted is not None and not names_local(submitted):
-        return _on_cluster(wanted, "spark-submit has sent this program to")
+        return _on_cluster(wanted, "spark-submit has sent this program to a Spark cluster")
     return wanted
 
 
@@ -41,7 +41,7 @@ def engine_for_session(engine: str, spark: "SparkSession | None") -> Engine:
         return "in-process"
     is_connect = not hasattr(spark, "sparkContext")
     if is_connect or not names_local(str(spark.sparkContext.master)):
-        return _on_cluster(wanted, "the session belongs to")
+        return _on_cluster(wanted, "the session belongs to a Spark cluster")
     return "spark" if wanted == "auto" else wanted
 
 
@@ -49,12 +49,15 @@ def _parse(engine: str) -> Engine:
     return cast("Engine", parse_choice(engine, ENGINES, "engine"))
 
 
-def _on_cluster(wanted: Engine, origin: str) -> Engine:
-    # Ignoring either argument would run the audit on machines that the caller did not choose.
-    # The message leaves out the master, because a Spark Connect URL can hold a token.
+def _on_cluster(wanted: Engine, reason: str) -> Engine:
+    """The engine of an audit that was given a cluster.
+
+    `reason` must not quote the master, because a Spark Connect URL can hold a token.
+    """
+    # Obeying either the engine or the cluster would use machines that the other rules out.
     if wanted == "in-process":
         raise InvalidArgument(
-            f"the engine in-process runs on this machine, but {origin} a Spark cluster: "
+            f"the engine in-process runs on this machine, but {reason}: "
             "choose the engine spark or auto, or run without the cluster"
         )
     return "spark"

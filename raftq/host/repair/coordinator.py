@@ -146,9 +146,10 @@ class RepairCoordinator:
         self._core_is_stale = True
 
     def holes_are_stuck(self) -> None:
-        """No peer could supply the missing entries. If they compacted them, none ever will.
+        """No peer could supply the missing entries, perhaps because all have compacted them.
 
-        This log can be compacted past applied entries too, once two snapshots follow them.
+        If this replica has applied those entries, it can compact them too, which removes the hole.
+        Compaction needs two snapshots after the hole, so each call asks for one until it has them.
         """
         group, log = self._group, self._group.log
         if any(log.compaction.bound < hole.last <= group.applied_index for hole in log.holes):

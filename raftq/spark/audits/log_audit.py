@@ -17,7 +17,7 @@ from raftq.storage.offline import GROUP_PREFIX
 
 SMALL_BYTES: Final = 1024 * MIB
 SMALL_ENTRIES: Final = 200_000
-"""Up to both sizes, on all replicas together, this process is done about as soon as Spark would be."""
+"""Within both limits, which count all replicas together, Spark would not finish sooner."""
 
 
 class LogAudit:
@@ -37,7 +37,10 @@ class LogAudit:
         self._logs = logs
 
     def is_small(self) -> bool:
-        """Only a scan can count the entries, so logs of few bytes are scanned here."""
+        """Whether the ledgers, the files and the number of entries are all within their limits.
+
+        Counting the entries takes a scan. If the logs are small, `run` reuses it.
+        """
         ledgers = self._options.ledgers
         if ledgers is not None and not ledgers.is_small:
             return False
