@@ -227,10 +227,10 @@ def test_the_past_of_a_replaced_node_begins_where_its_log_is_whole(retention, tm
         async def starts(source):
             return (await source.record(group).extent()).starts
 
-        before = ask(world, starts)
-        stored = asyncio.run(starts(Files(written(world, tmp_path))))
+        live = ask(world, starts)
+        stored = asyncio.run(starts(Files(written(world, tmp_path) / world.leader(group))))
         # A snapshot can be finished between the two.
-        assert stored in {before, ask(world, starts)}
+        assert stored in {live, ask(world, starts)}
         assert (log.compaction.base.index == 0) == bool(retention)
         assert log.first_index > COUNT, "it began with a snapshot"
         if retention:
