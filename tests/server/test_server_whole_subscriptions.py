@@ -69,6 +69,22 @@ def test_a_first_receive_subscribes_every_partition_without_raising_a_log(world)
     world.carry_out(scenario)
 
 
+def test_a_new_cursor_is_committed_while_the_metadata_group_is_down(world, down):
+    async def scenario(client):
+        await client.create_queue("events", retain="log", partitions=2)
+        await client.send_many("events", KEYS, keys=KEYS)
+        options = {"partition": "all", "cursor": "report", "follow": False}
+        async with client.reader("events", **options) as reader:
+            assert len([each async for each in reader]) == len(KEYS)
+            down.add(0)
+            await reader.commit()
+        down.clear()
+        async with client.reader("events", **options) as reader:
+            assert [each async for each in reader] == []
+
+    world.carry_out(scenario, timeout=2)
+
+
 def test_while_a_group_is_down_nothing_changes_and_existing_subscriptions_work(world, down):
     async def scenario(client):
         await client.create_queue("q", partitions=6)

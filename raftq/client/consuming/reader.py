@@ -344,7 +344,7 @@ async def _commit_in_added(reads: QueueReads, cursor: str, known: int) -> None:
 
     They were added before the cursor existed, so they did not inherit it, and a trim would pass it.
     """
-    await reads.refresh()
+    await reads.refresh(may_be_stale=True)  # A commit must not depend on the metadata group.
     added = range(known, len(reads.info.groups))
     await finish_all(reads.commit(cursor, Partition(each), 0) for each in added)
 

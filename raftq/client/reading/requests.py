@@ -35,9 +35,13 @@ class QueueReads:
         self._router = router
         self._seconds = seconds
 
-    async def refresh(self) -> None:
-        """Learn of every partition that was added before this call. Raises: QueueNotFound."""
-        info = await self._router.current_queue(self.info.name, self._seconds)
+    async def refresh(self, *, may_be_stale: bool = False) -> None:
+        """Learn of every partition that was added before this call. Raises: QueueNotFound.
+
+        With `may_be_stale`, a node's own metadata will do while the metadata group has no leader.
+        """
+        look_up = self._router.recent_queue if may_be_stale else self._router.current_queue
+        info = await look_up(self.info.name, self._seconds)
         if info.id != self.info.id:
             raise QueueNotFound(f"queue {info.name!r} was deleted and recreated")
         if len(info.groups) >= len(self.info.groups):  # Concurrent calls end in any order.
