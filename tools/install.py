@@ -21,6 +21,8 @@ PINS = ROOT / "tools" / "constraints.txt"
 PINS_HEADER = (
     "# The versions that tools/setup installs. `tools/setup --update-pins` rewrites this file.\n"
 )
+UNPINNED = Path(sys.prefix, "raftq-unpinned")
+"""While this file exists, tools/setup says at each run that the versions are not the pinned ones."""
 
 EXTRAS = ("spark", "bench", "dev")
 NOT_FOR_THE_DEMO = ("matplotlib",)
@@ -193,7 +195,9 @@ class Installer:
 
     def install(self, requirements: Sequence[str]) -> bool:
         if self._install(requirements, pinned=True):
+            UNPINNED.unlink(missing_ok=True)
             return True
+        UNPINNED.touch()
         say(f"the versions in {PINS.relative_to(ROOT)} cannot be installed; resolving afresh")
         return self._install(requirements, pinned=False)
 

@@ -138,9 +138,11 @@ def test_the_pins_are_given_up_last(failing, tried, said, tmp_path, monkeypatch,
         return steps[-1] not in failing
 
     monkeypatch.setattr(install.Installer, "_run", run)
+    monkeypatch.setattr(install, "UNPINNED", tmp_path / "unpinned")
     monkeypatch.setattr(install, "list_pip_settings", lambda: "")
     succeeded = install.Installer(io.StringIO(), tmp_path).install(["."])
     assert steps == tried
+    assert install.UNPINNED.exists() == ("afresh" in said)
     assert succeeded == (tried[-1] not in failing)
     printed = capsys.readouterr().err
     assert said in printed if said else not printed
