@@ -14,11 +14,13 @@ from raftq.sim.environment import entropy
 DERIVED_SEEDS_FROM = 2**64
 """The simulator's derived seeds have 128 bits, and already include the offset."""
 
+_DERIVED_SEED = entropy.derived_seed
 _SEED_GENERATOR = random.Random.seed
 
 
-def keep_generators_fixed(patch):
-    """For a test that compares a run with a transcript, which records one seed's draws."""
+def keep_fixed(patch):
+    """Undo the offset, for a test that compares a run with a transcript or with another process."""
+    patch.setattr(entropy, "derived_seed", _DERIVED_SEED)
     patch.setattr(random.Random, "seed", _SEED_GENERATOR)
 
 

@@ -117,6 +117,7 @@ class Plan:
     `moves` makes sure that partitions are moved for most of `seconds`. With `limits`, queues are
     fair, limited and paused in turn. The seed draws the `setup`, except that a scenario's is `OPEN`.
     `old_messages` makes sure that releases pass some, as they do in most runs with drawn faults.
+    With `groups` 0 the seed chooses the number of groups for queues.
     """
 
     nodes: int = 0
@@ -133,6 +134,7 @@ class Plan:
     limits: bool = False
     setup: Setup | None = None
     old_messages: bool = False
+    groups: int = 0
 
 
 def simulate(
@@ -216,7 +218,8 @@ class _Run:
         drawn = draw_setup(seed, levels.FAIR_QUEUES if plan.limits else levels.BASE)
         is_old = _has_old_messages(seed, plan)
         nodes = plan.nodes or choose.choice((3, 3, 3, 5))
-        groups = choose.choice((1, 1, 2)) + bool(self._has_moves)
+        drawn_groups = choose.choice((1, 1, 2)) + bool(self._has_moves)
+        groups = plan.groups or drawn_groups
         self.cluster = SimCluster(
             loop,
             seed,

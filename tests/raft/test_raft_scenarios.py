@@ -197,7 +197,7 @@ def play(text):
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_scenario(path, monkeypatch):
-    seeds.keep_generators_fixed(monkeypatch)
+    seeds.keep_fixed(monkeypatch)
     written = path.read_text()
     found = play(written)
     if os.environ.get("RAFTQ_REWRITE_SCENARIOS"):

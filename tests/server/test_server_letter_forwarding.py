@@ -1,5 +1,7 @@
 """Dead letters go to another queue: each exactly once, whoever dies on the way."""
 
+from itertools import chain, repeat, takewhile
+
 import pytest
 from server_world import World
 
@@ -257,7 +259,8 @@ def test_letters_are_here_or_there_when_forwarding_ends():
         queue = client.create("orders")
         change = {"do": "update_queue", "name": "orders"}
         places = set()
-        for step in range(STEPS):
+        # Only the earliest pause can overtake the first letter, so it is repeated until it does.
+        for step in chain(range(STEPS), takewhile(lambda _: 0 not in places, repeat(0, 50))):
             victim = world.leader(graveyard["partitions"][0]["group"])
             client = world.connect(next(name for name in world.names if name != victim))
             client.control(**change, config={"dead_letter_queue": "graveyard"})

@@ -17,14 +17,22 @@ from raftq.sim.run import Plan, run_plan
 GROUPS = (1, 2)
 ROUNDS = 6
 SEEDS = (19, 21)
-"""With two groups for queues: of one there is nothing to even out."""
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(150)]
 
 
 def plan(seed, scenario, **options):
     tuning = dataclasses.replace(draw_tuning(random.Random(seed)), calm_micros=200_000)
-    return Plan(nodes=3, seconds=14, scenario=scenario, tuning=tuning, **options)
+    # Each round has transfers to the keeper, a transfer back, and perhaps an election.
+    return Plan(
+        nodes=3,
+        groups=len(GROUPS),
+        terms=6 * ROUNDS,
+        seconds=14,
+        scenario=scenario,
+        tuning=tuning,
+        **options,
+    )
 
 
 async def gathered(driver):

@@ -408,8 +408,8 @@ class Outbox:
         await asyncio.sleep(min(pause, left) / SECOND_US)
         # A timer can fire early. An attempt in the instant that remains would time out, and turn a
         # clear refusal into a Timeout with an unknown outcome.
-        while pause >= left and (now := self._clock.monotonic()) < deadline:
-            await asyncio.sleep((deadline - now) / SECOND_US)
+        while pause >= left and self._clock.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep((deadline - self._clock.monotonic()) / SECOND_US)
 
     def _left_us(self) -> int:
         """Microseconds until the earliest batch deadline."""

@@ -14,6 +14,7 @@ import sys
 
 import pysyncobj.journal
 import pytest
+import seeds
 import stock_run
 from stock_run import MODES, NODES, simulate
 
@@ -73,7 +74,8 @@ def test_the_same_work_without_faults_is_clean(mode):
         assert result.in_step == NODES or mode == "truncation"
 
 
-def test_a_seed_is_a_run_in_every_process():
+def test_a_seed_is_a_run_in_every_process(monkeypatch):
+    seeds.keep_fixed(monkeypatch)
     script = pathlib.Path(stock_run.__file__)
     lines = [
         subprocess.run(
