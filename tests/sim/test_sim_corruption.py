@@ -39,13 +39,14 @@ def test_rot_alone_is_clean_and_never_hits_an_entry_on_two_nodes(seeds, monkeypa
         return said
 
     monkeypatch.setattr(Corrupter, "corrupt", watched)
-    for seed in range(1, 10):  # A short log has room for rot on one node only.
+    for seed in range(1, 20):  # A short log may have room for rot on one node only, of one kind.
         assert simulate(seed, kinds=["rot"], faults=12, **SHORT).violations == ()
         done = {node for node, said in hit if said != "nothing to rot"}
-        if seed >= max(seeds) and len(done) > 1:
+        kinds = {said.split(" of ")[0].split(" at ")[0] for _, said in hit} - {"nothing to rot"}
+        if seed >= max(seeds) and len(done) > 1 and len(kinds) > 1:
             break
     assert len(done) > 1
-    assert len({said.split(" of ")[0].split(" at ")[0] for _, said in hit}) > 2
+    assert len(kinds) > 1
 
 
 def test_nothing_rots_on_an_empty_disk():
