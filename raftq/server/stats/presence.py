@@ -281,11 +281,19 @@ class NodeStats:
                 if load is None
                 else cast("ops.NodeLoad", {"age_us": row.age_micros, **load._asdict()})
             )
-        rates = [found for name, row in rows.items() if name in up for found in rates_in(row.facts)]
-        rates.sort(key=lambda found: max(found[2]), reverse=True)
+        # After a change of leader two nodes report a partition. The newer report replaces the older.
+        reports = [row for name, row in rows.items() if name in up]
+        reports.sort(key=lambda row: row.age_micros or 0, reverse=True)
+        rates = {
+            (number, partition): each
+            for row in reports
+            for number, partition, each in rates_in(row.facts)
+        }
+        ranked = sorted(rates, key=lambda key: max(rates[key]), reverse=True)
         machine = self._context.metadata.machine
         busiest = []
-        for number, partition, each in rates[:_BUSIEST]:
+        for number, partition in ranked[:_BUSIEST]:
+            each = rates[number, partition]
             queue = machine.queue_by_id(QueueId(number)) if machine is not None else None
             if queue is not None:
                 busy = {"queue": queue.name, "partition": partition, **each._asdict()}
