@@ -120,8 +120,8 @@ def test_a_delivery_is_written_before_the_other_responses_of_its_entry(world, mo
     monkeypatch.setattr("raftq.server.listener.write_vectors", note)
     sender.publish(site.queue, [b"job"], producer=7)
     assert bodies_of(worker.delivered(waiting, seconds=SOON)) == [b"job"]
-    assert kinds[0] == FrameKind.DELIVERED
-    assert kinds.count(FrameKind.PUBLISHED) == 1
+    responses = [kind for kind in kinds if kind != FrameKind.PONG]
+    assert responses == [FrameKind.DELIVERED, FrameKind.PUBLISHED]
 
 
 def test_the_leader_limits_the_hold(world):

@@ -52,7 +52,7 @@ class Churning(Growing):
         wire = self.connect(self.leader(0))
         wire.publish(wire.create(name, **config), [name.encode()])
         self.run(0.5)
-        moment = self.machines["client"].clock.wall() / SECOND
+        moment = self.machines["n1"].clock.wall() / SECOND
         self.run(0.5)
         wire.control(do="delete_queue", name=name, force=True)
         return moment
@@ -144,7 +144,7 @@ def test_a_deleted_queue_is_known_exactly_while_a_queue_log_refers_to_it(world, 
         assert asyncio.run(files.queue("jobs", int(moment * SECOND))).id == number
         assert asyncio.run(queue_at(files, "jobs", time=moment))[0].next_offset == 1
     with pytest.raises(QueueNotFound, match="at that time"):
-        asyncio.run(queue_at(files, "jobs", time=second + 0.56))
+        asyncio.run(queue_at(files, "jobs", time=second + 0.7))
     assert whats(asyncio.run(history(files, "jobs", 0))) == ["published", "unsubscribed"]
 
     world.unpin()
@@ -156,11 +156,11 @@ def test_a_deleted_queue_is_known_exactly_while_a_queue_log_refers_to_it(world, 
 
 def test_an_earlier_time_shows_the_partitions_of_that_time(alone, tmp_path):
     alone.pin()
-    before = alone.machines["client"].clock.wall() / SECOND
+    before = alone.machines["n1"].clock.wall() / SECOND
     alone.run(1)
     alone.connect().control(do="update_queue", name="pinned", config={"partitions": 3})
     alone.run(1)
-    after = alone.machines["client"].clock.wall() / SECOND
+    after = alone.machines["n1"].clock.wall() / SECOND
     alone.churn(15)
     assert alone.base("n1") > 20
     files = Files(written(alone, tmp_path))

@@ -418,7 +418,9 @@ def test_kills_at_any_moment_of_a_beginning_are_harmless(seed):
 def test_a_node_that_does_not_know_a_queue_says_so_only_if_it_is_certain(world, lagging):
     """Its copy of the metadata may lag; a queue that exists is never said to be missing."""
     queue = begun(world, partitions=1)
-    victim = next(name for name in NAMES if name != world.leader(0))
+    # If it led the queue's group, no other node could serve the queue for it.
+    leaders = {world.leader(0), world.leader(queue["partitions"][0]["group"])}
+    victim = next(name for name in NAMES if name not in leaders)
     node = world.nodes[victim]
     if lagging:
         node.metadata.group_of = lambda queue, partition: None

@@ -107,13 +107,15 @@ def test_several_clients_share_one_window_and_all_finish(peaks):
     async def scenario(client):
         await client.create_queue("quiet", partitions=1)
         await client.create_queue("flood", partitions=6)
-        await client.send("quiet", b"x")
-        await asyncio.sleep(0.1)  # Until the followers have applied it.
-        floods = asyncio.gather(*(flood(world) for _ in range(4)))
-        while not floods.done():
-            await client.send("quiet", b"x")
-        await floods
-        assert (await client.describe_queue("flood")).ready == 600
+        # Nodes tell a flood from a quiet neighbour by samples, so the first round may be unpaced.
+        for clients in (1, 4):
+            peaks.clear()
+            floods = asyncio.gather(asyncio.sleep(0.3), *(flood(world) for _ in range(clients)))
+            while not floods.done():
+                await client.send("quiet", b"x")
+                await asyncio.sleep(0.005)
+            await floods
+        assert (await client.describe_queue("flood")).ready == 750
 
     with World(groups=3) as world:
         world.carry_out(scenario)

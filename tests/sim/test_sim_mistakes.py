@@ -11,9 +11,13 @@ pytestmark = pytest.mark.simulation
 
 @pytest.mark.parametrize(("seed", "kind"), list(enumerate(MISTAKES[:4])))
 def test_each_mistake_loses_nothing(seed, kind):
-    result = simulate(seed, nodes=3, faults=2, kinds=[kind, "jump_all"][: 1 + seed % 2])
-    assert result.violations == ()
-    assert result.counters[f"fault {kind}"]
+    kinds = [kind, "jump_all"][: 1 + seed % 2]
+    for tried in range(seed, seed + 40, 4):  # A seed may draw only jumps of the clocks.
+        result = simulate(tried, nodes=3, faults=2, kinds=kinds)
+        assert result.violations == ()
+        if f"fault {kind}" in result.counters:
+            return
+    pytest.fail(f"no seed draws {kind}")
 
 
 @pytest.mark.soak
