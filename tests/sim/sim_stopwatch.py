@@ -7,7 +7,7 @@ from raftq.sim.workloads.worker import WorkloadWorker
 
 MILLISECOND = 1_000
 LONG_POLL_SECONDS = {"receive": WAIT_SECONDS, "lease": LEASE_WAIT_SECONDS}
-UNTIMED = ("create_queue", "grow")
+UNTIMED = ("create_queue", "recreate", "grow")
 """These take several steps in several groups, and are slow even without a fault."""
 
 
