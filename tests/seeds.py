@@ -19,7 +19,7 @@ _SEED_GENERATOR = random.Random.seed
 
 
 def keep_fixed(patch):
-    """Undo the offset, for a test that compares a run with a transcript or with another process."""
+    """Undo the offset, for a test that compares a run with a golden file or with another process."""
     patch.setattr(entropy, "derived_seed", _DERIVED_SEED)
     patch.setattr(random.Random, "seed", _SEED_GENERATOR)
 

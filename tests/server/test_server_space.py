@@ -146,17 +146,25 @@ def test_a_node_that_was_away_gets_the_snapshot_and_what_is_live_before_it(world
     consume(wire, session, queue, keep=live)
     come_and_go(world, wire, session, queue)
     log = world.group(world.leader(1), 1).log
-    assert log.first_index > 20, "what it missed is not whole any more"
+    packed = log.first_index - 1
+    assert packed > 20, "what it missed is not whole any more"
+    for name in world.nodes:  # A leader would send the entries that it still has in memory.
+        core = world.group(name, 1).raft
+        core.log._bytes += 1 << 30
+        core.log.evict(core.applied_index)
+        core.log._bytes -= 1 << 30
     world.start(away)
     late = world.group(away, 1)
     world.until(lambda: world.digests_agree(1) and not late.repair.health, 30)
-    assert late.log.snapshot.index > 20
+    assert late.log.first_index > packed, "it began again with a snapshot"
     compaction = late.log.compaction
     world.until(lambda: compaction.base.index == min(late.machine.released[0], compaction.bound))
     assert late.log.holes == []
     for offset in live:
         (stored,) = late.log.batches(queue["id"], 0, offset, offset + 1, 1)
         assert bytes(stored.data).endswith(body(offset))
+    world.until(lambda: late.log.condition is Condition.OK)
+    world.run(1)  # Until it has stored that its old messages are complete.
     world.kill(world.leader(1))
     world.leader(1)
     world.kill(away)

@@ -9,10 +9,13 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
 
 @pytest.mark.parametrize(("nodes", "kind"), [(1, "remove"), (3, "drain")])
 def test_the_members_change_while_nodes_crash(nodes, kind):
-    result = simulate(1, nodes=nodes, kinds=[kind], faults=1, seconds=10, operations=100)
-    assert result.violations == ()
-    assert result.counters["nodes joined"] == 4 - nodes
-    assert any(name.startswith("crashes at") for name in result.counters)
+    for seed in range(1, 20):  # A seed may draw no crash.
+        result = simulate(seed, nodes=nodes, kinds=[kind], faults=1, seconds=10, operations=100)
+        assert result.violations == ()
+        assert result.counters["nodes joined"] == 4 - nodes
+        if any(name.startswith("crashes at") for name in result.counters):
+            return
+    pytest.fail("no seed draws a crash")
 
 
 def test_a_replacement_ends_although_its_node_is_no_longer_wanted_as_a_metadata_voter():

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+import seeds
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from storage_world import INCARNATION, MEMBERS, VirtualTime, World, Writer, publish
@@ -180,8 +181,9 @@ def test_the_bytes_of_a_patch():
         world.disk.flip_bit("patch", position)
 
 
-def test_the_bytes_of_a_whole_segment():
+def test_the_bytes_of_a_whole_segment(monkeypatch):
     """A creation, two writes, a mark, an orderly end: what a running log leaves."""
+    seeds.keep_fixed(monkeypatch)
     world = World(1)
     world.create()
     world.write_and_sync(2, 20)
@@ -193,8 +195,9 @@ def test_the_bytes_of_a_whole_segment():
     assert isinstance(world.time, VirtualTime)
 
 
-def test_the_bytes_of_an_index():
+def test_the_bytes_of_an_index(monkeypatch):
     """One segment with a reset, truncated entries, two terms, batches of two partitions."""
+    seeds.keep_fixed(monkeypatch)
     world = World(1, sizes=Sizes(2_048, 4_096, 0))
     world.create()
     world.write_and_sync(3, 20)
