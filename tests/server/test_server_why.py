@@ -338,12 +338,14 @@ def test_only_a_queue_that_falls_behind_is_growing(world, backlog, bursts, is_gr
     async def scenario(client):
         await client.create_queue("jobs")
         told = []
-        for second in range(backlog // 10 + 20):
+        # Growth is told only once the oldest message has waited well beyond the rates' window.
+        unasked = backlog // 10 + (15 if is_growing else 10)
+        for second in range(unasked + 10):
             if count := bursts[second % len(bursts)]:
                 await client.send_many("jobs", [b"x"] * count)
             if second >= backlog // 10:
                 await client.ack(await client.receive("jobs", max_messages=10))
-            if second >= backlog // 10 + 10:
+            if second >= unasked:
                 told.append("is growing" in (await client.why("jobs"))[0].text)
             await asyncio.sleep(1)
         assert told == [is_growing] * 10
