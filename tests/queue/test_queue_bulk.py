@@ -3,6 +3,7 @@
 from random import Random
 
 import pytest
+import seeds
 from allocations import traced
 from queue_scattered import fingerprint
 
@@ -22,7 +23,8 @@ ae86a325c6935fdf
 
 
 @pytest.mark.parametrize(("seed", "expected"), list(enumerate(RELEASED.split())))
-def test_replies_snapshots_and_digests_match_the_release(seed, expected):
+def test_replies_snapshots_and_digests_match_the_release(seed, expected, monkeypatch):
+    seeds.keep_fixed(monkeypatch)
     assert fingerprint(seed) == expected
 
 
