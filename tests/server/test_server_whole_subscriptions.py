@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from server_world import World
 
-from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError
+from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, Timeout
 from raftq.limits import LOG_LEVEL, MAX_CURSORS
 from raftq.queue.administration import operations
 from raftq.queue.state.group import State
@@ -92,7 +92,8 @@ def test_while_a_group_is_down_nothing_changes_and_existing_subscriptions_work(w
         await client.send_many("q", KEYS, keys=KEYS)
         rows = (await client.describe_queue("q")).partitions
         down.add(next(each.group for each in rows if each.group != rows[0].group))
-        with pytest.raises((Busy, NoQuorum)):
+        # Timeout, if the deadline comes while the node holds the last attempt for a leader.
+        with pytest.raises((Busy, NoQuorum, Timeout)):
             await client.receive("q", subscription="billing")
         with pytest.raises(NoQuorum, match="needs every group of queue 'q'"):
             await client.subscribe("q", "billing")
