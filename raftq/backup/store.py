@@ -32,6 +32,15 @@ class Store(Protocol):
         """Create or replace a file, atomically and durably."""
         ...
 
+    def create(self, name: str, data: bytes) -> None:
+        """Write a file that does not exist yet, atomically and durably. It never replaces one.
+
+        A retry is harmless: if the file exists with the same bytes, this returns normally.
+
+        Raises: FileExistsError if the file exists with other bytes.
+        """
+        ...
+
     def delete(self, name: str) -> None:
         """Does nothing if there is no such file."""
         ...

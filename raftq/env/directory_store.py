@@ -1,10 +1,17 @@
 """A directory as a `raftq.backup.store.Store`."""
 
+import errno
 import os
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Final
+
+_NO_HARD_LINKS: Final = frozenset(
+    {errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EXDEV}
+)
+"""What FAT, SMB and FUSE file systems answer to `link`."""
 
 
 class DirectoryStore:
@@ -43,19 +50,17 @@ class DirectoryStore:
 
     def write(self, name: str, data: bytes) -> None:
         path = self._path / name
-        _create_directory(path.parent)
-        descriptor, temporary = tempfile.mkstemp(prefix=".", dir=path.parent)
-        try:
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(descriptor)
-            Path(temporary).replace(path)
-        except BaseException as error:
-            Path(temporary).unlink(missing_ok=True)
-            if isinstance(error, OSError) and error.errno and not error.filename:
-                error.filename = str(path)  # Or a full disk could be taken for a node's.
-            raise
+        with _staged(path, data) as temporary:
+            temporary.replace(path)
+        _sync(path.parent)
+
+    def create(self, name: str, data: bytes) -> None:
+        path = self._path / name
+        with _staged(path, data) as temporary:
+            is_new = _publish_if_absent(temporary, path)
+        if not is_new and path.read_bytes() != data:
+            raise FileExistsError(errno.EEXIST, "File exists with other contents", str(path))
+        # A retry syncs too, because the first attempt may have been killed before it did.
         _sync(path.parent)
 
     def delete(self, name: str) -> None:
@@ -69,6 +74,49 @@ class DirectoryStore:
                 changed.add(path.parent)
         for directory in changed:
             _sync(directory)
+
+
+@contextmanager
+def _staged(path: Path, data: bytes) -> Iterator[Path]:
+    """A synced temporary file with `data`, beside `path`. It is removed afterwards."""
+    _create_directory(path.parent)
+    descriptor, name = tempfile.mkstemp(prefix=".", dir=path.parent)
+    temporary = Path(name)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(descriptor)
+        yield temporary
+    except OSError as error:
+        if error.errno and not error.filename:
+            error.filename = str(path)  # Or a full disk could be taken for a node's.
+        raise
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def _publish_if_absent(temporary: Path, path: Path) -> bool:
+    """Give the temporary file the name `path`. Returns False if a file has that name already."""
+    try:
+        os.link(temporary, path)
+    except FileExistsError:
+        return False
+    except OSError as error:
+        if error.errno not in _NO_HARD_LINKS:
+            raise
+        return _rename_if_absent(temporary, path)
+    return True
+
+
+def _rename_if_absent(temporary: Path, path: Path) -> bool:
+    """Unlike a hard link, this can replace a file that another process creates at the same moment."""
+    try:
+        path.lstat()
+    except FileNotFoundError:
+        temporary.replace(path)
+        return True
+    return False
 
 
 def _create_directory(path: Path) -> None:

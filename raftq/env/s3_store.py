@@ -1,5 +1,6 @@
 """A prefix in an S3 bucket as a `raftq.backup.store.Store`, through obstore."""
 
+import errno
 import io
 import math
 import secrets
@@ -132,6 +133,15 @@ class S3Store:
             )
 
         self._request("write", name, upload)
+
+    def create(self, name: str, data: bytes) -> None:
+        try:
+            stored = self.read(name)
+        except FileNotFoundError:
+            self.write(name, data)
+            return
+        if stored != data:
+            raise FileExistsError(errno.EEXIST, "File exists with other contents", f"{self}/{name}")
 
     def delete(self, name: str) -> None:
         with suppress(FileNotFoundError):  # S3 ignores a missing key, but not every server does.

@@ -37,6 +37,12 @@ class MemoryStore:
             raise OSError(errno.ENOSPC, "No space left on device", name)
         self.files[name] = bytes(data)
 
+    def create(self, name: str, data: bytes) -> None:
+        if name not in self.files:
+            self.write(name, data)
+        elif self.files[name] != data:
+            raise FileExistsError(errno.EEXIST, "File exists with other contents", name)
+
     def delete(self, name: str) -> None:
         self.files.pop(name, None)
 
