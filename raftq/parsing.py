@@ -214,9 +214,9 @@ def parse_path(value: str | Path) -> Path:
         return path
 
 
-def is_empty(directory: Path, pattern: str = "*") -> bool:
-    """Return whether a directory is missing, or has no entry that matches except a fresh volume's."""
-    return all(each.name == LOST_AND_FOUND for each in directory.glob(pattern))
+def is_empty(directory: Path) -> bool:
+    """Return whether a directory is missing, or has no entry except a fresh volume's."""
+    return all(each.name == LOST_AND_FOUND for each in directory.glob("*"))
 
 
 def detect_encoding(start: bytes) -> str | None:

@@ -1,5 +1,7 @@
 """SeaweedFS as an S3 server on loopback, and a proxy in front of it that fails on demand."""
 
+import base64
+import hashlib
 import http.client
 import json
 import os
@@ -18,6 +20,7 @@ import pytest
 
 BUCKET = "raftq-tests"
 KEY, SECRET, READER = "test-key", "test/secret+0123456789", "read-only-key"
+ADMIN = "admin-key"
 PREFIXES = (f"test-{number}" for number in count())
 _SERVICES = ("master", "volume", "filer", "s3")
 
@@ -58,12 +61,16 @@ def _succeeds(port, method, path, body=None):
 @contextmanager
 def seaweedfs(directory):
     """Yields the endpoint of a server that has `BUCKET`."""
-    pytest.importorskip("obstore", reason="needs the extra s3")
+    pytest.importorskip("botocore", reason="needs the extra s3")
     if not (weed := shutil.which("weed")):
         pytest.skip("needs SeaweedFS's weed on PATH; .ci/run shows how to install it")
     identities = [
         {"name": key, "credentials": [{"accessKey": key, "secretKey": SECRET}], "actions": actions}
-        for key, actions in ((KEY, ["Read", "Write", "List"]), (READER, ["Read", "List"]))
+        for key, actions in (
+            (KEY, ["Read", "Write", "List"]),
+            (READER, ["Read", "List"]),
+            (ADMIN, ["Admin"]),
+        )
     ]
     (directory / "s3.json").write_text(json.dumps({"identities": identities}))
     with ExitStack() as stack:
@@ -123,19 +130,41 @@ class _Forward(BaseHTTPRequestHandler):
         if len(body) < size:
             return
         self.server.requests.append((self.command, self.path))
+        self.server.headers.append(self.headers)
         fault = self.server.fault(self.command, self.path)
-        has_checksum = "x-amz-checksum-sha256" in self.headers
-        if self.command == "PUT" and self.server.takes_checksums not in {None, has_checksum}:
-            fault = error(400, "InvalidRequest", "This bucket has its own rule on checksums")
+        digest = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+        if (
+            self.command == "PUT"
+            and self.server.needs_md5
+            and self.headers["Content-MD5"] != digest
+        ):
+            fault = error(400, "InvalidRequest", "Content-MD5 is required with Object Lock")
+        if "If-None-Match" in self.headers and self.server.on_condition:
+            fault = self.server.on_condition
         if fault == "stall":
             self.server.ended.wait()
+        elif isinstance(fault, bytes):
+            self.wfile.write(fault)
         elif isinstance(fault, tuple):
             self._answer(fault[0], [("ETag", '"1"')], fault[1])
         elif fault != "close":
             with closing(http.client.HTTPConnection(self.server.target)) as connection:
-                connection.request(self.command, self.path, body, dict(self.headers))
+                headers = self._without_condition(body) if fault == "ignore" else dict(self.headers)
+                connection.request(self.command, self.path, body, headers)
                 reply = connection.getresponse()
-                self._answer(reply.status, reply.getheaders(), reply.read())
+                answer = (reply.status, reply.getheaders(), reply.read())
+            if fault != "lose":
+                self._answer(*answer)
+
+    def _without_condition(self, body):
+        """The signature covers the header, so the request is signed again."""
+        from botocore.auth import S3SigV4Auth
+        from botocore.awsrequest import AWSRequest
+        from botocore.credentials import Credentials
+
+        request = AWSRequest(self.command, f"http://{self.server.target}{self.path}", data=body)
+        S3SigV4Auth(Credentials(KEY, SECRET), "s3", "us-east-1").add_auth(request)
+        return dict(request.headers.items())
 
     def log_message(self, *_):
         """Silent."""
@@ -167,6 +196,12 @@ class _Forward(BaseHTTPRequestHandler):
             yield start, min(start + step, size)
 
 
+def first(fault, when=lambda *_: True, then=None):
+    """A fault for the first request that `when` selects."""
+    faults = iter([fault])
+    return lambda method, path: next(faults, then) if when(method, path) else then
+
+
 def error(status, code, message="Why"):
     return status, f"<Error><Code>{code}</Code><Message>{message}</Message></Error>".encode()
 
@@ -177,9 +212,11 @@ class _Proxy(ThreadingHTTPServer):
 
 @contextmanager
 def proxy(endpoint="", tls=None):
-    """Its `fault(method, path)` returns None, "close", "stall", or a status and a body.
+    """Its `fault(method, path)` returns None, "close", "stall", a status and a body, the bytes of a
+    whole reply, or "lose", which forwards the request and drops the reply.
 
-    With `takes_checksums`, an upload is refused unless it has one (True) or none (False).
+    With `needs_md5`, an upload is refused without its Content-MD5. `on_condition` is the fault for
+    a request with If-None-Match, and may be "ignore".
     """
     with _Proxy(("127.0.0.1", 0), _Forward) as server:
         server.target, server.url = (
@@ -190,7 +227,8 @@ def proxy(endpoint="", tls=None):
             server.socket = tls.wrap_socket(server.socket, server_side=True)
             server.url = server.url.replace("http", "https")
         server.requests, server.ended = [], threading.Event()
-        server.takes_checksums, server.bytes_per_second = None, 0
+        server.headers, server.on_condition = [], None
+        server.needs_md5, server.bytes_per_second = False, 0
         server.link, server.free_at = threading.Lock(), 0
         server.fault = lambda *_: None if endpoint else "close"
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))

@@ -35,12 +35,13 @@ FORMAT_TESTS = (
     "tests/django_backend/test_django_backend.py",
     "tests/env/test_env_dependencies.py",
     "tests/env/test_env_s3.py",
+    "tests/env/test_env_s3_replies.py",
     "tests/golden",
     "tests/metadata",
     "tests/queue/test_queue_commands.py",
     "tests/wire",
 )
-"""The tests that depend most on what msgspec, cbor2, obstore and Django return and raise."""
+"""The tests that depend most on what msgspec, cbor2, botocore, urllib3 and Django return and raise."""
 
 SPARK_TEST = "tests/spark/test_spark_pipeline.py::test_a_submitted_job_at_a_site"
 SPARK_FAULTS_TEST = (

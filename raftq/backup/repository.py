@@ -11,21 +11,23 @@ Files with other names are not raftq's, and are left alone.
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from hashlib import sha256
-from typing import Final, Literal
+from typing import Final, Literal, TypeVar
 
 from raftq.backup import manifest as manifests
 from raftq.backup.locks import Lock
 from raftq.backup.manifest import Manifest
 from raftq.backup.store import Store, delete_or_replace
-from raftq.errors import Corrupted, InvalidArgument
+from raftq.errors import ConnectionFailed, Corrupted, InvalidArgument
 
 _ID: Final = re.compile(r"\d{8}T\d{6}\.\d{6}Z")
 _OBJECT: Final = re.compile(r"[0-9a-f]{64}|\.\w{8}")
 """The latter is what an interrupted write leaves in a directory."""
 
 LockKind = Literal["create", "prune"]
+Decoded = TypeVar("Decoded")
 
 
 class Repository:
@@ -41,12 +43,27 @@ class Repository:
     def get(self, digest: str) -> bytes:
         """Raises: Corrupted."""
         try:
-            data = self.store.read(f"objects/{digest}")
+            return self._read(f"objects/{digest}", partial(_matching, digest))
         except FileNotFoundError:
             raise Corrupted(f"objects/{digest} is missing") from None
-        if sha256(data).hexdigest() != digest:
-            raise Corrupted(f"objects/{digest} does not match its checksum")
-        return data
+
+    def _read(self, name: str, decode: Callable[[bytes], Decoded]) -> Decoded:
+        """A file is damaged only if two reads agree on it.
+
+        Otherwise one bad transfer would mark an intact object, or let a prune drop a needed backup.
+        """
+        first = self.store.read(name)
+        with suppress(Corrupted):
+            return decode(first)
+        second = self.store.read(name)
+        try:
+            return decode(second)
+        except Corrupted:
+            if second == first:
+                raise
+        raise ConnectionFailed(
+            f"{self.store} returns other bytes for {name} each time; check the way to the store"
+        )
 
     def sizes(self) -> dict[str, int]:
         """Of all objects."""
@@ -73,7 +90,7 @@ class Repository:
         """By default the newest. Raises: InvalidArgument, Corrupted, UnsupportedVersion."""
         if name and _ID.fullmatch(name):
             try:
-                return manifests.decode(name, self.store.read(f"backups/{name}"))
+                return self._read(f"backups/{name}", partial(manifests.decode, name))
             except FileNotFoundError:
                 pass
         if not (names := self.backups()):
@@ -104,6 +121,12 @@ class Repository:
             yield lock
         finally:
             lock.release()
+
+
+def _matching(digest: str, data: bytes) -> bytes:
+    if sha256(data).hexdigest() != digest:
+        raise Corrupted(f"objects/{digest} does not match its checksum")
+    return data
 
 
 def check_present(manifest: Manifest, sizes: Mapping[str, int]) -> None:

@@ -7,7 +7,11 @@ from raftq.errors import AccessDenied, InvalidArgument
 
 
 class Store(Protocol):
-    """Files named "FOLDER/NAME". Methods block, are safe for threads, and raise OSError or RaftqError."""
+    """Files named "FOLDER/NAME". Methods block, are safe for threads, and raise OSError or RaftqError.
+
+    A file is missing, and a listing complete, only if the store clearly says so. Any other answer
+    raises an error that is not FileNotFoundError.
+    """
 
     is_private: bool
     """Whether only its owner can read what is written."""

@@ -1,8 +1,13 @@
-"""Turns the text of obstore's errors, which is all that they carry, into raftq's."""
+"""Why a request to S3 failed, as one of raftq's errors.
+
+Only an error document with a code is the store's own answer. Anything else may come from a proxy or
+be cut short, so it is a `ConnectionFailed`: nothing is concluded from it, and it is retried.
+"""
 
 import html
 import re
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from raftq.env.s3_settings import S3Settings
 from raftq.errors import (
@@ -17,21 +22,37 @@ from raftq.errors import (
 from raftq.redaction import MASK, printable
 
 _MESSAGE_CHARACTERS_MAX: Final = 500
+_BODY_BYTES_MAX: Final = 16_384
+"""No more of a reply is searched for the error."""
+
 _ADDRESS: Final = (InvalidArgument, "check AWS_ENDPOINT_URL and AWS_REGION")
 _CREDENTIALS: Final = (AuthenticationFailed, "check the AWS credentials")
+_DENIED: Final = (AccessDenied, "check the credentials and the bucket's policy")
+_FOREIGN: Final = (
+    ConnectionFailed,
+    "that is not an answer of S3, so repeat the command, or check AWS_ENDPOINT_URL and any proxy",
+)
 _FULL: Final = (StorageFull, "free some space, or raise the bucket's quota")
+_LOCKED: Final = (AccessDenied, "the object is locked until its retention or legal hold ends")
 _STALLED: Final = (Timeout, "repeat the command")
 _TRANSIENT: Final = (ConnectionFailed, "repeat the command")
 _UNSUPPORTED: Final = (InvalidArgument, "check the server's and the bucket's settings")
+
+EXPIRED: Final = frozenset({"InvalidToken", "ExpiredToken", "TokenRefreshRequired"})
+UPLOAD_LOST: Final = frozenset({"NoSuchUpload", "InvalidPart"})
+"""The server no longer has all parts of an upload, perhaps because it has completed it."""
 
 _BY_CODE: Final[dict[str, tuple[type[RaftqError], str]]] = {
     code: meaning
     for codes, meaning in (
         ("InvalidAccessKeyId SignatureDoesNotMatch InvalidSecurity", _CREDENTIALS),
-        ("InvalidToken ExpiredToken TokenRefreshRequired", _CREDENTIALS),
+        (" ".join(EXPIRED), _CREDENTIALS),
         ("RequestTimeTooSkewed", (AuthenticationFailed, "set this machine's clock")),
+        ("AccessDenied MethodNotAllowed", _DENIED),
+        ("ObjectLocked ObjectLockedByBucketPolicy RetentionPolicyNotMet FileImmutable", _LOCKED),
         ("NoSuchBucket", (InvalidArgument, "there is no such bucket, so create it first")),
         ("InvalidObjectState", (InvalidArgument, "restore the object from its archive class")),
+        ("PermanentRedirect", (InvalidArgument, "the bucket is in another region; set AWS_REGION")),
         ("AuthorizationHeaderMalformed IllegalLocationConstraintException", _ADDRESS),
         ("QuotaExceeded XMinioAdminBucketQuotaExceeded", _FULL),
         # What AWS's SDKs retry, and the conflicts for which its list of errors says to try again.
@@ -40,77 +61,111 @@ _BY_CODE: Final[dict[str, tuple[type[RaftqError], str]]] = {
         ("OperationAborted ConditionalRequestConflict PriorRequestNotComplete", _TRANSIENT),
         ("SlowDown Throttling ThrottlingException RequestThrottled", _TRANSIENT),
         ("RequestLimitExceeded BandwidthLimitExceeded KMS.ThrottlingException", _TRANSIENT),
+        (" ".join(UPLOAD_LOST), _TRANSIENT),
+        # The store handles these where it expects them. Anywhere else they settle nothing.
+        ("NoSuchKey PreconditionFailed TemporaryRedirect", _TRANSIENT),
     )
     for code in codes.split()
 }
+_BY_MESSAGE: Final[dict[str, tuple[type[RaftqError], str]]] = {
+    "storage cap exceeded": _FULL,  # Backblaze B2 reports it as AccessDenied.
+    "worm protected": _LOCKED,  # MinIO reports it as InvalidRequest.
+    "protected by object lock": _LOCKED,
+    "request body was too small": _TRANSIENT,  # B2 reports a cut upload as InvalidRequest.
+}
 _BY_STATUS: Final[dict[int, tuple[type[RaftqError], str]]] = {
     401: _CREDENTIALS,
-    403: (AccessDenied, "check the credentials and the bucket's policy"),
+    403: _DENIED,
     408: _STALLED,
+    412: _TRANSIENT,
     429: _TRANSIENT,
     501: _UNSUPPORTED,
     507: _FULL,
 }
 
 
-class Failure(NamedTuple):
-    """A failed request. `status` is 0 if the server did not answer."""
+@dataclass(eq=False)
+class RequestError(Exception):
+    """A failed request. It stays inside the store, which raises `explained` instead.
 
-    error: RaftqError | FileNotFoundError
+    `status` is 0 if no complete reply arrived, and `code` is empty unless S3 itself sent an error.
+    """
+
+    kind: type[RaftqError]
+    reason: str
     status: int = 0
-    was_retried: bool = False
-    """Whether obstore has already used up its own retries."""
-    needs_checksum: bool = False
-
-    @property
-    def is_stall(self) -> bool:
-        return isinstance(self.error, Timeout) and not self.status
+    code: str = ""
 
     @property
     def is_transient(self) -> bool:
-        return isinstance(self.error, ConnectionFailed | Timeout)
+        return self.kind in {ConnectionFailed, Timeout}
+
+    @property
+    def is_stall(self) -> bool:
+        return self.kind is Timeout and not self.status
+
+    @property
+    def is_missing(self) -> bool:
+        return self.status == 404 and self.code == "NoSuchKey"
+
+    @property
+    def may_have_applied(self) -> bool:
+        """Whether the server may have carried out this request, or an earlier attempt of it."""
+        is_refusal = bool(self.code) and (400 <= self.status < 500 or self.code == "SlowDown")
+        return self.is_transient and (not is_refusal or self.code in UPLOAD_LOST)
+
+    @property
+    def rejects_condition(self) -> bool:
+        """Whether the server does not implement `If-None-Match`."""
+        names_header = self.status == 400 and "if-none-match" in self.reason.lower()
+        return self.status == 501 or self.code == "NotImplemented" or names_header
+
+    def explained(self, verb: str, url: str) -> RaftqError:
+        outcome: Final = "unknown" if self.is_transient else None
+        return self.kind(f"cannot {verb} {url}: {self.reason}", outcome=outcome)
 
 
-def failure_of(error: Exception, verb: str, url: str, settings: S3Settings) -> Failure:
-    """Secrets are masked, because a server's reply may repeat the request's credentials."""
-    text, what = str(error), f"cannot {verb} {url}"
-    for secret in filter(None, (settings.secret_key, settings.session_token)):
-        text = text.replace(secret, MASK)
-    server = settings.endpoint or f"AWS in {settings.region}"
-    was_retried = bool(re.search(r", after \d+ retries", text))
-    if reply := re.search(
-        r"status code: (\d{3})[^:\n]*:?(.*?)(\n\nDebug source:|$)", text, re.DOTALL
-    ):
-        status, (code, message) = int(reply[1]), _code_and_message(reply[2])
-        if isinstance(error, FileNotFoundError) and verb != "write" and code != "NoSuchBucket":
-            return Failure(FileNotFoundError(f"{what}: it does not exist"), status)
-        usual = _TRANSIENT if status >= 500 else _UNSUPPORTED if code else _ADDRESS
-        kind, advice = _BY_CODE.get(code) or _BY_STATUS.get(status, usual)
-        if "storage cap exceeded" in message:  # Backblaze B2 reports it as AccessDenied.
-            kind, advice = _FULL
-        answer = " ".join(filter(None, (str(status), code, message and f"({message})")))
-        found = kind(
-            f"{what}: {server} answered {answer}; {advice}",
-            outcome="unknown" if was_retried or kind in {ConnectionFailed, Timeout} else None,
-        )
-        asks = code == "InvalidRequest" or re.search(
-            "checksum|md5|object ?lock", answer, re.IGNORECASE
-        )
-        return Failure(found, status, was_retried, bool(asks))
-    if isinstance(error, TimeoutError) or re.search(r"kind: Timeout|TimedOut", text):
-        return Failure(
-            Timeout(
-                f"{what}: {server} did not answer in {settings.timeout_seconds:g} s, or the link "
-                "to it is too slow; RAFTQ_S3_TIMEOUT sets that limit"
-            )
-        )
-    if "redirect without LOCATION" in text:
-        return Failure(InvalidArgument(f"{what}: the bucket is in another region; set AWS_REGION"))
-    causes = re.findall(r'message: "([^"]+)"|(Invalid(?:Certificate|Message)\(\s*\w+)', text)
-    summary = text.partition("\n")[0].partition("<")[0].rpartition(" - ")[2]
-    reason = re.sub(r"\(\s+", ": ", "".join(causes[-1])) if causes else summary
-    found = ConnectionFailed(f"{what} at {server}: {printable(reason)}", outcome="unknown")
-    return Failure(found, was_retried=was_retried)
+def unclear(what: str, settings: S3Settings) -> RequestError:
+    """For a reply that claims success, but is not what the request asks for."""
+    kind, advice = _FOREIGN
+    return RequestError(kind, f"{settings.server} answered with {what}; {advice}", 200)
+
+
+def stall(settings: S3Settings) -> RequestError:
+    return RequestError(
+        Timeout,
+        f"{settings.server} did not answer in {settings.timeout_seconds:g} s, or the link to it is "
+        "too slow; RAFTQ_S3_TIMEOUT sets that limit",
+    )
+
+
+def refusal(
+    method: str, status: int, body: bytes, settings: S3Settings, secrets: tuple[str, ...]
+) -> RequestError:
+    """For an error reply. `secrets` are masked, because it may repeat the request's credentials."""
+    text = body.lstrip()[:_BODY_BYTES_MAX].decode(errors="replace")
+    code, message = _code_and_message(text)
+    for secret in filter(None, secrets):
+        message = message.replace(secret, MASK)
+    message = printable(message[:_MESSAGE_CHARACTERS_MAX])
+    if code:
+        kind, advice = _meaning(status, code, message)
+    elif method == "DELETE" and status in {403, 405}:
+        kind, advice = _DENIED  # A gateway can make a bucket append-only in this way.
+    else:
+        kind, advice = _FULL if status == 507 else _FOREIGN
+    if code in EXPIRED and not settings.access_key:
+        kind, advice = _TRANSIENT  # A role gets new credentials for the next attempt.
+    answer = " ".join(filter(None, (str(status), code, message and f"({message})")))
+    return RequestError(kind, f"{settings.server} answered {answer}; {advice}", status, code)
+
+
+def _meaning(status: int, code: str, message: str) -> tuple[type[RaftqError], str]:
+    for words, meaning in _BY_MESSAGE.items():
+        if words in message.lower():
+            return meaning
+    usual = _UNSUPPORTED if 400 <= status < 500 else _TRANSIENT
+    return _BY_CODE.get(code) or _BY_STATUS.get(status, usual)
 
 
 def _code_and_message(body: str) -> tuple[str, str]:
@@ -120,5 +175,4 @@ def _code_and_message(body: str) -> tuple[str, str]:
         text = message[1]
     else:
         text = "" if code else re.sub(r"<[^<>]*>", " ", body)
-    line = " ".join(html.unescape(text).split())[:_MESSAGE_CHARACTERS_MAX]
-    return code[1] if code else "", printable(line)
+    return code[1] if code else "", " ".join(html.unescape(text).split())

@@ -1,8 +1,10 @@
 """Where an `s3://` URL leads and with which credentials, from the standard AWS variables."""
 
 import re
+from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from hashlib import md5
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -14,6 +16,12 @@ _TIMEOUT: Final = "RAFTQ_S3_TIMEOUT"
 _TIMEOUT_SECONDS: Final = 20
 _TIMEOUT_SECONDS_MAX: Final = 180
 _KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+_ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_METADATA_ENDPOINTS: Final = ("AWS_EC2_METADATA_SERVICE_ENDPOINT", "AWS_METADATA_ENDPOINT")
+_ENCRYPTION: Final = "x-amz-server-side-encryption"
+_CONDITIONAL_HOST: Final = re.compile(
+    r"(.+\.)?s3\.[\w.-]*amazonaws\.com|.+\.r2\.cloudflarestorage\.com"
+)
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}")
 
 
@@ -31,23 +39,110 @@ class S3Settings:
     access_key: str = field(repr=False)
     secret_key: str = field(repr=False)
     session_token: str = field(repr=False)
-    sends_checksums: bool = False
-    """Set once the server has asked for them, as a bucket with Object Lock does."""
+    honours_conditions: bool
+    """Whether the server is known to obey `If-None-Match`. Others may silently ignore it."""
+    has_virtual_host: bool
+    requester_pays: bool
+    encryption: tuple[tuple[str, str], ...]
+    """The headers that ask for encryption with a key that the server keeps."""
+    customer_key: str = field(repr=False)
+    """In base64, for encryption with a key that each request brings."""
+
+    @property
+    def server(self) -> str:
+        return self.endpoint or f"AWS in {self.region}"
+
+    @property
+    def bucket_url(self) -> str:
+        if self.has_virtual_host:
+            return self.endpoint or f"https://{self.bucket}.s3.{self.region}.amazonaws.com"
+        endpoint = self.endpoint or f"https://s3.{self.region}.amazonaws.com"
+        return f"{endpoint}/{self.bucket}"
+
+    @property
+    def customer_key_headers(self) -> dict[str, str]:
+        if not self.customer_key:
+            return {}
+        digest = md5(b64decode(self.customer_key), usedforsecurity=False).digest()
+        return {
+            f"{_ENCRYPTION}-customer-algorithm": "AES256",
+            f"{_ENCRYPTION}-customer-key": self.customer_key,
+            f"{_ENCRYPTION}-customer-key-md5": b64encode(digest).decode(),
+        }
+
+    @property
+    def encryption_headers(self) -> dict[str, str]:
+        """For the request that begins an object."""
+        return self.customer_key_headers or dict(self.encryption)
 
 
 def read_settings(url: str, variables: Mapping[str, str]) -> S3Settings:
-    """Raises: InvalidArgument, AuthenticationFailed. No message repeats what may be a secret."""
+    """An empty variable counts as unset, because Compose files and CI jobs leave such.
+
+    Raises: InvalidArgument, AuthenticationFailed. No message repeats what may be a secret.
+    """
     bucket, prefix = _location(url)
+    given = {name: value.strip() for name, value in variables.items() if value.strip()}
+    endpoint = _endpoint(given, *_ENDPOINTS)
+    empty = [name for name in _ENDPOINTS if name in variables]
+    if empty and not endpoint:
+        # If this counted as unset, a script's mistake would send the data to AWS.
+        raise InvalidArgument(f"{empty[0]} is empty; give it a server, or unset it for AWS")
+    access_key, secret_key, session_token = _credentials(given)
     return S3Settings(
-        bucket,
-        prefix,
-        _endpoint(variables, "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
-        _endpoint(variables, "AWS_EC2_METADATA_SERVICE_ENDPOINT", "AWS_METADATA_ENDPOINT"),
-        _region(variables),
-        _timeout(variables),
-        _ca_bundle(variables),
-        *_credentials(variables),
+        bucket=bucket,
+        prefix=prefix,
+        endpoint=endpoint,
+        metadata_endpoint=_endpoint(given, *_METADATA_ENDPOINTS),
+        region=_region(given),
+        timeout_seconds=_timeout(given),
+        ca_bundle=_ca_bundle(given),
+        access_key=access_key,
+        secret_key=secret_key,
+        session_token=session_token,
+        honours_conditions=_honours_conditions(endpoint),
+        has_virtual_host=_is_on(given, "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"),
+        requester_pays=_is_on(given, "AWS_REQUEST_PAYER"),
+        encryption=_encryption(given),
+        customer_key=_customer_key(given),
     )
+
+
+def _is_on(variables: Mapping[str, str], name: str) -> bool:
+    return variables.get(name, "").lower() in {"1", "true", "yes", "y", "on", "requester"}
+
+
+def _honours_conditions(endpoint: str) -> bool:
+    host = urlsplit(endpoint).hostname or ""
+    return not endpoint or _CONDITIONAL_HOST.fullmatch(host) is not None
+
+
+def _encryption(variables: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    if "AWS_SERVER_SIDE_ENCRYPTION" not in variables:
+        return ()
+    headers = {
+        _ENCRYPTION: _header_value(variables, "AWS_SERVER_SIDE_ENCRYPTION"),
+        f"{_ENCRYPTION}-aws-kms-key-id": _header_value(variables, "AWS_SSE_KMS_KEY_ID"),
+    }
+    if _is_on(variables, "AWS_SSE_BUCKET_KEY_ENABLED"):
+        headers[f"{_ENCRYPTION}-bucket-key-enabled"] = "true"
+    return tuple((name, value) for name, value in headers.items() if value)
+
+
+def _customer_key(variables: Mapping[str, str]) -> str:
+    if variables.get("AWS_SERVER_SIDE_ENCRYPTION") != "sse-c":
+        return ""
+    key = variables.get("AWS_SSE_CUSTOMER_KEY_BASE64", "")
+    if not re.fullmatch(r"[A-Za-z0-9+/]{43}=", key):
+        raise InvalidArgument("AWS_SSE_CUSTOMER_KEY_BASE64 must be 32 bytes in base64")
+    return key
+
+
+def _header_value(variables: Mapping[str, str], name: str) -> str:
+    value = variables.get(name, "")
+    if not (value.isascii() and value.isprintable()):
+        raise InvalidArgument(f"{name} has a character that is not printable ASCII")
+    return value
 
 
 def _location(url: str) -> tuple[str, str]:
@@ -67,10 +162,10 @@ def _location(url: str) -> tuple[str, str]:
 
 
 def _endpoint(variables: Mapping[str, str], *names: str) -> str:
-    """Empty for AWS itself. An empty variable is refused, or data would go there by mistake."""
+    """The first that is set. Empty for AWS itself."""
     for name in names:
         if name in variables:
-            if not _is_endpoint(text := variables[name].strip().rstrip("/")):
+            if not _is_endpoint(text := variables[name].rstrip("/")):
                 raise InvalidArgument(
                     f"{name} must be https://HOST[:PORT] or http://HOST[:PORT]; unset it for AWS"
                 )
@@ -88,7 +183,7 @@ def _is_endpoint(text: str) -> bool:
 
 def _region(variables: Mapping[str, str]) -> str:
     region = variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION") or "us-east-1"
-    if not re.fullmatch(r"[\w-]+", region := region.strip(), re.ASCII):
+    if not re.fullmatch(r"[\w-]+", region, re.ASCII):
         raise InvalidArgument("AWS_REGION must be a region's name, such as eu-west-1")
     return region
 
@@ -113,10 +208,7 @@ def _ca_bundle(variables: Mapping[str, str]) -> bytes:
 
 
 def _credentials(variables: Mapping[str, str]) -> tuple[str, str, str]:
-    access_key, secret_key, token = values = [variables.get(name, "").strip() for name in _KEYS]
-    for name, value in zip(_KEYS, values, strict=True):
-        if not (value.isascii() and value.isprintable()):
-            raise InvalidArgument(f"{name} has a character that is not printable ASCII")
+    access_key, secret_key, token = (_header_value(variables, name) for name in _KEYS)
     if bool(access_key) != bool(secret_key):
         raise AuthenticationFailed(f"S3 needs both {_KEYS[0]} and {_KEYS[1]}, and only one is set")
     if not access_key and variables.get(_USE_ROLE, "").lower() not in {"1", "true", "yes"}:
@@ -124,6 +216,4 @@ def _credentials(variables: Mapping[str, str]) -> tuple[str, str, str]:
             f"S3 needs credentials: set {_KEYS[0]} and {_KEYS[1]}, or {_USE_ROLE}=1 to get them "
             "from the role of this instance, task or pod"
         )
-    if not access_key and any(name in variables for name in _KEYS[:2]):
-        raise AuthenticationFailed(f"to use a role, unset the empty {_KEYS[0]} and {_KEYS[1]}")
     return access_key, secret_key, token

@@ -1,49 +1,64 @@
-"""A prefix in an S3 bucket as a `raftq.backup.store.Store`, through obstore."""
+"""A prefix in an S3 bucket as a `raftq.backup.store.Store`."""
 
 import errno
 import io
-import math
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from dataclasses import replace
-from datetime import timedelta
+from contextlib import suppress
 from functools import partial
-from importlib import import_module
-from typing import IO, Any, Final, Literal, TypeVar
+from typing import IO, Final, TypeVar
 
 from raftq.backoff import Backoff
-from raftq.env.s3_errors import Failure, failure_of
+from raftq.env.s3_bucket import Bucket
+from raftq.env.s3_errors import UPLOAD_LOST, RequestError
+from raftq.env.s3_replies import PAGE_KEYS, Listed
 from raftq.env.s3_settings import S3Settings
-from raftq.errors import InvalidArgument, NotInstalled
-from raftq.limits import KIB, MIB
+from raftq.errors import InvalidArgument
+from raftq.limits import MIB
 
 _BACKOFF_TIMEOUTS: Final = Backoff(first=1 / 300, limit=1 / 10, factor=3)
 """As fractions of the timeout."""
 _RETRIES: Final = 8
-_RETRY_SECONDS_MAX: Final = 180
-"""obstore's retries reuse a signature, which some servers accept for only five minutes."""
+_UPLOAD_RESTARTS: Final = 2
 _PART_BYTES: Final = 8 * MIB
+_SINGLE_PUT_BYTES_MAX: Final = _PART_BYTES
 _PARTS_AT_ONCE: Final = 2
 _DELETES_AT_ONCE: Final = 16
-_PAGE_BYTES: Final = 512 * KIB
-"""About the size of a listing of 1,000 objects."""
-_BYTES_PER_SECOND_MIN: Final = 32 * KIB
-"""For all of a store's transfers together. A slower server counts as stalled."""
+_IF_ABSENT: Final = {"If-None-Match": "*"}
+_ENDS_UPLOAD: Final = UPLOAD_LOST | {"ConditionalRequestConflict"}
+"""After these, S3 requires a multipart upload to start again from its first part."""
 
 Result = TypeVar("Result")
-_Purpose = Literal["upload", "download", "bulk delete", "other"]
+_Publish = Callable[[Mapping[str, str]], None]
+"""Sends the request that makes an object appear, with the headers of a condition."""
+
+
+class _Upload:
+    """An object that is to be written. Safe for threads."""
+
+    def __init__(self, key: str, data: bytes | IO[bytes], *, may_replace: bool) -> None:
+        self.key = key
+        self.may_replace = may_replace
+        self._file = io.BytesIO(data) if isinstance(data, bytes) else data
+        self._mutex = threading.Lock()
+        self.size = self._file.seek(0, io.SEEK_END)
+        self.part_starts = range(0, max(self.size, 1), _PART_BYTES)
+
+    def part(self, start: int) -> bytes:
+        with self._mutex:
+            self._file.seek(start)
+            return self._file.read(_PART_BYTES)
 
 
 class S3Store:
     """Safe for threads. It pickles with its credentials, so Spark's executors need none of their own.
 
-    The timeout limits how long the server may be silent, not how long a transfer may take. Besides
-    FileNotFoundError, methods raise AuthenticationFailed, AccessDenied, InvalidArgument, StorageFull,
-    Timeout and ConnectionFailed.
+    The timeout limits how long the server may be silent, not how long a transfer may take. Methods
+    raise FileNotFoundError, AuthenticationFailed, AccessDenied, InvalidArgument or StorageFull only
+    if the store says so. Every other failure is a Timeout or a ConnectionFailed.
     """
 
     is_private = False
@@ -51,15 +66,9 @@ class S3Store:
     def __init__(self, settings: S3Settings) -> None:
         """Sends no request. Raises: NotInstalled, InvalidArgument."""
         self._settings = settings
-        # The prefix is added here, because some versions of obstore omit or repeat theirs.
         self._prefix = settings.prefix
-        self._clients: dict[tuple[S3Settings, _Purpose, float], Any] = {}
-        self._mutex = threading.Lock()
-        self._requests = 0
-        self._requests_peak = 1
-        self._has_slow_uploads = False
-        self._client("other")  # Reports bad settings at once.
-        self._errors = (OSError, import_module("obstore.exceptions").BaseError)
+        self._bucket = Bucket(settings)
+        self._sends_conditions = True
 
     def __reduce__(self) -> tuple[type["S3Store"], tuple[S3Settings]]:
         return S3Store, (self._settings,)
@@ -69,34 +78,10 @@ class S3Store:
 
     def walk(self, folder: str = "") -> Iterator[tuple[str, int]]:
         """The name within the folder and the size of each object below it, at any depth."""
-        return ((name, each["size"]) for name, each in self._objects(folder))
+        return ((name, each.size) for name, each in self._objects(folder))
 
     def versions(self, folder: str) -> dict[str, str]:
-        return {
-            name: f"{each['size']} {each['e_tag']} {each['last_modified']}"
-            for name, each in self._objects(folder)
-        }
-
-    def _objects(self, folder: str) -> Iterator[tuple[str, dict[str, Any]]]:
-        prefix = self._prefix + (f"{folder}/" if folder else "")
-        seen: set[str] = set()
-        pages = None
-
-        def next_page() -> list[dict[str, Any]]:
-            """After a failure the listing starts again."""
-            nonlocal pages
-            rest, pages = pages or self._bucket.list(prefix or None, chunk_size=1000), None
-            for page in rest:
-                if new := [each for each in page if each["path"] not in seen]:
-                    pages = rest
-                    return new
-            return []
-
-        while page := self._request("list", folder, next_page):
-            for each in page:
-                seen.add(each["path"])
-                if each["path"].startswith(prefix):
-                    yield each["path"].removeprefix(prefix), each
+        return {name: each.version for name, each in self._objects(folder)}
 
     def sizes(self, folder: str) -> dict[str, int]:
         return {name: size for name, size in self.walk(folder) if "/" not in name}
@@ -104,171 +89,207 @@ class S3Store:
     def names(self, folder: str) -> list[str]:
         return sorted(self.sizes(folder))
 
+    def _objects(self, folder: str) -> Iterator[tuple[str, Listed]]:
+        prefix = self._prefix + (f"{folder}/" if folder else "")
+        token, used_tokens = "", set[str]()
+        while True:
+            list_page = partial(self._bucket.list_page, prefix, token, used_tokens)
+            page = self._request("list", folder, partial(self._retried, list_page))
+            for each in page.objects:
+                if not each.key.endswith("/"):  # Consoles create such markers for folders.
+                    yield each.key.removeprefix(prefix), each
+            token = page.next_token
+            if not token:
+                return
+            used_tokens.add(token)
+
     def read(self, name: str) -> bytes:
-        return self._request("read", name, partial(self._download, name, {}))
+        return self._read(name, partial(self._bucket.get, self._key(name)))
 
     def read_range(self, name: str, start: int, stop: int) -> bytes:
-        return self._request("read", name, partial(self._download, name, {"range": (start, stop)}))
+        """Raises: OSError if the object ends before `stop`."""
+        span = self._read(name, partial(self._bucket.get_range, self._key(name), start, stop))
+        if span.object_size < stop:
+            raise OSError(f"{self}/{name} was replaced with a shorter object while it was read")
+        return span.data
 
-    def _download(self, name: str, options: dict[str, Any]) -> bytes:
-        result = self._client("download").get(self._prefix + name, options=options)
-        chunks, size, begun = [], 0, time.monotonic()
-        for chunk in result.stream(min_chunk_size=1):
-            chunks.append(chunk)
-            size += len(chunk)
-            if time.monotonic() - begun > self._seconds_for(size):
-                raise TimeoutError
-        return b"".join(chunks)
+    def size(self, name: str) -> int:
+        """It reads one byte, because the 404 of a HEAD request does not say what is missing."""
+        return self._read(name, partial(self._bucket.get_range, self._key(name), 0, 1)).object_size
+
+    def _read(self, name: str, get: Callable[[], Result]) -> Result:
+        def get_existing() -> Result:
+            try:
+                return get()
+            except RequestError as error:
+                if error.is_missing:
+                    raise FileNotFoundError(
+                        f"cannot read {self}/{name}: it does not exist"
+                    ) from None
+                raise
+
+        return self._request("read", name, partial(self._retried, get_existing))
 
     def write(self, name: str, data: bytes | IO[bytes]) -> None:
         """A large file is sent in parts, and appears only once it is complete."""
-        size = len(data) if isinstance(data, bytes) else data.seek(0, io.SEEK_END)
-        size = min(size, _PART_BYTES * _PARTS_AT_ONCE)
-
-        def upload() -> None:
-            if not isinstance(data, bytes):
-                data.seek(0)
-            self._client("upload", size if self._has_slow_uploads else 0).put(
-                self._prefix + name, data, chunk_size=_PART_BYTES, max_concurrency=_PARTS_AT_ONCE
-            )
-
-        self._request("write", name, upload)
+        upload = _Upload(self._key(name), data, may_replace=True)
+        self._request("write", name, partial(self._upload, upload))
 
     def create(self, name: str, data: bytes) -> None:
-        try:
-            stored = self.read(name)
-        except FileNotFoundError:
-            self.write(name, data)
+        """Two writers at the same moment exclude each other only if the server has conditional writes."""
+        upload = _Upload(self._key(name), data, may_replace=False)
+        self._request("write", name, partial(self._upload, upload))
+
+    def _upload(self, upload: _Upload) -> None:
+        if upload.size <= _SINGLE_PUT_BYTES_MAX:
+            put = partial(self._bucket.put, upload.key, upload.part(0))
+            self._retried(partial(self._publish, upload, put), uploading=upload.key)
             return
-        if stored != data:
-            raise FileExistsError(errno.EEXIST, "File exists with other contents", f"{self}/{name}")
+        if not upload.may_replace and self._retried(partial(self._is_stored, upload)):
+            return
+        for restarts in range(_UPLOAD_RESTARTS + 1):
+            try:
+                self._upload_in_parts(upload)
+            except RequestError as error:
+                if error.code not in _ENDS_UPLOAD or restarts == _UPLOAD_RESTARTS:
+                    raise
+            else:
+                return
+
+    def _upload_in_parts(self, upload: _Upload) -> None:
+        bucket, key = self._bucket, upload.key
+        upload_id = self._retried(partial(bucket.begin_upload, key))
+        is_completed = False
+
+        def put_part(start: int) -> str:
+            number = start // _PART_BYTES + 1
+            put = partial(bucket.put_part, key, upload_id, number, upload.part(start))
+            return self._retried(put, uploading=key, unless=_ENDS_UPLOAD)
+
+        def complete(etags: list[str], condition: Mapping[str, str]) -> None:
+            nonlocal is_completed
+            bucket.complete_upload(key, upload_id, etags, upload.size, condition)
+            is_completed = True
+
+        try:
+            with ThreadPoolExecutor(_PARTS_AT_ONCE, "raftq-upload") as pool:
+                etags = list(pool.map(put_part, upload.part_starts))
+            publish = partial(self._publish, upload, partial(complete, etags))
+            self._retried(publish, unless=_ENDS_UPLOAD)
+        finally:
+            if not is_completed:
+                with suppress(RequestError):  # A lifecycle rule removes what this leaves.
+                    bucket.abort_upload(key, upload_id)
+
+    def _publish(self, upload: _Upload, send: _Publish) -> None:
+        """One attempt to make the object appear. Raises: FileExistsError, RequestError."""
+        # A server that ignores the condition would silently replace the object.
+        is_guarded = self._settings.honours_conditions and self._sends_conditions
+        if not upload.may_replace and not is_guarded and self._is_stored(upload):
+            return
+        is_conditional = not upload.may_replace and self._sends_conditions
+        try:
+            send(_IF_ABSENT if is_conditional else {})
+        except RequestError as error:
+            if is_conditional and error.rejects_condition:
+                self._sends_conditions = False
+                self._publish(upload, send)
+            elif not self._has_arrived(upload, error):
+                raise
+
+    def _has_arrived(self, upload: _Upload, error: RequestError) -> bool:
+        """Whether the object is there despite the error. Raises: FileExistsError, RequestError."""
+        if error.status == 412:  # The object may be from an earlier attempt, whose reply was lost.
+            return self._is_stored(upload)
+        if not error.may_have_applied:
+            return False
+        try:
+            return self._is_stored(upload)
+        except RequestError:
+            return False
+
+    def _is_stored(self, upload: _Upload) -> bool:
+        """Whether the object has exactly these bytes.
+
+        Raises: FileExistsError if it has others and may not be replaced; RequestError.
+        """
+        for start in upload.part_starts:
+            try:
+                span = self._bucket.get_range(upload.key, start, start + _PART_BYTES)
+            except RequestError as error:
+                if error.is_missing:
+                    return False
+                raise
+            if span.object_size != upload.size or span.data != upload.part(start):
+                if upload.may_replace:
+                    return False
+                url = f"s3://{self._settings.bucket}/{upload.key}"
+                raise FileExistsError(errno.EEXIST, "File exists with other contents", url)
+        return True
 
     def delete(self, name: str) -> None:
-        with suppress(FileNotFoundError):  # S3 ignores a missing key, but not every server does.
-            self._request("delete", name, lambda: self._bucket.delete(self._prefix + name))
+        delete = partial(self._bucket.delete, self._key(name))
+        self._request("delete", name, partial(self._retried, delete))
 
     def delete_all(self, names: Sequence[str]) -> None:
         """Not every server has bulk deletes. Single ones also find out why an object was refused."""
-        with suppress(*self._errors):
-            self._client("bulk delete").delete([self._prefix + name for name in names])
-            return
+        keys = [self._key(name) for name in names]
+        deleted: set[str] = set()
+        with suppress(RequestError):
+            for start in range(0, len(keys), PAGE_KEYS):
+                deleted |= self._bucket.delete_many(keys[start : start + PAGE_KEYS])
+        remaining = [name for name in names if self._key(name) not in deleted]
         with ThreadPoolExecutor(_DELETES_AT_ONCE, "raftq-delete") as pool:
-            list(pool.map(self.delete, names))
+            list(pool.map(self.delete, remaining))
+
+    def _key(self, name: str) -> str:
+        """A URL with such a name would lead to another object, or to the bucket itself."""
+        if any(part in {"", ".", ".."} for part in name.split("/")):
+            raise InvalidArgument(f"{self}/{name} is not the name of an object")
+        return self._prefix + name
 
     def _request(self, verb: str, name: str, send: Callable[[], Result]) -> Result:
-        """Obstore retries server errors and lost connections. This retries the rest, a stall once."""
+        try:
+            return send()
+        except RequestError as error:
+            raise error.explained(verb, f"{self}/{name}") from None
+
+    def _retried(
+        self,
+        attempt: Callable[[], Result],
+        *,
+        uploading: str = "",
+        unless: frozenset[str] = frozenset(),
+    ) -> Result:
+        """Repeat an attempt after a transient failure, and once after a stall.
+
+        Args:
+            attempt: Raises RequestError.
+            uploading: The key, if the attempt sends an object or a part.
+            unless: The codes after which another attempt is useless.
+        """
         retries, has_stalled = 0, False
         while True:
-            settings = self._settings
             try:
-                with self._counted():
-                    return send()
-            except self._errors as error:
-                # Raised outside this block, because the cause may hold credentials.
-                failure = failure_of(error, verb, f"{self}/{name}", settings)
-            if failure.needs_checksum and verb == "write" and not settings.sends_checksums:
-                # Only on request, because some servers refuse the header.
-                self._settings = replace(settings, sends_checksums=True)
-            elif failure.is_stall:
-                if has_stalled or (verb == "write" and not self._is_merely_slow(name)):
-                    raise failure.error
-                has_stalled = True
-            else:
-                self._back_off(failure, retries)
-                retries += 1
+                return attempt()
+            except RequestError as error:
+                if not error.is_transient or error.code in unless or retries == _RETRIES:
+                    raise
+                if error.is_stall:
+                    if has_stalled or (uploading and not self._is_merely_slow(uploading)):
+                        raise
+                    has_stalled = True
+                    continue
+            longest = self._settings.timeout_seconds * _BACKOFF_TIMEOUTS.pause(retries)
+            time.sleep(secrets.SystemRandom().uniform(longest / 2, longest))
+            retries += 1
 
-    def _back_off(self, failure: Failure, retries: int) -> None:
-        if not failure.is_transient or failure.was_retried or retries == _RETRIES:
-            raise failure.error
-        longest = self._settings.timeout_seconds * _BACKOFF_TIMEOUTS.pause(retries)
-        time.sleep(secrets.SystemRandom().uniform(longest / 2, longest))
-
-    def _is_merely_slow(self, name: str) -> bool:
-        """Obstore does not show an upload's progress, so ask whether the server still answers."""
+    def _is_merely_slow(self, key: str) -> bool:
+        """An upload has outlasted the timeout. If the server still answers, uploads get longer."""
         try:
-            self._bucket.list_with_delimiter(self._prefix + name)
-        except self._errors as error:
-            if not failure_of(error, "list", name, self._settings).status:
+            self._bucket.listed_size(key)
+        except RequestError as error:
+            if not error.status:
                 return False
-        self._has_slow_uploads = True
+        self._bucket.connections.has_slow_uploads = True
         return True
-
-    @contextmanager
-    def _counted(self) -> Iterator[None]:
-        with self._mutex:
-            self._requests += 1
-            self._requests_peak = max(self._requests, self._requests_peak)
-        try:
-            yield
-        finally:
-            with self._mutex:
-                self._requests -= 1
-
-    def _seconds_for(self, size: int) -> float:
-        """The limit for transferring `size` bytes, on a link that is shared with the other requests."""
-        return self._settings.timeout_seconds + size * self._requests_peak / _BYTES_PER_SECOND_MIN
-
-    @property
-    def _bucket(self) -> Any:
-        return self._client("other")
-
-    def _client(self, purpose: _Purpose, size: int = _PAGE_BYTES) -> Any:
-        """A client's limit is fixed, so limits are rounded to keep the clients few."""
-        timeout = self._settings.timeout_seconds
-        seconds = timeout * 2 ** round(math.log2(self._seconds_for(size) / timeout))
-        if purpose == "download":  # `_download` enforces the minimum rate.
-            seconds = timedelta(days=1).total_seconds()
-        with self._mutex:
-            if (key := (self._settings, purpose, seconds)) not in self._clients:
-                self._clients[key] = _new_client(*key)
-            return self._clients[key]
-
-
-def _new_client(settings: S3Settings, purpose: _Purpose, seconds: float) -> Any:
-    try:
-        library = import_module("obstore.store")
-    except ImportError as error:
-        raise NotInstalled(
-            "s3:// needs the package obstore: pip install '.[s3]' in a checkout"
-        ) from error
-    config = {
-        "endpoint": settings.endpoint,
-        "aws_endpoint_url_s3": settings.endpoint,
-        "metadata_endpoint": settings.metadata_endpoint,
-        "region": settings.region,
-        "access_key_id": settings.access_key,
-        "secret_access_key": settings.secret_key,
-        "session_token": settings.session_token,
-        "checksum_algorithm": settings.sends_checksums and "sha256",
-        "disable_bulk_delete": purpose != "bulk delete",
-    }
-    timeout = timedelta(seconds=settings.timeout_seconds)
-    # The wait for a response includes the time that the request's body takes.
-    silence = timedelta(seconds=seconds) if purpose == "upload" else timeout
-    options: dict[str, Any] = {
-        "allow_http": settings.endpoint.startswith("http:"),
-        "connect_timeout": timeout,
-        "read_timeout": silence,
-        "timeout": timedelta(seconds=seconds),
-    }
-    if settings.ca_bundle:
-        options["root_certificate"] = settings.ca_bundle
-    try:
-        return library.S3Store(
-            settings.bucket,
-            config={name: value for name, value in config.items() if value},
-            client_options=options,
-            retry_config={
-                "max_retries": 0 if purpose == "bulk delete" else _RETRIES,
-                # Below the limit, so that a stall is left to `_request`.
-                "retry_timeout": min(silence * 0.9, timedelta(seconds=_RETRY_SECONDS_MAX)),
-                "backoff": {
-                    "init_backoff": timeout * _BACKOFF_TIMEOUTS.first,
-                    "max_backoff": timeout * _BACKOFF_TIMEOUTS.limit,
-                    "base": _BACKOFF_TIMEOUTS.factor,
-                },
-            },
-        )
-    except import_module("obstore.exceptions").BaseError as error:
-        reason = str(error).partition("\n")[0]
-        raise InvalidArgument(f"an AWS_* variable is invalid: {reason}") from None

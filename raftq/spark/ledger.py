@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyarrow import parquet
 
 from raftq.client.ledger import LedgerReader
-from raftq.errors import Corrupted, InvalidArgument
+from raftq.errors import Corrupted, InvalidArgument, RaftqError
 from raftq.limits import MIB
 from raftq.past.coverage import Coverage
 from raftq.spark.ledger_files import LedgerFile, find_files, pinned
@@ -139,6 +139,8 @@ def _reading(name: object) -> Iterator[None]:
         yield
     except Corrupted as error:
         raise InvalidArgument(str(error)) from error
+    except RaftqError:  # S3's passing failures are OSErrors too, and not the ledger's fault.
+        raise
     except (OSError, pa.ArrowInvalid) as error:
         raise InvalidArgument(f"the ledger {name} cannot be read: {error}") from error
 

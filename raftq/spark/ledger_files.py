@@ -7,6 +7,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import IO, Any, Final, NamedTuple
 
+from raftq.env.lookups import files_below
 from raftq.env.s3_store import S3Store
 from raftq.env.stores import is_s3, open_s3
 from raftq.limits import MIB
@@ -54,12 +55,10 @@ def _local(name: str, path: Path) -> LedgerFile:
 
 def _parts(directory: Path) -> list[LedgerFile]:
     parts = []
-    for path in sorted(directory.rglob("*")):
-        below = path.relative_to(directory)
-        if path.is_file() and not any(name.startswith((".", "_")) for name in below.parts):
-            named = re.findall(r"([^/=]+)=(-?\d+)/", below.as_posix())
-            columns = tuple((name, int(value)) for name, value in named)
-            parts.append(_local(str(path), path)._replace(columns=columns, is_part=True))
+    for path in files_below(directory, lambda name: name.startswith((".", "_"))):
+        named = re.findall(r"([^/=]+)=(-?\d+)/", path.relative_to(directory).as_posix())
+        columns = tuple((name, int(value)) for name, value in named)
+        parts.append(_local(str(path), path)._replace(columns=columns, is_part=True))
     return parts
 
 
@@ -102,10 +101,10 @@ def _in_s3(url: str) -> LedgerFile:
     path, mark, options = url.partition("?")
     folder, _, name = path.rpartition("/")
     store = open_s3(folder + mark + options)
-    for each, size in store.walk():
-        if each == name:
-            return LedgerFile(f"{store}/{name}", (store, name), size)
-    raise FileNotFoundError("there is no such object")
+    try:
+        return LedgerFile(f"{store}/{name}", (store, name), store.size(name))
+    except FileNotFoundError:
+        raise FileNotFoundError("there is no such object") from None
 
 
 class _Object(io.RawIOBase):

@@ -1,6 +1,7 @@
 """S3 as a store: its settings and failures against a mock, and its behaviour against SeaweedFS."""
 
 import io
+import os
 import pickle
 import random
 import ssl
@@ -29,13 +30,19 @@ from raftq.limits import MIB
 
 VARIABLES = seaweed.variables("http://127.0.0.1:9000")
 NO_OBJECTS = (200, b"<ListBucketResult></ListBucketResult>")
+ODD_PREFIXES = ["plain", "a b+c", "é%20?#&=~*[x]", "a%2Fb", "\"<>^{}|`'"]
+ROLE = b'{"AccessKeyId":"a","SecretAccessKey":"s","Token":"t","Expiration":"2999-01-01T00:00:00Z"}'
+ASSUMED = b"""<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>
+<AccessKeyId>a</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>
+<Expiration>2999-01-01T00:00:00Z</Expiration>
+</Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"""
 CALLS = [("names", "f"), ("read", "f/a"), ("write", "f/a", b"1"), ("delete", "f/a")]
 
 
 @pytest.fixture
 def mock(monkeypatch):
     """It stands for both S3 and the metadata service."""
-    pytest.importorskip("obstore", reason="needs the extra s3")
+    pytest.importorskip("botocore", reason="needs the extra s3")
     with seaweed.proxy() as server:
         seaweed.configure(monkeypatch, server.url)
         yield server
@@ -90,23 +97,115 @@ def test_without_credentials_nothing_is_asked(mock, monkeypatch, kept):
     assert mock.requests == []
 
 
-def test_a_role_is_used_on_request(mock, monkeypatch):
+@pytest.fixture
+def role(mock, monkeypatch):
     monkeypatch.setenv("RAFTQ_S3_USE_ROLE", "1")
-    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "")
-    with pytest.raises(AuthenticationFailed, match="unset"):
-        open_store("s3://b/x")
-    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    role = (
-        b'{"AccessKeyId":"a","SecretAccessKey":"s","Token":"t","Expiration":"2999-01-01T00:00:00Z"}'
-    )
-    mock.fault = lambda _, path: (
-        NO_OBJECTS if path.startswith("/b") else (200, role if path.endswith("/role") else b"role")
-    )
-    store = open_store("s3://b/x")
-    assert store._bucket.config["metadata_endpoint"] == mock.url, "or the request would leave"
-    assert store.names("f") == []
-    assert mock.requests[0] == ("PUT", "/latest/api/token")
+    for name in "ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "WEB_IDENTITY_TOKEN_FILE", "ROLE_ARN":
+        monkeypatch.setenv(f"AWS_{name}", "")
+    monkeypatch.setenv("AWS_ENDPOINT_URL_STS", f"{mock.url}/sts")
+    settings = read_settings("s3://b/x", os.environ)
+    assert settings.metadata_endpoint == mock.url, "or the request would leave"
+
+    def answer(_, path):
+        if path.startswith("/b"):
+            return NO_OBJECTS
+        return 200, {"role": ROLE, "sts": ASSUMED}.get(path.strip("/").rpartition("/")[2], b"role")
+
+    mock.fault = answer
+    return mock
+
+
+@pytest.mark.parametrize("first_path", ["/latest/api/token", "/task/role", "/sts"])
+def test_a_role_is_used_on_request(role, monkeypatch, tmp_path, first_path):
+    monkeypatch.setenv("AWS_PROFILE", "not-read")
+    if first_path == "/task/role":
+        monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", role.url + first_path)
+    if first_path == "/sts":
+        (tmp_path / "token").write_text("identity")
+        monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", str(tmp_path / "token"))
+        monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/backups")
+    assert open_store("s3://b/x").names("f") == []
+    assert role.requests[0][1].rstrip("/") == first_path
+    assert role.headers[-1]["X-Amz-Security-Token"] == "t"
+
+
+def test_a_role_outlasts_expired_credentials_and_a_failing_metadata_service(role):
+    faults = {"/b": [seaweed.error(400, "ExpiredToken")], "/latest/api/token": [(500, b"")]}
+    answer = role.fault
+
+    def failing(method, path):
+        waiting = faults.get(path.partition("?")[0])
+        return waiting.pop() if waiting else answer(method, path)
+
+    role.fault = failing
+    assert open_store("s3://b/x").names("f") == []
+    assert len([path for _, path in role.requests if path.endswith("/role")]) == 2
+
+
+@pytest.mark.parametrize("empty", ["", " "])
+def test_an_empty_variable_is_unset(mock, monkeypatch, empty):
+    expected = read_settings("s3://b/x", os.environ)
+    for name in [
+        "AWS_SESSION_TOKEN",
+        "AWS_REGION",
+        "AWS_DEFAULT_REGION",
+        "AWS_ENDPOINT_URL_S3",
+        "AWS_CA_BUNDLE",
+        "AWS_EC2_METADATA_SERVICE_ENDPOINT",
+        "AWS_SERVER_SIDE_ENCRYPTION",
+        "AWS_REQUEST_PAYER",
+        "AWS_PROFILE",
+    ]:
+        monkeypatch.setenv(name, empty)
+    assert read_settings("s3://b/x", os.environ) == expected
+    mock.fault = lambda *_: NO_OBJECTS
+    assert open_store("s3://b/x").names("f") == []
+    assert "X-Amz-Security-Token" not in mock.headers[0]
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "honours"),
+    [
+        (None, True),
+        ("https://s3.eu-west-1.amazonaws.com", True),
+        ("https://account.r2.cloudflarestorage.com", True),
+        ("http://ec2-1-2-3-4.compute.amazonaws.com:9000", False),
+        ("http://127.0.0.1:9000", False),
+    ],
+)
+def test_which_servers_are_known_to_honour_conditions(endpoint, honours):
+    variables = {name: value for name, value in seaweed.variables(endpoint).items() if value}
+    assert read_settings("s3://b", variables).honours_conditions == honours
+
+
+def test_variables_for_encryption_and_addressing_reach_the_server(mock, monkeypatch):
+    mock.fault = lambda *_: (200, b"1")
+    monkeypatch.setenv("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true")
+    monkeypatch.setenv("AWS_REQUEST_PAYER", "true")
+    monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms")
+    monkeypatch.setenv("AWS_SSE_KMS_KEY_ID", "key-1")
+    open_store("s3://b/x").write("f/a", b"1")
+    monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "sse-c")
+    monkeypatch.setenv("AWS_SSE_CUSTOMER_KEY_BASE64", "A" * 43 + "=")
+    open_store("s3://b/x").read("f/a")
+    written, read = mock.headers
+    assert mock.requests == [("PUT", "/x/f/a"), ("GET", "/x/f/a")]
+    assert written["x-amz-server-side-encryption"] == "aws:kms"
+    assert written["x-amz-server-side-encryption-aws-kms-key-id"] == "key-1"
+    assert read["x-amz-server-side-encryption-customer-key"] == "A" * 43 + "="
+    assert read["x-amz-request-payer"] == "requester"
+
+
+@pytest.mark.parametrize("exceptions", ["", "127.0.0.1", "example.com,127.0.0.0/8"])
+def test_requests_take_the_proxy_of_the_environment(mock, monkeypatch, exceptions):
+    with seaweed.proxy() as proxy:
+        mock.fault = proxy.fault = lambda *_: NO_OBJECTS
+        monkeypatch.setenv("HTTP_PROXY", proxy.url.replace("//", "//user:word@"))
+        monkeypatch.setenv("NO_PROXY", exceptions)
+        assert open_store("s3://b/x").names("f") == []
+    assert len(mock.requests) == bool(exceptions)
+    logins = [each["Proxy-Authorization"] for each in proxy.headers]
+    assert logins == ([] if exceptions else ["Basic dXNlcjp3b3Jk"])
 
 
 def test_a_pickled_store_needs_no_variables(mock, monkeypatch):
@@ -121,7 +220,7 @@ def test_a_pickled_store_needs_no_variables(mock, monkeypatch):
 
 
 def test_a_missing_library_is_named(mock, monkeypatch):
-    monkeypatch.setitem(sys.modules, "obstore.store", None)
+    monkeypatch.setitem(sys.modules, "botocore.auth", None)
     with pytest.raises(NotInstalled, match=r"\.\[s3\]"):
         open_store("s3://b/x")
 
@@ -130,14 +229,16 @@ def test_a_missing_library_is_named(mock, monkeypatch):
     ("fault", "error"),
     [
         ((403, b"<Error><Code>ExpiredToken</Code>%s</Error>"), AuthenticationFailed),
-        ((403, b"%s"), AccessDenied),
+        ((403, b"<Error><Code>AccessDenied</Code><Message>%s</Message></Error>"), AccessDenied),
         ((400, b"<Error><Code>AuthorizationHeaderMalformed</Code>%s</Error>"), InvalidArgument),
-        ((301, b"%s"), InvalidArgument),
-        ((401, b"<Error><Message>%s</Message></Error>"), AuthenticationFailed),
+        ((301, b"<Error><Code>PermanentRedirect</Code>%s</Error>"), InvalidArgument),
+        ((401, b"<Error><Code>Unauthorized</Code>%s</Error>"), AuthenticationFailed),
+        ((502, b"%s"), ConnectionFailed),
     ],
 )
 def test_errors_are_typed_and_have_no_secrets(mock, monkeypatch, fault, error):
     token = "session-" + "token"
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
     monkeypatch.setenv("AWS_SESSION_TOKEN", token)
     mock.fault = lambda *_: (fault[0], fault[1] % f"{SECRET} {token}".encode())
     for method, *arguments in CALLS:
@@ -173,6 +274,7 @@ def test_a_storage_cap_is_a_full_store(mock):
         (429, "TooManyRequests", ConnectionFailed, True),
         (500, "InternalError", ConnectionFailed, True),
         (503, "SlowDown", ConnectionFailed, True),
+        (400, "ObjectLocked", AccessDenied, False),
         (400, "KMS.DisabledException", InvalidArgument, False),
         (400, "QuotaExceeded", StorageFull, False),
         (403, "AccessDenied", AccessDenied, False),
@@ -186,11 +288,11 @@ def test_a_refusal_keeps_its_message_and_is_retried_if_transient(
     refusal = seaweed.error(status, code, "It&apos;s\n  refused")
     store = open_store("s3://b/x")
     for method, *arguments in CALLS:
-        faults = iter([refusal])
-        mock.fault = lambda *_, faults=faults: next(faults, NO_OBJECTS)
+        mock.fault = seaweed.first(refusal, then=(204, b"") if method == "delete" else NO_OBJECTS)
         with nullcontext() if is_retried else pytest.raises(error):
             getattr(store, method)(*arguments)
-    assert len(mock.requests) == len(CALLS) * (1 + is_retried)
+    looks = code == "InternalError"  # For the object, which the failed write may have stored.
+    assert len(mock.requests) == len(CALLS) * (1 + is_retried) + looks
 
     monkeypatch.setattr("raftq.env.s3_store._RETRIES", 1)
     mock.fault = lambda *_: refusal
@@ -199,9 +301,10 @@ def test_a_refusal_keeps_its_message_and_is_retried_if_transient(
     assert caught.value.outcome == ("unknown" if is_retried else "not_applied")
 
 
-def test_a_write_to_a_wrong_address_is_no_missing_file(mock):
+def test_a_write_to_a_wrong_address_is_no_missing_file(mock, monkeypatch):
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
     mock.fault = lambda *_: (404, b"<html><h1>No such page</h1></html>")
-    with pytest.raises(InvalidArgument, match=r"404 \(No such page\).*AWS_ENDPOINT_URL"):
+    with pytest.raises(ConnectionFailed, match=r"404 \(No such page\).*AWS_ENDPOINT_URL"):
         open_store("s3://b/x").write("f/a", b"1")
 
 
@@ -227,17 +330,6 @@ def test_a_transfer_that_trickles_ends(mock, monkeypatch, call):
     mock.bytes_per_second = 1_000
     with pytest.raises(Timeout, match="too slow"):
         getattr(open_store("s3://b/x"), call[0])(*call[1:])
-
-
-@pytest.mark.parametrize("takes_checksums", [True, False])
-def test_uploads_have_checksums_if_the_bucket_needs_them(s3, s3_proxy, takes_checksums):
-    s3_proxy.takes_checksums = takes_checksums
-    store, data = open_store(s3), random.Random(1).randbytes(9 * MIB)
-    store.write("f/parts", io.BytesIO(data))
-    s3_proxy.requests.clear()
-    pickle.loads(pickle.dumps(store)).write("f/small", b"1")
-    assert len(s3_proxy.requests) == 1
-    assert (store.read("f/parts"), store.read("f/small")) == (data, b"1")
 
 
 @pytest.mark.parametrize("status", [400, 404, 405, 501])
@@ -271,16 +363,14 @@ def test_a_private_authority_is_trusted_only_if_given(mock, monkeypatch, tmp_pat
         monkeypatch.setenv("AWS_ENDPOINT_URL", server.url)
         with monkeypatch.context() as patch:
             patch.setenv("RAFTQ_S3_TIMEOUT", "0.3")
-            with pytest.raises(
-                (ConnectionFailed, Timeout), match=r"InvalidCertificate|did not answer"
-            ):
+            with pytest.raises((ConnectionFailed, Timeout), match=r"certificate|did not answer"):
                 open_store("s3://b/x").names("f")
         monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
         assert open_store("s3://b/x").names("f") == []
         assert len(server.requests) == 1
 
 
-@pytest.mark.parametrize("prefix", ["plain", "a b+c", "é%20?#&=~*[x]", "a%2Fb", "\"<>^{}|`'"])
+@pytest.mark.parametrize("prefix", ODD_PREFIXES)
 def test_files_in_seaweedfs(s3, prefix):
     store = open_store(f"{s3}/{prefix}")
     for name, data in ("f/a", b"1"), ("f/a", b"22"), ("f/empty", b""):
@@ -310,16 +400,20 @@ def test_more_files_than_one_request_lists_or_deletes(s3, s3_proxy, monkeypatch,
     faults = iter([seaweed.error(400, "RequestTimeout")])
     s3_proxy.fault = lambda _, path: next(faults, None) if "continuation" in path else None
     assert [name for name, _ in proxied.walk("f")] == names
-    assert len(s3_proxy.requests) == 4
+    assert len(s3_proxy.requests) == 3
     store.delete_all([f"f/{name}" for name in names[1:]])
     assert store.names("f") == names[:1]
 
 
-def test_a_large_file_is_sent_in_parts(s3):
+def test_a_large_file_is_sent_in_parts_with_checksums(s3, s3_proxy):
+    s3_proxy.needs_md5 = True
     store, data = open_store(s3), random.Random(1).randbytes(9 * MIB)
     store.write("f/a", io.BytesIO(data))
     assert store.read("f/a") == data
     assert store.read_range("f/a", 8 * MIB - 1, 8 * MIB + 1) == data[8 * MIB - 1 : 8 * MIB + 1]
+    store.create("f/a", data)
+    with pytest.raises(FileExistsError):
+        store.create("f/a", data[:-2] + b"!!")
 
 
 @pytest.mark.parametrize(
@@ -341,3 +435,19 @@ def test_a_missing_bucket_is_not_an_empty_one(s3):
     for call in store.names, store.read:
         with pytest.raises(InvalidArgument, match="no such bucket"):
             call("f")
+
+
+def test_objects_that_earlier_releases_wrote_keep_their_names(s3, s3_endpoint):
+    """Those used obstore."""
+    library = pytest.importorskip("obstore.store", reason="needs the extra dev")
+    earlier = library.S3Store(
+        BUCKET,
+        endpoint=s3_endpoint,
+        access_key_id=seaweed.KEY,
+        secret_access_key=SECRET,
+        client_options={"allow_http": True},
+    )
+    for prefix in ODD_PREFIXES:
+        earlier.put(f"{s3.rpartition('/')[2]}/{prefix}/f/a", prefix.encode())
+        store = open_store(f"{s3}/{prefix}")
+        assert (store.names("f"), store.read("f/a")) == (["a"], prefix.encode())

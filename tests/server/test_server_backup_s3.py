@@ -90,13 +90,36 @@ def test_a_backup_is_not_listed_if_the_server_fails_midway(node, s3, s3_proxy, m
     verify(healthy, back_up(node, healthy))
 
 
-def test_a_refused_read_is_not_taken_for_damage(node, s3, s3_proxy):
+def test_a_failed_read_is_not_taken_for_damage(node, s3, s3_proxy, monkeypatch):
     repository = at(s3)
     manifest = back_up(node, repository)
-    s3_proxy.fault = lambda _, path: (403, b"") if "/objects/" in path else None
-    with pytest.raises(AccessDenied):
-        verify(repository, manifest)
-    assert not repository.damaged()
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    for fault, error in (
+        (seaweed.error(403, "AccessDenied"), AccessDenied),
+        ((404, b"404 page not found"), ConnectionFailed),
+        ((200, b"<html>Down for maintenance</html>"), ConnectionFailed),
+        ((200, b""), ConnectionFailed),
+    ):
+        s3_proxy.fault = lambda _, path, fault=fault: fault if "/objects/" in path else None
+        with pytest.raises(error):
+            verify(repository, manifest)
+        assert not repository.damaged()
+
+
+def test_a_prune_deletes_nothing_after_an_unclear_listing(node, s3, s3_proxy, monkeypatch):
+    repository = at(s3)
+    for _ in range(2):
+        back_up(node, repository)
+    before = dict(repository.store.walk())
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    for folder in "backups", "objects", "damaged", "locks":
+        fault = seaweed.error(200, "InternalError")
+        s3_proxy.fault = lambda _, path, folder=folder, fault=fault: (
+            fault if f"%2F{folder}%2F" in path else None
+        )
+        with pytest.raises(ConnectionFailed):
+            prune(repository, 1, node.client_environment)
+        assert dict(repository.store.walk()) == before
 
 
 def test_create_and_prune_exclude_each_other(node, s3):
@@ -111,7 +134,7 @@ def test_create_and_prune_exclude_each_other(node, s3):
 
 def test_backups_need_no_permission_to_delete(node, s3, s3_proxy):
     outside, refusal = node.client_environment, seaweed.error(403, "AccessDenied")
-    s3_proxy.takes_checksums = True
+    s3_proxy.needs_md5 = True
     s3_proxy.fault = lambda method, _: refusal if method in {"POST", "DELETE"} else None
     repository = at(s3)
     repository.store.write("locks/prune-1", b"1")  # It was killed long ago.

@@ -1,6 +1,7 @@
 """A ledger is read whole, and what is none is refused."""
 
 import pickle
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +13,7 @@ from spark_replicas import build_author, ledger_rows, write_ledger
 
 from raftq.client.ledger import header_line
 from raftq.env.stores import open_s3
-from raftq.errors import InvalidArgument
+from raftq.errors import ConnectionFailed, InvalidArgument
 from raftq.spark import ledger
 from raftq.spark.ledger import read_ledgers
 
@@ -100,6 +101,19 @@ def test_another_process_can_read_the_splits_of_a_ledger_in_s3(tmp_path, s3, mon
         assert [row for each in splits for row in each.rows(ledger.Survey())] == expected
     with pytest.raises(InvalidArgument, match="no such object"):
         read_ledgers([f"{s3}/absent"])
+
+
+def test_a_ledger_in_s3_is_found_without_a_listing_and_not_blamed_for_an_outage(
+    tmp_path, s3, s3_proxy, monkeypatch
+):
+    path = write_ledger(tmp_path / "a.jsonl", ledger_rows(build_author(), 3))
+    open_s3(s3).write("a.jsonl", Path(path).read_bytes())
+    assert read_ledgers([f"{s3}/a.jsonl"]).splits
+    assert [each for _, each in s3_proxy.requests if "?" in each] == []
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    s3_proxy.fault = lambda *_: (404, b"404 page not found")
+    with pytest.raises(ConnectionFailed):
+        read_ledgers([f"{s3}/a.jsonl"])
 
 
 def test_a_partitioned_parquet_ledger_has_columns_in_its_paths(tmp_path):

@@ -81,7 +81,7 @@ def test_an_interrupted_export_continues_despite_its_lock(cluster, s3, s3_proxy,
     def failing(_method, path):
         nonlocal is_down
         is_down = is_down or (path.endswith(".parquet") and next(uploads) == 3)
-        return (403, b"") if is_down else None
+        return seaweed.error(403, "AccessDenied") if is_down else None
 
     s3_proxy.fault = failing
     with pytest.raises(AccessDenied):
@@ -115,7 +115,7 @@ def test_one_export_writes_at_a_time(cluster, s3):
 
 def test_exports_need_no_permission_to_delete(cluster, s3, s3_proxy):
     refusal, name = seaweed.error(403, "AccessDenied"), cluster.queue(1)
-    s3_proxy.takes_checksums = True
+    s3_proxy.needs_md5 = True
     s3_proxy.fault = lambda method, _: refusal if method == "DELETE" else None
     for _ in range(2):
         done = run("export", cluster.url, "--to", s3, "--queue", name)

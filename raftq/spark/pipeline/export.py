@@ -11,10 +11,11 @@ from typing import Any, Final
 
 from pyspark.sql import SparkSession
 
+from raftq.env.lookups import entries
 from raftq.env.offload import offload
 from raftq.env.stores import is_s3, open_s3
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
-from raftq.parsing import is_empty
+from raftq.parsing import LOST_AND_FOUND
 from raftq.queue.structures.ranges import union
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.recordings import archive, s3_files
@@ -159,12 +160,12 @@ def _raise_first(failures: Failures, exported: int) -> None:
 
 
 def _has_files(root: Location, name: str) -> bool:
-    return any(True for _ in (root / f"queue_name={name}").glob("date=*/*.parquet"))
+    return bool(archive.parquet_files(root, name))
 
 
 @contextmanager
 def _locked(root: Location, warn: Callable[[str], None]) -> Iterator[Location]:
-    if not (root / archive.MANIFEST).exists() and not _is_empty(root):
+    if not archive.has_manifest(root) and not _is_empty(root):
         raise InvalidArgument(f"{root} is neither empty nor an export; choose another directory")
     if isinstance(root, s3_files.S3Path):
         with s3_files.locked(root, warn) as writable:
@@ -184,7 +185,8 @@ def _locked(root: Location, warn: Callable[[str], None]) -> Iterator[Location]:
 
 def _is_empty(root: Location) -> bool:
     if isinstance(root, Path):
-        return is_empty(root, "[!.]*")
+        names = [each.name for each in entries(root)]
+        return all(name.startswith(".") or name == LOST_AND_FOUND for name in names)
     return all(name.startswith((".", s3_files.LOCKS)) for name, _ in root.store.walk())
 
 
@@ -192,7 +194,7 @@ def _prepare(
     root: Location, recording: Recording, named: Sequence[str], failures: Failures
 ) -> archive.ExportManifest:
     """Enter the recording's queues in the manifest. Unless `named`, one replaces a predecessor without files."""
-    exists = (root / archive.MANIFEST).exists()
+    exists = archive.has_manifest(root)
     manifest = archive.read_manifest(root) if exists else archive.ExportManifest({})
     clusters = {_cluster_of(each.id) for each in manifest.queues.values()}
     for name, queue in recording.queues.items():
@@ -233,7 +235,7 @@ def _mismatch(root: Location, name: str, known: str, found: str) -> ClusterMisma
 
 def _partitions(root: Location, recording: Recording) -> list[archive.ExportedPartition]:
     """What is exported of the recording's partitions."""
-    if not (root / archive.MANIFEST).exists():
+    if not archive.has_manifest(root):
         raise InvalidArgument(f"an executor cannot see {root}; export to a shared file system")
     queues = archive.read_manifest(root).queues
     keys = {key for shard in recording.shards for key in shard.offsets}

@@ -9,6 +9,7 @@ it tells that files are missing. For S3, a file is written to an unnamed local o
 """
 
 import asyncio
+import errno
 import os
 import re
 import secrets
@@ -27,6 +28,7 @@ import pyarrow.parquet as pq
 
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.skipped import Skipped
+from raftq.env.lookups import entries, is_present
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 from raftq.limits import MAX_PARTITIONS, MIB, SECOND
 from raftq.queue.config import check_queue_name
@@ -182,13 +184,30 @@ class ExportedPartition(NamedTuple):
             except RaftqError:  # Some of those of S3 are also OSErrors.
                 raise
             except (pa.ArrowException, OSError) as error:
+                if isinstance(error, OSError) and error.errno not in {None, errno.ENOENT}:
+                    raise  # The disk or the mount has failed, which says nothing about the file.
                 raise Corrupted(f"{part.path} cannot be read: {error}") from error
+
+
+def has_manifest(root: Location) -> bool:
+    """Raises: OSError, and what a store raises, if the answer is unclear."""
+    path = root / MANIFEST
+    return path.exists() if isinstance(path, S3Path) else is_present(path)
+
+
+def parquet_files(root: Location, name: str) -> list[Location]:
+    """Those of a queue. Raises: OSError, and what a store raises, if some may be hidden."""
+    folder = root / f"queue_name={name}"
+    if isinstance(folder, S3Path):
+        return list(folder.glob("date=*/*.parquet"))
+    days = [each for each in entries(folder) if each.name.startswith("date=")]
+    return [path for day in days for path in entries(day) if path.name.endswith(".parquet")]
 
 
 def exported_partitions(root: Location, name: str, queue: ExportedQueue) -> list[ExportedPartition]:
     """The partitions of a queue that have files or an entry in the manifest."""
     files: dict[int, list[ExportedFile]] = {partition: [] for partition in queue.offsets}
-    for path in (root / f"queue_name={name}").glob("date=*/*.parquet"):
+    for path in parquet_files(root, name):
         if match := _NAME.fullmatch(path.name):
             files.setdefault(int(match[1]), []).append(
                 ExportedFile(int(match[2]), int(match[3]), path)

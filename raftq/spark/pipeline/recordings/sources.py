@@ -83,7 +83,7 @@ def open_recording(
         found = open_backup(backup, queues)
     else:
         paths = list(map(local_path, given))
-        if len(paths) == 1 and (paths[0] / archive.MANIFEST).exists():
+        if len(paths) == 1 and archive.has_manifest(paths[0]):
             found = archive.open_export(paths[0], queues, allow_gaps=allow_gaps)
         else:
             found = log_files.open_directories(paths, queues)
@@ -94,7 +94,7 @@ def _export_in_s3(paths: Sequence[str | Path]) -> S3Path | None:
     if len(paths) != 1 or not is_s3(paths[0]):
         return None
     root = S3Path(open_s3(str(paths[0])))
-    return root if (root / archive.MANIFEST).exists() else None
+    return root if archive.has_manifest(root) else None
 
 
 class _LivePartition(NamedTuple):

@@ -1,0 +1,134 @@
+"""The requests that raftq makes of an S3 bucket. Each is one attempt, and raises RequestError."""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple, TypeVar
+from xml.sax.saxutils import escape
+
+from raftq.env import s3_replies as replies
+from raftq.env.s3_errors import RequestError, unclear
+from raftq.env.s3_http import Reply, Request, S3Connections
+from raftq.env.s3_replies import Page, UnclearReplyError
+from raftq.env.s3_settings import S3Settings
+
+Result = TypeVar("Result")
+_NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"
+
+
+class Span(NamedTuple):
+    """Some bytes of an object, and the size of all of it."""
+
+    data: bytes
+    object_size: int
+
+
+class Bucket:
+    """Safe for threads. Keys include the prefix of the store."""
+
+    def __init__(self, settings: S3Settings) -> None:
+        """Sends no request. Raises: NotInstalled, InvalidArgument."""
+        self._settings = settings
+        self.connections = S3Connections(settings)
+
+    def list_page(self, prefix: str, token: str, used_tokens: Collection[str]) -> Page:
+        """`token` is empty for the first page."""
+        page = self._list(prefix, {"continuation-token": token} if token else {})
+        if page.next_token in used_tokens:
+            raise unclear("a listing that goes in a circle", self._settings)
+        return page
+
+    def listed_size(self, key: str) -> int | None:
+        """None if the first entry of a listing, where the key would be, is not that object."""
+        page = self._list(key, {"max-keys": "1"})
+        return next((each.size for each in page.objects if each.key == key), None)
+
+    def _list(self, prefix: str, options: Mapping[str, str]) -> Page:
+        # Without the encoding, one foreign key with a control character makes the XML invalid.
+        query = {"list-type": "2", "prefix": prefix, "encoding-type": "url", **options}
+        return self._ask(Request("GET", query=query), lambda reply: replies.page_of(reply, prefix))
+
+    def get(self, key: str) -> bytes:
+        request = Request("GET", key, headers=self._settings.customer_key_headers)
+        return self._ask(request, lambda reply: self._whole(key, reply))
+
+    def get_range(self, key: str, start: int, stop: int) -> Span:
+        """The span is shorter if the object ends before `stop`."""
+
+        def span_of(reply: Reply) -> Span:
+            if reply.status == 206:
+                return Span(reply.body, replies.size_of_ranged(reply, start, stop))
+            whole = self._whole(key, reply)  # A server may ignore the range.
+            return Span(whole[start:stop], len(whole))
+
+        headers = {"Range": f"bytes={start}-{stop - 1}", **self._settings.customer_key_headers}
+        try:
+            return self._ask(Request("GET", key, headers=headers), span_of)
+        except RequestError as error:
+            if start == 0 and error.code == "InvalidRange":  # An empty object has no first byte.
+                return Span(b"", 0)
+            raise
+
+    def _whole(self, key: str, reply: Reply) -> bytes:
+        """Wrong bytes would be taken for damage, so a listing must confirm a doubtful reply."""
+        if reply.status != 200:
+            raise UnclearReplyError(f"the status {reply.status} in place of the object")
+        if replies.is_doubtful(reply) and self.listed_size(key) != len(reply.body):
+            raise UnclearReplyError("something other than the listed object")
+        return reply.body
+
+    def put(self, key: str, data: bytes, condition: Mapping[str, str]) -> None:
+        headers = {**self._settings.encryption_headers, **condition}
+        self._ask(Request("PUT", key, headers=headers, body=data), replies.etag_of)
+
+    def begin_upload(self, key: str) -> str:
+        """Returns the id of the multipart upload."""
+        request = Request("POST", key, {"uploads": ""}, self._settings.encryption_headers)
+        return self._ask(request, replies.upload_id_of)
+
+    def put_part(self, key: str, upload_id: str, number: int, data: bytes) -> str:
+        """Parts are numbered from 1. Returns the ETag."""
+        query = {"partNumber": str(number), "uploadId": upload_id}
+        request = Request("PUT", key, query, self._settings.customer_key_headers, data)
+        return self._ask(request, replies.etag_of)
+
+    def complete_upload(
+        self,
+        key: str,
+        upload_id: str,
+        etags: Sequence[str],
+        size: int,
+        condition: Mapping[str, str],
+    ) -> None:
+        parts = "".join(
+            f"<Part><PartNumber>{number}</PartNumber><ETag>{escape(etag)}</ETag></Part>"
+            for number, etag in enumerate(etags, 1)
+        )
+        body = f'<CompleteMultipartUpload xmlns="{_NAMESPACE}">{parts}</CompleteMultipartUpload>'
+        query = {"uploadId": upload_id}
+        request = Request("POST", key, query, condition, body.encode(), work_bytes=size)
+        self._ask(request, replies.check_completed)
+
+    def abort_upload(self, key: str, upload_id: str) -> None:
+        self.connections.send(Request("DELETE", key, {"uploadId": upload_id}))
+
+    def delete(self, key: str) -> None:
+        """In a versioned bucket, this adds a delete marker."""
+        try:
+            reply = self.connections.send(Request("DELETE", key))
+        except RequestError as error:
+            if error.is_missing:  # S3 ignores a missing key, but not every server does.
+                return
+            raise
+        if reply.body.strip():
+            raise unclear("a text in place of a receipt", self._settings)
+
+    def delete_many(self, keys: Sequence[str]) -> set[str]:
+        """Returns the keys that the server says it has deleted."""
+        objects = "".join(f"<Object><Key>{escape(key)}</Key></Object>" for key in keys)
+        body = f'<Delete xmlns="{_NAMESPACE}">{objects}</Delete>'.encode()
+        return self._ask(Request("POST", query={"delete": ""}, body=body), replies.deleted_keys)
+
+    def _ask(self, request: Request, read: Callable[[Reply], Result]) -> Result:
+        try:
+            return read(self.connections.send(request))
+        except UnclearReplyError as error:
+            raise unclear(str(error), self._settings) from None
