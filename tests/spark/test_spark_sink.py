@@ -2,8 +2,10 @@
 
 import asyncio
 import random
+import threading
 import time
 from collections import Counter
+from functools import partial
 from itertools import count
 from types import SimpleNamespace
 
@@ -16,11 +18,12 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from spark_live import KEY, TaskKilled, live_cluster, shipped, wait_until
 
 import raftq
-from raftq.client.partitions import Columns
+from raftq.client.partitions import Columns, PartitionWriter
 from raftq.client.transport.url import parse_url
 from raftq.placement.partitioner import partition_for
+from raftq.spark.pipeline.client import PipelineClient
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.writing import fencing, sink
+from raftq.spark.pipeline.writing import fencing, sink, write_history
 from raftq.spark.pipeline.writing.sink import QueueStreamWriter, QueueWriter, Written
 
 
@@ -61,7 +64,7 @@ def plan(cluster, monkeypatch):
     def plan(name, batch=None, query="query", properties=None, **options):
         kind = QueueWriter if "writeId" in options else QueueStreamWriter
         if properties is None:
-            properties = {"sql.streaming.queryId": query, "streaming.sql.batchId": batch}
+            properties = {"sql.streaming.queryId": str(query), "streaming.sql.batchId": batch}
         writer = kind(cluster.options(name, **options), SCHEMA)
 
         def task(number, batches):
@@ -299,29 +302,149 @@ def test_a_task_that_starts_after_a_later_run_stores_nothing(cluster, plan, run,
     assert cluster.numbers(name) == list(range(versions))
 
 
-@pytest.mark.parametrize("check", range(3))
-@pytest.mark.parametrize("versions", [1, 2])
-def test_a_task_that_stalls_after_any_check_of_the_fence_stores_nothing_twice(
-    cluster, plan, run, monkeypatch, check, versions
+CHANGING_REQUESTS = (
+    (PipelineClient, "counter"),
+    (PipelineClient, "open_producer"),
+    (PipelineClient, "writer"),
+    (PartitionWriter, "ready"),
+)
+
+
+class Stalled:
+    """A task on a thread of its own, which pauses before its `step`-th request that changes something."""
+
+    def __init__(self, monkeypatch, task, step):
+        self._has_stopped, self._may_continue = threading.Event(), threading.Event()
+        self._steps_left = step
+        self._loop = None
+        self.has_stalled = False
+        self.result = self.error = None
+        for owner, method in CHANGING_REQUESTS:
+            monkeypatch.setattr(owner, method, self._stalling(getattr(owner, method)))
+        self._thread = threading.Thread(target=self._run, args=[task])
+        self._thread.start()
+        assert self._has_stopped.wait(60)
+
+    def _stalling(self, request):
+        async def stalling(*arguments, **options):
+            self._loop = self._loop or asyncio.get_running_loop()
+            only_reads = request.__name__ == "counter" and not any(arguments[4:])
+            if self._loop is asyncio.get_running_loop() and not only_reads:
+                self._steps_left -= 1
+                if self._steps_left == -1:
+                    self.has_stalled = True
+                    self._has_stopped.set()
+                    self._may_continue.wait(60)  # Blocks the loop, as a pause does.
+            return await request(*arguments, **options)
+
+        return stalling
+
+    def _run(self, task):
+        try:
+            self.result = task()
+        except raftq.RaftqError as error:
+            self.error = error
+        finally:
+            self._has_stopped.set()
+
+    def finish(self):
+        self._may_continue.set()
+        self._thread.join()
+
+
+def stalled_at_each_step(monkeypatch):
+    """Functions that start a `Stalled` task, each one step further, until a task needs fewer steps."""
+    tasks = []
+    # A repeat of a new write hashes this many names, which would take most of the time.
+    monkeypatch.setattr(write_history, "MAX_PRODUCERS", 10)
+    for step in count():
+        with monkeypatch.context() as patch:
+
+            def stall(task, step=step, patch=patch):
+                tasks.append(Stalled(patch, task, step))
+                return tasks[-1]
+
+            yield stall
+        if not tasks[-1].has_stalled:
+            return
+
+
+@pytest.mark.parametrize("wakes", ["between tasks", "after the next version"])
+def test_a_late_task_stores_nothing_twice_wherever_it_stalled(
+    cluster, plan, run, monkeypatch, wakes
 ):
-    """The checks are at its start and before each of two batches. The rerun has no task 1."""
-    name, checks, original = cluster.queue(), count(), fencing.RunFence.check
+    """The repeat gives its rows to other task numbers."""
+    name = cluster.queue()
+    for query, stall in enumerate(stalled_at_each_step(monkeypatch)):
+        before = len(cluster.numbers(name))
+        late = stall(partial(plan(name, 0, query).task, 2, [rows([1]), rows([2])]))
+        repeat = plan(name, 0, query)
+        results = [repeat.task(0, [rows([1])])]
+        if wakes == "between tasks":
+            late.finish()
+        repeat.commit([*results, repeat.task(1, [rows([2, 1])])])
+        if wakes == "after the next version":
+            run(name, [[3]], 1, query)
+            late.finish()
+        assert late.error is None or isinstance(late.error, raftq.ProducerFenced)
+        stored = Counter(cluster.numbers(name)[before:])
+        assert stored == Counter({1: 2, 2: 1, 3: wakes == "after the next version"})
 
-    def rerun():
-        wait_until(lambda: check < 2 or cluster.numbers(name))
-        for number in range(versions):
-            run(name, [[1, 2]], number)
 
-    async def stalling(fence):
-        await original(fence)
-        if next(checks) == check:
-            await asyncio.to_thread(rerun)
+def test_tasks_of_a_repeat_neither_fence_each_other_nor_share_new_rows(
+    cluster, plan, run, monkeypatch
+):
+    name = cluster.queue()
+    for query, stall in enumerate(stalled_at_each_step(monkeypatch)):
+        before = len(cluster.numbers(name))
+        run(name, [[1]], 0, query, commit=False)
+        repeat = plan(name, 0, query)
+        slow = stall(partial(repeat.task, 1, [rows([2])]))
 
-    monkeypatch.setattr(fencing.RunFence, "check", stalling)
+        def batches(slow=slow, before=before):
+            yield rows([1, 2])
+            wait_until(lambda: 2 in cluster.numbers(name)[before:])
+            slow.finish()
+            yield rows([3])
+
+        repeat.commit([repeat.task(0, batches()), slow.result])
+        assert sorted(cluster.numbers(name)[before:]) == [1, 2, 2, 3]
+
+
+@pytest.mark.parametrize("kind", ["stream", "foreachBatch", "batch", "earlier version"])
+def test_a_repeat_finds_what_was_stored_after_it_was_planned(cluster, plan, run, kind):
+    name = cluster.queue(partitions=3)
+    if kind == "earlier version":
+        kind = "batch"
+        run(name, [[0]], **version_of(kind, 1))
+    earlier = plan(name, **version_of(kind, 0))
+    repeat = plan(name, **version_of(kind, 0))
+    earlier.commit([earlier.task(5, [rows(range(1, 20))])])
+    repeat.commit([repeat.task(0, [rows(range(1, 10))]), repeat.task(1, [rows(range(10, 30))])])
+    assert sorted(filter(None, cluster.numbers(name))) == list(range(1, 30))
+
+
+def test_a_task_of_an_abandoned_version_is_fenced(cluster, plan, run):
+    name = cluster.queue()
+
+    def stalled():
+        yield rows([1])
+        wait_until(lambda: cluster.numbers(name))
+        run(name, [[3]], **version_of("batch", 1))
+        yield rows([2])
+
     with pytest.raises(raftq.ProducerFenced):
-        plan(name, 0).task(1, [rows([1]), rows([2])])
-    run(name, [[2], [1]], versions - 1)
-    assert cluster.numbers(name) == [1, 2] * versions
+        plan(name, **version_of("batch", 0)).task(1, stalled())
+    assert cluster.numbers(name) == [1, 3]
+
+
+def test_a_stream_without_failures_fences_nothing(cluster, run, monkeypatch):
+    """Fencing takes requests for every task and partition, in every task."""
+    name = cluster.queue()
+    monkeypatch.delattr(PipelineClient, "open_producer")
+    for batch in range(3):
+        run(name, [[1], [2]], batch)
+    assert cluster.numbers(name) == [1, 2] * 3
 
 
 def test_a_late_task_does_not_disturb_a_checkpoint_that_was_put_back(cluster, plan, run):

@@ -40,7 +40,9 @@ class PipelineClient(PartitionClient):
 
         Raises: UnsupportedVersion for a `minimum` at feature level 1.
         """
-        reply = await self._open(queue, partition, producer_id(name), _COUNTER_OPENER, minimum)
+        reply = await self._open(
+            queue, partition, producer_id(name), _COUNTER_OPENER, minimum=minimum
+        )
         return int(reply["last_sequence"]) + 1
 
     async def producer_state(
@@ -49,13 +51,26 @@ class PipelineClient(PartitionClient):
         """Look at a named producer without fencing it; None if it does not exist."""
         # With its id as the opener, a producer that this request creates can be evicted.
         producer = producer_id(name)
-        reply = await self._open(queue, partition, producer, producer, 0)
+        reply = await self._open(queue, partition, producer, producer)
         if reply["opened"]:
             return None
         return ProducerPosition(producer, reply["last_sequence"] + 1, reply.get("last_offset", -1))
 
+    async def open_producer(
+        self, queue: QueueInfo, partition: int, name: str, *, opener: int, epoch: int
+    ) -> ops.ProducerState:
+        """Fence a named producer if its epoch is still `epoch`. No epoch is 0."""
+        return await self._open(queue, partition, producer_id(name), opener, epoch=epoch)
+
     async def _open(
-        self, queue: QueueInfo, partition: int, producer: int, opener: int, minimum: int
+        self,
+        queue: QueueInfo,
+        partition: int,
+        producer: int,
+        opener: int,
+        *,
+        minimum: int = 0,
+        epoch: int = 0,
     ) -> ops.ProducerState:
         group = self._router.latest(queue).groups[partition]
         request = ops.OPEN_PRODUCER(
@@ -64,7 +79,7 @@ class PipelineClient(PartitionClient):
             min_sequence=minimum or None,
             producer=ProducerId(producer),
             opener=opener,
-            epoch=0,
+            epoch=epoch,
         ).without_nulls()
         return await self._router.call(request, self.timeout, group=group)
 

@@ -1,13 +1,28 @@
-"""Keeps the tasks of an earlier run of a write from publishing.
+"""Keeps the tasks of earlier runs of a write from publishing.
 
-Spark gives up a task that it cannot end, as on a paused machine, and runs the write again. Opening
-the task's producer does not fence such a task if it has yet to open its own, or if the new run has no
-task of that number. So the driver takes a fencing token for each run, tasks raise a counter of their
-write to that token, and a task that finds a higher one stops.
+Spark gives up a task that it cannot end, as on a paused machine, and runs the write again, perhaps
+with the rows divided differently. The driver takes a fencing token for each run, and a task takes
+these steps before it publishes:
+
+1. `check` records the token. Tasks of earlier runs that have yet to reach step 4 will stop there.
+2. `take_over` fences the producers of the tasks that are past step 4, so the nodes reject their
+   batches in flight. What earlier runs have stored is final from here on.
+3. `register` makes the task's number known to later runs, and the task opens its producer.
+4. `check` again: a run that began before step 3 has not fenced that producer.
+
+The tasks share counters, which only rise:
+
+    run         the token of the latest run that has begun
+    ready       the token of the latest run that has completed step 2
+    fenced      the token of the latest run that had to fence producers in step 2
+    committed   the token of the latest run whose tasks have all ended
+    tasks       the highest task number of any run, plus one
+    end         in each partition, the offset after the last message of a fenced producer
 """
 
 import time
-from collections.abc import Collection
+from collections.abc import Sequence
+from itertools import product
 from typing import Final
 
 from raftq.client.compat import older_nodes
@@ -16,8 +31,8 @@ from raftq.errors import ProducerFenced, ProtocolError, UnsupportedVersion
 from raftq.spark.pipeline.client import PipelineClient
 from raftq.tasks import together
 
-_PER_VERSION: Final = 1 << 32
-"""The counters `first` and `tasks` hold a version, times this, plus their value for that version."""
+DRIVER: Final = -1
+"""The task number under which the driver publishes."""
 
 
 async def take_token(client: PipelineClient, queue: QueueInfo) -> int | None:
@@ -40,56 +55,99 @@ async def take_token(client: PipelineClient, queue: QueueInfo) -> int | None:
         return None
 
 
+def producer_name(prefix: str, task: int) -> str:
+    return f"{prefix}/{task}"
+
+
 class RunFence:
     """The fence of the write `name`, as the run with `token` sees it. Without a token it is open."""
 
     def __init__(
-        self, client: PipelineClient, queue: QueueInfo, name: str, version: int, token: int | None
+        self, client: PipelineClient, queue: QueueInfo, name: str, token: int | None
     ) -> None:
         self._client = client
         self._queue = queue
         self._name = name
-        self._base = version * _PER_VERSION
         self._token = token
 
     async def check(self) -> None:
-        """Fence earlier runs. Raises: ProducerFenced if a later run has begun."""
-        if self._token is None:
-            return
-        if await self._counter(f"{self._name}/run", self._token) > self._token:
+        """Record that this run has begun. Raises: ProducerFenced if a later run has."""
+        if self._token is not None and await self._counter("run", self._token) > self._token:
             raise ProducerFenced(
                 f"a later run of this write to queue {self._queue.name!r} has begun, so this one "
                 "must stop; give writes that run at the same time different writeIds"
             )
 
-    async def enter(self, prefix: str, task: int) -> bool:
-        """Record that a task opens the producer `<prefix>/<task>`.
+    async def take_over(
+        self, prefixes: Sequence[str], planned_ends: Sequence[int], *, is_repeat: bool
+    ) -> Sequence[int]:
+        """Fence the producers of earlier runs, unless another task of this run has.
 
-        Returns whether another run of this version came first.
+        Args:
+            prefixes: Those of the producers that earlier runs of this version may have used. This
+                run uses the last one.
+            planned_ends: Where each partition ended when the driver planned this run.
+            is_repeat: Whether this version had been begun after the first `check`.
+
+        Returns:
+            For each partition, an offset above all messages of earlier runs of this version, and
+            not above any message of this run.
         """
         if self._token is None:
-            return False
-        await self._counter(f"{prefix}/tasks", self._base + task + 1)
-        own = self._base + self._token % (_PER_VERSION - 1) + 1
-        first = await self._counter(f"{prefix}/first")
-        if first <= self._base:
-            first = await self._counter(f"{prefix}/first", own)
-        return first != own
+            return planned_ends
+        partitions = range(len(planned_ends))
+        last_ready = await self._counter("ready")
+        if last_ready < self._token:
+            # A repeat cannot rely on a commit, which may have come after `planned_ends` was read.
+            if is_repeat or await self._counter("committed") < last_ready:
+                await together(self._fence_partition(each, prefixes) for each in partitions)
+                await self._counter("fenced", self._token)
+            await self._counter("ready", self._token)
+        if await self._counter("fenced") != self._token:
+            return planned_ends
+        fenced_ends = await together(self._end(each, prefixes[-1]) for each in partitions)
+        return list(map(max, planned_ends, fenced_ends))
 
-    async def fence_other_tasks(self, prefix: str, own_tasks: Collection[int]) -> None:
-        """Fence the producers that an earlier run of this version may hold, and this run did not open.
+    async def register(self, task: int) -> None:
+        if self._token is not None:
+            await self._counter("tasks", task + 1)
 
-        A task that stalled between `check` and its publish would otherwise store those rows again.
+    async def commit(self) -> None:
+        """Record that all tasks have ended, which spares the next version the fencing."""
+        if self._token is not None:
+            await self._counter("committed", self._token)
+
+    async def _fence_partition(self, partition: int, prefixes: Sequence[str]) -> None:
+        tasks = range(DRIVER, await self._counter("tasks"))
+        end = 0
+        for prefix, task in product(prefixes, tasks):
+            last_offset = await self._fence_producer(partition, producer_name(prefix, task))
+            if last_offset is None:
+                return
+            end = max(end, last_offset + 1)
+        await self._end(partition, prefixes[-1], end)
+
+    async def _fence_producer(self, partition: int, name: str) -> int | None:
+        """The offset of the producer's last message, or None if another task has completed step 2.
+
+        All tasks of a run use the token as the opener, so it takes only one of them to fence it.
         """
-        task_count = await self._counter(f"{prefix}/tasks") - self._base
-        # If a later version has raised the counter, its run has raised the fence before.
-        await self.check()
-        for task in range(task_count):
-            if task not in own_tasks:
-                await together(
-                    self._client.writer(self._queue, partition, f"{prefix}/{task}")
-                    for partition in range(len(self._queue.groups))
-                )
+        assert self._token is not None
+        epoch = 0
+        while True:
+            state = await self._client.open_producer(
+                self._queue, partition, name, opener=self._token, epoch=epoch
+            )
+            if state["opened"]:
+                return state["last_offset"]
+            # This run's tasks open the same producers once it is ready, and must not be fenced. An
+            # epoch that was read before then is not theirs, and the node replaces only that epoch.
+            epoch = state["epoch"]
+            if await self._counter("ready") >= self._token:
+                return None
+
+    async def _end(self, partition: int, prefix: str, minimum: int = 0) -> int:
+        return await self._client.counter(self._queue, partition, f"{prefix}/end", minimum)
 
     async def _counter(self, name: str, minimum: int = 0) -> int:
-        return await self._client.counter(self._queue, 0, name, minimum)
+        return await self._client.counter(self._queue, 0, f"{self._name}/{name}", minimum)

@@ -32,10 +32,9 @@ from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient, ProducerPosition
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.writing import identity, stored_rows
-from raftq.spark.pipeline.writing.fencing import take_token
+from raftq.spark.pipeline.writing.fencing import DRIVER, take_token
 from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows
 from raftq.spark.pipeline.writing.write_history import (
-    DRIVER,
     QUERY_ID_ADVICE,
     ROWS_PER_VERSION,
     WriteHistory,
@@ -55,7 +54,6 @@ class Written(WriterCommitMessage):
     """Rows that a task published, and rows that an earlier attempt had stored.
 
     `matched` has the messages for which it skipped a row; `own` has those of its task number.
-    `repeated_prefix` names the task's producers if an earlier run of the version has used them too.
     """
 
     published: int = 0
@@ -63,8 +61,6 @@ class Written(WriterCommitMessage):
     write: WriteRun | None = field(default=None, compare=False)
     matched: Runs = field(default_factory=list, compare=False)
     own: Runs = field(default_factory=list, compare=False)
-    task: int = field(default=0, compare=False)
-    repeated_prefix: str | None = field(default=None, compare=False)
 
 
 def _input_columns(schema: types.StructType) -> dict[str, int]:
@@ -137,6 +133,7 @@ class _Attempt:
     ) -> None:
         self._client = client
         self._queue = queue
+        self._task = task
         self._base = write.version * ROWS_PER_VERSION
         self._keyless = task + write.version
         self._seal = client.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted)
@@ -145,19 +142,19 @@ class _Attempt:
         self._writers: list[PartitionWriter] = []
         self._own = StoredRows()
         self._others: StoredRows | None = None
-        self._written = Written(write=write, task=task)
+        self._written = Written(write=write)
 
     async def open(self, is_idempotent: bool) -> None:
         name, base = None, 0
         if is_idempotent:
             await self._history.locate()
-            if await self._fence.enter(self._history.prefix, self._written.task):
-                self._written.repeated_prefix = self._history.prefix
+            await self._fence.register(self._task)
             name, base = self._history.producer_name, self._base
         self._writers = await together(
             self._client.writer(self._queue, partition, name, min_sequence=base)
             for partition in range(len(self._queue.groups))
         )
+        await self._fence.check()
         self._own = await self._history.own_rows(
             [
                 ProducerPosition(each.producer, each.first_sequence, each.previous_offset)
@@ -186,8 +183,6 @@ class _Attempt:
             raise InvalidArgument("a task writes fewer than 2**32 rows; repartition the DataFrame")
         if len(rows):
             self._history.check_unmatched_rows_are_new()
-            # The task may have stalled since it last looked, and a later run may have these rows.
-            await self._fence.check()
         if self._seal is not None:
             rows = blocks.map_bodies(rows, self._seal)
         keyless = self._keyless % self._queue.open_partitions
@@ -309,7 +304,6 @@ class _Sink:
         write = results[0].write if results else None
         if write is None:
             return
-        self._fence_other_tasks(write, results)
         matched = stored_rows.from_runs([run for each in results for run in each.matched])
         if len(np.unique(matched)) < len(matched):
             assert write.ends is not None, "tasks share only the messages of earlier runs"
@@ -318,6 +312,8 @@ class _Sink:
                 lambda client: _publish_surplus(client, queue, write, matched)
             )
             matched = np.concatenate([matched, stored_rows.from_runs(surplus.matched)])
+        if write.token is not None:
+            self._connection.call(lambda client: write.fence(client, self._queue).commit())
         own = stored_rows.from_runs([run for each in results for run in each.own])
         if unmatched := len(np.setdiff1d(own, matched)):
             warnings.warn(
@@ -331,15 +327,6 @@ class _Sink:
                 f"Spark does not tell which streaming query writeId {write.id!r} belongs to, so a "
                 f"repeat of this write will be refused; {QUERY_ID_ADVICE}",
                 stacklevel=1,
-            )
-
-    def _fence_other_tasks(self, write: WriteRun, results: Sequence[Written]) -> None:
-        """After a repeat, fence the tasks of earlier runs whose numbers had no rows in this one."""
-        prefix = next((each.repeated_prefix for each in results if each.repeated_prefix), None)
-        if prefix is not None:
-            tasks = {each.task for each in results}
-            self._connection.call(
-                lambda client: write.fence(client, self._queue).fence_other_tasks(prefix, tasks)
             )
 
 

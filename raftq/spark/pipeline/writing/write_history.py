@@ -6,7 +6,8 @@ it belongs to, and a stream needs the same few producers however long it runs.
 
 The driver notes where each partition ends before a run's tasks start, and the first run of a version
 records that offset in a counter. A later run finds the messages of earlier ones between the recorded
-offset and its own, whichever task stored them. For a first run that range is empty.
+offset and its own, whichever task stored them; `fencing` extends that range to the messages that a
+late task has stored since. For a first run the range is empty.
 
 A stream that goes back to an earlier version has had its checkpoint put back, and plans other
 micro-batches under the same ids. It starts a new generation of producers, which has no history.
@@ -28,13 +29,11 @@ from raftq.limits import MAX_PRODUCERS
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient, ProducerPosition, producer_id
 from raftq.spark.pipeline.writing.compat import OldProducers
-from raftq.spark.pipeline.writing.fencing import RunFence
+from raftq.spark.pipeline.writing.fencing import DRIVER, RunFence, producer_name
 from raftq.spark.pipeline.writing.stored_rows import StoredRows
 from raftq.tasks import together
 
 ROWS_PER_VERSION: Final = 1 << 32
-DRIVER: Final = -1
-"""The task number under which the driver publishes."""
 
 _OFFSET_MODULUS: Final = 1 << 31
 """A counter holds the version, the offset modulo this, and a last bit of 1."""
@@ -70,7 +69,7 @@ class WriteRun(NamedTuple):
         return f"spark:{xxh3_128_hexdigest(repr((self.id, stream)).encode())}"
 
     def fence(self, client: PipelineClient, queue: QueueInfo) -> RunFence:
-        return RunFence(client, queue, self.root(self.stream), self.version, self.token)
+        return RunFence(client, queue, self.root(self.stream), self.token)
 
 
 class WriteHistory:
@@ -93,44 +92,33 @@ class WriteHistory:
         self._is_truncated = False
 
     @property
-    def prefix(self) -> str:
-        return self._prefix
-
-    @property
     def producer_name(self) -> str:
-        return f"{self._prefix}/{self._task}"
+        return producer_name(self._prefix, self._task)
 
     async def locate(self) -> None:
-        """Choose the task's producer, and find out where earlier runs have written.
+        """Choose the task's producer, fence earlier runs, and find out where they have written.
 
         Raises:
             ProducerFenced: A later run has begun.
             InvalidArgument: There was an earlier run, and it may have been another query's.
         """
-        version, stream, ends = self._write.version, self._write.stream, self._write.ends
-        if ends is None:
+        version, planned_ends = self._write.version, self._write.ends
+        if planned_ends is None:
             return
         await self._fence.check()
         await self._continue_former_stream()
-        generation = 0 if stream is None else await self._generation(0)
-        old_version = -1 if generation else await self._old.last_sequence() // ROWS_PER_VERSION
-        while True:
-            self._prefix = f"{self._root}/{generation}"
-            marks = await together(self._mark(partition, 0) for partition in range(len(ends)))
-            self._is_superseded = max(old_version, max(marks) // ROWS_PER_VERSION) > version
-            if stream is None or not self._is_superseded:
-                break
-            # A later run may have begun the later version since the first check. A new generation
-            # would then hide that run's messages from its own retries.
-            await self._fence.check()
-            generation, old_version = await self._generation(generation + 1), -1
+        marks, old_version = await self._choose_generation(len(planned_ends))
         self._earlier_prefixes = [self._prefix]
-        starts = [0] * len(ends)
         if self._is_superseded:
             # The task's producer has passed this version, and sequence numbers only rise.
             self._prefix = f"{self._root}/again/{version}"
             self._earlier_prefixes.append(self._prefix)
-        else:
+        is_repeat = self._is_superseded or max(marks) > version * ROWS_PER_VERSION
+        ends = await self._fence.take_over(
+            self._earlier_prefixes, planned_ends, is_repeat=is_repeat
+        )
+        starts = [0] * len(ends)
+        if not self._is_superseded:
             starts = await together(map(self._start, range(len(ends)), marks, ends))
         if old_version >= version:
             self._earlier_prefixes.append(self._old.prefix)
@@ -145,6 +133,24 @@ class WriteHistory:
                 f"{QUERY_ID_ADVICE}. To repeat a write that had no queryId, set the option "
                 "trustWriteId to true instead, and change writeId with every new checkpoint"
             )
+
+    async def _choose_generation(self, partitions: int) -> tuple[list[int], int]:
+        """Returns its mark in each partition, and the last version that release 0.2.0 began or -1."""
+        is_stream = self._write.stream is not None
+        generation = await self._generation(0) if is_stream else 0
+        old_version = -1 if generation else await self._old.last_sequence() // ROWS_PER_VERSION
+        while True:
+            self._prefix = f"{self._root}/{generation}"
+            marks = await together(self._mark(partition, 0) for partition in range(partitions))
+            last_version = max(old_version, max(marks) // ROWS_PER_VERSION)
+            self._is_superseded = last_version > self._write.version
+            if not (is_stream and self._is_superseded):
+                return marks, old_version
+            # A later run may have begun the later version since the first check. A new generation
+            # would then hide that run's messages from its own retries.
+            await self._fence.check()
+            generation = await self._generation(generation + 1)
+            old_version = -1
 
     async def _continue_former_stream(self) -> None:
         """Repeat a version under the former name if an earlier release began it there."""
@@ -253,4 +259,6 @@ class WriteHistory:
 def _producers(prefixes: tuple[str, ...]) -> frozenset[int]:
     """The ids of all producers that the tasks of a write can have had."""
     tasks = range(DRIVER, MAX_PRODUCERS)
-    return frozenset(producer_id(f"{prefix}/{task}") for prefix in prefixes for task in tasks)
+    return frozenset(
+        producer_id(producer_name(prefix, task)) for prefix in prefixes for task in tasks
+    )
