@@ -22,7 +22,7 @@ from raftq.spark.files.options import parse_options
 from raftq.spark.files.reader import RaftqReader
 from raftq.spark.options import is_live
 from raftq.spark.pipeline import live
-from raftq.spark.pipeline.writing import sink
+from raftq.spark.pipeline.writing import identity, sink
 from raftq.spark.tables import arrow_schema, schema_of
 from raftq.spark.versions import check_streams
 
@@ -83,8 +83,14 @@ class RaftqDataSource(DataSource):
 
 
 _REDACTION = "spark.sql.redaction.options.regex"
-_HIDDEN_OPTIONS = r"(?is:^(?:servers|encryption_?keys|password|token)$|rqt_\w{16}\.|raftqs?://.*@)"
-"""Spark hides an option whose name or value matches."""
+_HIDDEN_OPTIONS = (
+    r"(?is:^(?:servers|encryption_?keys|passwor[d]|toke[n])$|rqt_\w{16}\.|raftqs?://.*@)"
+)
+"""Spark hides an option whose name or value matches.
+
+Spark Connect refuses to return a setting that contains "password" or "token". The brackets keep this
+one readable, so that `register` can be called again.
+"""
 
 
 def register(spark: SparkSession) -> None:
@@ -94,6 +100,7 @@ def register(spark: SparkSession) -> None:
         spark.conf.set(_REDACTION, f"(?:{hidden})|{_HIDDEN_OPTIONS}")
     zone = str(spark.conf.get(time_zones.SETTING))
     spark.conf.set(time_zones.SETTING, zone)  # Tasks are not told a default.
+    identity.tag_requests(spark)
 
     class Registered(RaftqDataSource):
         """Spark pickles a local class with its attributes."""

@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from pyspark.errors import StreamingQueryException
@@ -33,12 +34,15 @@ def orders_of(spark, day):
     return spark.readStream.text(str(DIRECTORY / day)).toDF("body")
 
 
-def for_each_batch(spark, day, *, names_query=False, **options):
+def for_each_batch(spark, day, *, names_query=False, uses_outer_session=False, **options):
     checkpoint = str(DIRECTORY / f"{day}-checkpoint")
 
     def publish(rows, batch_id):
         if names_query:
             options["queryId"] = rows.sparkSession.read.json(f"{checkpoint}/metadata").first().id
+        if uses_outer_session:
+            register(spark)
+            rows = spark.read.text(str(DIRECTORY / day)).toDF("body")
         writer = rows.write.format("raftq").mode("append")
         writer.save(queue="orders", writeId="orders", writeVersion=batch_id, **options)
 
@@ -50,10 +54,12 @@ def use(spark):
     seen = {}
     register(spark)
     for_each_batch(spark, "monday")
-    try:
-        for_each_batch(spark, "tuesday")
-    except StreamingQueryException as error:
-        seen["refusal"] = str(error)
+    seen["refusals"] = []
+    for uses_outer_session in (False, True):
+        try:
+            for_each_batch(spark, "tuesday", uses_outer_session=uses_outer_session)
+        except StreamingQueryException as error:
+            seen["refusals"].append(str(error))
     forget_commits("monday-checkpoint")
     for_each_batch(spark, "monday", trustWriteId=True)
     seen["without_query_id"] = stored("orders")
@@ -66,9 +72,11 @@ def use(spark):
     reader = spark.read.format("raftq").schema("offset bigint, body binary, log_time timestamp")
     tuesday = reader.load(queue="orders").where("offset = 3").selectExpr("string(log_time)")
     rows = reader.load(queue="orders", startingTimestamp=tuesday.first()[0])
-    version = {"writeVersion": 1} if VERSION >= (4, 3) else {}
-    for _ in range(2):
-        rows.write.save(format="raftq", mode="append", queue="batch", writeId="job", **version)
+    writer = rows.write.format("raftq").mode("append")
+    writer = writer.options(queue="batch", writeId="job", writeVersion=1)
+    writer.save()
+    with ThreadPoolExecutor() as pool:
+        pool.submit(writer.save).result()
     seen["batch"] = stored("batch")
 
     if VERSION >= (4, 2):

@@ -17,18 +17,26 @@ from raftq.spark.versions import VERSION
 JOB = Path(__file__).with_name("spark_connect_job.py")
 CLIENT_PACKAGES = ("grpcio", "grpcio-status", "googleapis-common-protos")
 MONDAY, TUESDAY = ["coffee", "tea", "monday"], ["coffee", "tea", "tuesday"]
+SITE_CUSTOMIZATION = """
+import sys
+sys.path[:] = [each for each in sys.path if not each.endswith("pyspark.zip")]
+"""
 
 
 @pytest.mark.soak
 @pytest.mark.spark
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("release", ["installed", "oldest"])
-def test_writes_are_exactly_once_or_refused(release, tmp_path):
+def test_writes_are_exactly_once_or_refused(release, tmp_path, monkeypatch):
     """The oldest Spark needs Java 17 or 21."""
     packages = tmp_path / "packages"
     wanted = CLIENT_PACKAGES + (("pyspark==4.0.*",) if release == "oldest" else ())
     pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input")
     subprocess.run([*pip, "install", "--target", packages, *wanted], check=True)
+    # Spark gives the process of a foreachBatch 10 s to import pyspark and pandas, and has no setting
+    # for that. A busy machine manages only with cached bytecode, which Spark's zip file cannot have.
+    (packages / "sitecustomize.py").write_text(SITE_CUSTOMIZATION)
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
     for orders in (MONDAY, TUESDAY):
         (tmp_path / orders[-1]).mkdir()
         (tmp_path / orders[-1] / "orders.txt").write_text("\n".join(orders))
@@ -39,9 +47,9 @@ def test_writes_are_exactly_once_or_refused(release, tmp_path):
         environment = os.environ | {"PYTHONPATH": path, "RAFTQ_URL": cluster.url}
         subprocess.run([sys.executable, JOB], cwd=tmp_path, env=environment, check=True)
     seen = json.loads((tmp_path / "seen.json").read_text())
-    refusal = seen.pop("refusal")
-    assert "InvalidArgument" in refusal
-    assert "set the option queryId" in refusal
+    refusals = seen.pop("refusals")
+    assert len(refusals) == 2
+    assert all("InvalidArgument" in each and "set the option queryId" in each for each in refusals)
     has_streams = release == "installed" and VERSION >= (4, 2)
     assert seen == {
         "without_query_id": MONDAY,

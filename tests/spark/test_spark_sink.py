@@ -5,6 +5,7 @@ import random
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
@@ -23,7 +24,7 @@ from raftq.client.transport.url import parse_url
 from raftq.placement.partitioner import partition_for
 from raftq.spark.pipeline.client import PipelineClient
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.writing import fencing, sink, write_history
+from raftq.spark.pipeline.writing import fencing, identity, sink, write_history
 from raftq.spark.pipeline.writing.sink import QueueStreamWriter, QueueWriter, Written
 
 
@@ -266,6 +267,9 @@ def test_a_write_id_works_at_feature_level_1(tmp_path):
     with live_cluster(tmp_path, max_feature_level=1) as old:
         name = old.queue()
         assert [write(old, name, [rows([1, 2])]) for _ in "12"] == [Written(2, 0), Written(0, 2)]
+        unknown = QueueWriter(old.options(name, writeId="job"), SCHEMA)
+        with pytest.raises(raftq.InvalidArgument, match="queryId"):
+            unknown.write_task(iter([rows([1])]), "job", 0, 0, is_query_unknown=True)
 
 
 def test_a_stalled_attempt_is_fenced_by_its_successor(cluster):
@@ -473,12 +477,11 @@ def test_runs_are_ordered_although_the_clocks_of_their_drivers_differ(
 
 
 @pytest.mark.parametrize(
-    ("spark", "properties"),
-    [((4, 3), CONNECT | STREAM_SESSION), ((4, 2), CONNECT), ((4, 0), STREAM_SESSION)],
-    ids=["connect", "older-connect", "thread-pool"],
+    "properties",
+    [CONNECT | STREAM_SESSION, CONNECT, STREAM_SESSION],
+    ids=["connect", "connect-outer-session", "thread-pool"],
 )
-def test_no_row_is_skipped_for_an_unknown_query(cluster, plan, run, monkeypatch, spark, properties):
-    monkeypatch.setattr("raftq.spark.versions.VERSION", spark)
+def test_no_row_is_skipped_for_an_unknown_query(cluster, plan, run, properties):
     name, options = cluster.queue(), {"properties": properties, "writeId": "job"}
     for version in range(2):
         first = plan(name, writeVersion=version, **options)
@@ -497,27 +500,42 @@ def test_no_row_is_skipped_for_an_unknown_query(cluster, plan, run, monkeypatch,
     assert cluster.numbers(name)[6:] == [1, 1]
 
 
-@pytest.mark.parametrize(
-    ("spark", "properties"),
-    [((4, 3), STREAM_SESSION), ((4, 2), {"callSite.long": "cached_remote_relation {"})],
-)
-def test_micro_batches_without_a_version_are_not_taken_for_repeats(
-    cluster, run, monkeypatch, spark, properties
-):
-    monkeypatch.setattr("raftq.spark.versions.VERSION", spark)
-    name, options = cluster.queue(), {"properties": CONNECT | properties, "writeId": "job"}
+class ConnectClient:
+    """Like pyspark's, it has tags for each thread."""
+
+    def __init__(self):
+        self._thread = threading.local()
+
+    def get_tags(self):
+        return vars(self._thread).setdefault("tags", set())
+
+    def job_properties(self):
+        """What a task sees of a request from this thread."""
+        tags = [f"SparkConnect_SessionTag_User__Session_1_Tag_{tag}" for tag in self.get_tags()]
+        return {"spark.job.tags": ",".join([CONNECT["spark.job.tags"], *tags])}
+
+
+@pytest.mark.parametrize("options", [{"writeVersion": 1}, {}])
+def test_a_batch_write_through_connect_can_be_repeated_from_any_thread(cluster, run, options):
+    name, client = cluster.queue(), ConnectClient()
+    client.get_tags().add("own")
+    identity.tag_requests(SimpleNamespace(client=client))
+    assert "own" in client.get_tags()
+    with ThreadPoolExecutor() as pool:
+        for properties in (client.job_properties(), pool.submit(client.job_properties).result()):
+            run(name, [[1]], properties=properties, writeId="job", **options)
+    assert cluster.numbers(name) == [1]
+
+
+def test_micro_batches_without_a_version_are_not_taken_for_repeats(cluster, run, monkeypatch):
+    """The function of `foreachBatch` registers the source again, in the server's process."""
+    monkeypatch.setenv("SPARK_CONNECT_LOCAL_URL", "sc://localhost")
+    name, client = cluster.queue(), ConnectClient()
+    identity.tag_requests(SimpleNamespace(client=client))
+    options = {"properties": client.job_properties(), "writeId": "job"}
     run(name, [[1]], commit=False, **options)
     with pytest.raises(raftq.InvalidArgument, match="set writeVersion"):
         run(name, [[1]], **options)
-
-
-@pytest.mark.parametrize(("spark", "options"), [((4, 3), {"writeVersion": 1}), ((4, 2), {})])
-def test_a_batch_write_through_connect_can_be_repeated(cluster, run, monkeypatch, spark, options):
-    monkeypatch.setattr("raftq.spark.versions.VERSION", spark)
-    name = cluster.queue()
-    for _ in range(2):
-        run(name, [[1]], properties=CONNECT, writeId="job", **options)
-    assert cluster.numbers(name) == [1]
 
 
 @pytest.mark.parametrize(

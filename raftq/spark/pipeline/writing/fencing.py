@@ -87,7 +87,7 @@ class RunFence:
             prefixes: Those of the producers that earlier runs of this version may have used. This
                 run uses the last one.
             planned_ends: Where each partition ended when the driver planned this run.
-            is_repeat: Whether this version had been begun after the first `check`.
+            is_repeat: Whether any task has begun this version. Find that out after step 1.
 
         Returns:
             For each partition, an offset above all messages of earlier runs of this version, and
@@ -118,6 +118,7 @@ class RunFence:
             await self._counter("committed", self._token)
 
     async def _fence_partition(self, partition: int, prefixes: Sequence[str]) -> None:
+        """Fence the producer of every task number, and record where their messages end."""
         tasks = range(DRIVER, await self._counter("tasks"))
         end = 0
         for prefix, task in product(prefixes, tasks):

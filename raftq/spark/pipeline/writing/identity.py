@@ -1,17 +1,22 @@
 """Finds out which streaming query a write belongs to, from what Spark tells a driver and a task."""
 
+import os
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from pyspark import TaskContext
-
-from raftq.spark import versions
+from pyspark.sql import SparkSession
 
 _STREAM_SETTINGS: Final = (
     "spark.sql.cbo.enabled",
     "spark.sql.requireAllClusterKeysForDistribution",
 )
 """Spark sets these to false in the session of a stream. Tasks see only settings that were set."""
+
+_CONNECT_JOB_TAG: Final = "SparkConnect_OperationTag"
+"""Spark tags every job that a request through Spark Connect starts."""
+
+_PROGRAM_TAG: Final = "raftq-outside-foreach-batch"
 
 
 class MicroBatch(NamedTuple):
@@ -28,20 +33,32 @@ def micro_batch(task: TaskContext) -> MicroBatch | None:
     return None if query_id is None or number is None else MicroBatch(query_id, int(number))
 
 
-def may_be_in_stream(task: TaskContext, *, has_version: bool) -> bool:
+def tag_requests(spark: SparkSession) -> None:
+    """Let tasks see that a request through Spark Connect comes from the program itself.
+
+    The server runs a `foreachBatch` function in a process of its own, with another client. If that
+    function writes through the program's session, only the missing tag tells it from a batch job.
+    """
+    is_connect = not hasattr(spark, "sparkContext")
+    is_started_by_server = "SPARK_CONNECT_LOCAL_URL" in os.environ
+    if not is_connect or is_started_by_server:
+        return
+    # `addTag` would tag the requests of this thread only, and only until `clearTags`.
+    client: Any = spark.client
+    own_tags = client.get_tags
+    if _PROGRAM_TAG not in own_tags():
+        client.get_tags = lambda: own_tags() | {_PROGRAM_TAG}
+
+
+def may_be_in_stream(task: TaskContext) -> bool:
     """Whether a task without a `micro_batch` may still belong to a `foreachBatch`.
 
     Spark Connect runs such a write on another thread than the stream's, and so does a thread pool.
     """
-    if all(task.getLocalProperty(name) == "false" for name in _STREAM_SETTINGS):
-        return True
-    is_connect = "SparkConnect_OperationTag" in (task.getLocalProperty("spark.job.tags") or "")
-    if not is_connect or versions.VERSION >= (4, 3):
-        return False
-    # An older server runs the write in the user's session, like a batch write. Only the text of the
-    # request names the micro-batch's rows, and Spark shortens that text.
-    request = task.getLocalProperty("callSite.long") or ""
-    return has_version or "cached_remote_relation" in request
+    job_tags = task.getLocalProperty("spark.job.tags") or ""
+    if _CONNECT_JOB_TAG in job_tags:
+        return _PROGRAM_TAG not in job_tags
+    return all(task.getLocalProperty(name) == "false" for name in _STREAM_SETTINGS)
 
 
 class CheckpointName(NamedTuple):

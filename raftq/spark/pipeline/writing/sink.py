@@ -364,9 +364,7 @@ class QueueWriter(_Sink, DataSourceArrowWriter):
         task = _task()
         stream = self._stream(task)
         is_query_unknown = (
-            stream is None
-            and not self._trusts_id
-            and identity.may_be_in_stream(task, has_version=self._version is not None)
+            stream is None and not self._trusts_id and identity.may_be_in_stream(task)
         )
         return self.write_task(
             iterator,

@@ -5,9 +5,9 @@ micro-batch id or `writeVersion`) start at N * 2**32. So a stored batch tells wh
 it belongs to, and a stream needs the same few producers however long it runs.
 
 The driver notes where each partition ends before a run's tasks start, and the first run of a version
-records that offset in a counter. A later run finds the messages of earlier ones between the recorded
-offset and its own, whichever task stored them; `fencing` extends that range to the messages that a
-late task has stored since. For a first run the range is empty.
+records that offset in a counter, the partition's mark. A later run finds the messages of earlier ones
+between the mark and its own offset, whichever task stored them; `fencing` extends that range to the
+messages that a late task has stored since. For a first run the range is empty.
 
 A stream that goes back to an earlier version has had its checkpoint put back, and plans other
 micro-batches under the same ids. It starts a new generation of producers, which has no history.
@@ -36,7 +36,7 @@ from raftq.tasks import together
 ROWS_PER_VERSION: Final = 1 << 32
 
 _OFFSET_MODULUS: Final = 1 << 31
-"""A counter holds the version, the offset modulo this, and a last bit of 1."""
+"""A mark holds the version, the offset modulo this, and a last bit of 1."""
 _SEARCH_MESSAGES: Final = 10_000
 _ADVICE: Final = "run once with the option idempotent set to false, which publishes them again"
 QUERY_ID_ADVICE: Final = (
@@ -124,14 +124,21 @@ class WriteHistory:
             self._earlier_prefixes.append(self._old.prefix)
             starts = [0] * len(ends)
         self._earlier_offsets = list(map(range, starts, ends))
-        if self._write.is_query_unknown and any(self._earlier_offsets):
+        if any(self._earlier_offsets):
+            self._check_query_is_known()
+
+    def _check_query_is_known(self) -> None:
+        """Call it before rows are matched with the messages of an earlier run."""
+        if self._write.is_query_unknown:
             raise InvalidArgument(
-                f"writeId {self._write.id!r} has already reached writeVersion {version} in queue "
-                f"{self._queue.name!r}. Spark does not tell which streaming query this write belongs "
-                "to, so its rows may be a repeat or those of a new checkpoint, and none was "
-                "published. For a new checkpoint, set writeVersion to the batch id and "
-                f"{QUERY_ID_ADVICE}. To repeat a write that had no queryId, set the option "
-                "trustWriteId to true instead, and change writeId with every new checkpoint"
+                f"writeId {self._write.id!r} has already reached writeVersion "
+                f"{self._write.version} in queue {self._queue.name!r}. Spark does not tell which "
+                "streaming query this write belongs to, so its rows may be a repeat or those of a "
+                "new checkpoint, and none was published. For a new checkpoint, set writeVersion to "
+                f"the batch id and {QUERY_ID_ADVICE}. To repeat a write that had no queryId, set "
+                "the option trustWriteId to true instead, and change writeId with every new "
+                "checkpoint. In a batch job, call raftq.spark.source.register on the session that "
+                "writes"
             )
 
     async def _choose_generation(self, partitions: int) -> tuple[list[int], int]:
@@ -170,6 +177,7 @@ class WriteHistory:
         return await self._client.counter(self._queue, 0, f"{self._root}/generation", minimum)
 
     async def _mark(self, partition: int, minimum: int) -> int:
+        """The last version that was begun, and where it starts in the partition; 0 if there is none."""
         return await self._client.counter(self._queue, partition, f"{self._prefix}/start", minimum)
 
     async def _start(self, partition: int, mark: int, end: int) -> int:
@@ -195,6 +203,9 @@ class WriteHistory:
             version, remaining = divmod(sequence, ROWS_PER_VERSION)
             if version != self._write.version or not remaining:
                 continue
+            if self._write.ends is not None and self._write.token is None:
+                # At feature level 1, an earlier run looks like an earlier attempt of this task.
+                self._check_query_is_known()
             search = self._search(partition, range(last_offset + 1), {producer}, remaining)
             async for block in search:
                 found.add(partition, block)
