@@ -118,12 +118,16 @@ class PartitionClient(AsyncClient):
         """By queue id and partition."""
         return {}
 
+    def reads(self, queue: QueueInfo) -> QueueReads:
+        """The requests of a reader of this queue."""
+        return QueueReads(self._router, queue, self.timeout)
+
     async def offsets_at(self, queue: QueueInfo, time_us: int) -> list[tuple[int, bool]]:
         """For each partition, return the first offset appended at or after a time.
 
         Each comes with whether everything since that time is known to be retained.
         """
-        rows = await QueueReads(self._router, queue, self.timeout).offsets_at(time_us)
+        rows = await self.reads(queue).offsets_at(time_us)
         return [(offset, is_complete) for _, offset, is_complete in rows]
 
     async def batches(
@@ -167,8 +171,7 @@ class PartitionClient(AsyncClient):
             await cancel_all([ahead])
 
     async def _fetch(self, queue: QueueInfo, partition: int, offset: int) -> Batches:
-        reads = QueueReads(self._router, queue, self.timeout)
-        return await reads.read(Partition(partition), Offset(offset))
+        return await self.reads(queue).read(Partition(partition), Offset(offset))
 
     async def writer(
         self, queue: QueueInfo, partition: int, name: str | None, *, min_sequence: int = 0

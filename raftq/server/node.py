@@ -226,6 +226,7 @@ class Node:
         disconnects = add(DisconnectHandler(context, calls, relay))
         upkeep = self.receive_handler.upkeep
         add(SubscriptionCopies(upkeep.is_idle))
+        add(group_operations.GroupProposals())
         add(SubscriptionCoordinator(upkeep.renew))
         add(GuestOperations(relay, upkeep))
         add(LeaseOperations(context, stats, relay, upkeep))

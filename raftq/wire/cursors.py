@@ -14,6 +14,8 @@ _MARKER_PREFIXES: Final = (
 )
 RESERVED_PREFIXES: Final = ("raftq-pending-", "raftq-skipped-")
 """Of the markers that only nodes write. Clients neither see nor change them."""
+READS_ALL_PREFIX: Final = "raftq-pending-all-"
+"""Of the marker that says that a cursor's reader reads all partitions."""
 
 
 def is_marker(*, queue: str, cursor: str) -> bool:

@@ -109,9 +109,12 @@ def test_a_move_keeps_each_subscriptions_position(retain):
         await client.ack(await client.receive("q", max_messages=7))
         await client.ack(await client.receive("q", max_messages=2, subscription="slow"))
         async with world.direct("a") as a, world.direct("b") as b:
-            await a.call(ops.COMMIT_CURSOR(name="q", partition=0, cursor="report", offset=4))
+            position = {"partition": 0, "offset": 4, "reads_all": True}
+            await a.call(ops.COMMIT_CURSOR(name="q", cursor="report", **position))
             assert await client.move_queue("q", "b") == (10 if retain == "log" else 8)
             assert await b.cursors("q") == ({"report": {0: 4}} if retain == "log" else {})
+            listed = await b.call(ops.CURSORS(name="q"))
+            assert listed.get("reading_all") == (["report"] if retain == "log" else None)
         assert bodies(await take_all(client)) == numbered(10, 7)
         assert bodies(await take_all(client, subscription="slow")) == numbered(10, 2)
 

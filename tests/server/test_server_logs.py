@@ -4,11 +4,15 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from backup_world import new_repository
 from secured_world import SecuredWorld
 from server_world import SHORT_LOGS, World
 from test_server_metrics import Scraper
 
 from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
+from raftq.backup.create import create
+from raftq.backup.restore import restore
+from raftq.limits import MAX_CURSORS
 from raftq.server.admin.group_description import GroupDescription
 from raftq.wire import operations as ops
 
@@ -262,14 +266,81 @@ def test_a_trim_stops_at_a_cursor_that_added_partitions_did_not_inherit():
         world.carry_out(scenario)
 
 
-def test_readers_that_divide_the_partitions_do_not_stop_each_others_trims():
+@pytest.mark.parametrize(("before", "own"), [(4, [0, 1]), (2, [0, 1]), (1, [0])])
+def test_readers_that_divide_the_partitions_do_not_stop_each_others_trims(before, own):
+    async def read_own(client):
+        for number in own:
+            await read_all(client, partition=number)
+
     async def scenario(client):
-        await client.create_queue("events", retain="log", partitions=4)
+        await client.create_queue("events", retain="log", partitions=before)
+        await read_own(client)
         ends = await grow(client, 4)
-        for number, cursor in enumerate(("report", "report", "other", "other")):
-            position = {"partition": number, "offset": ends[number]}
-            await client._call(ops.COMMIT_CURSOR(name="events", cursor=cursor, **position))
+        await read_own(client)
+        assert list((await client.cursors("events"))["report"]) == own
         assert await refused_trims(client, ends) == []
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)
+
+
+def cursors_of_first(world):
+    node = world.nodes["n1"]
+    queue = node.metadata.queue("events")
+    return node.host.groups[queue.groups[0]].machine.cursors(queue.queue, 0)
+
+
+@pytest.mark.parametrize(("successor", "refused"), [(0, [0]), ("same", [0, 1, 2, 3])])
+def test_the_record_of_reading_all_is_hidden_and_ends_with_its_cursor(successor, refused):
+    async def scenario(client):
+        await client.create_queue("events", retain="log")
+        reader = client.reader("events", partition="all", cursor="report")
+        await reader.commit()
+        assert await client.cursors("events") == {"report": {0: 0}}
+        await client.drop_cursor("events", "report")
+        assert cursors_of_first(world) == {}
+        await (reader.commit() if successor == "same" else read_all(client, partition=successor))
+        assert await refused_trims(client, await grow(client, 4)) == refused
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)
+
+
+def test_the_cursor_of_an_older_client_is_protected_from_its_first_commit_by_a_current_one():
+    async def scenario(client):
+        await client.create_queue("events", retain="log", partitions=2)
+        for number in range(2):
+            position = {"partition": number, "offset": 0}
+            await client._call(ops.COMMIT_CURSOR(name="events", cursor="report", **position))
+        await read_all(client, partition="all")
+        await asyncio.sleep(5)
+        assert await refused_trims(client, await grow(client, 4)) == [0, 1, 2, 3]
+
+    with World("n1", groups=2) as world:
+        world.carry_out(scenario)
+
+
+def test_readers_of_all_partitions_can_have_as_many_cursors_as_others():
+    async def scenario(client):
+        await client.create_queue("events", retain="log")
+        names = [f"c{number}" for number in range(MAX_CURSORS)]
+        readers = [client.reader("events", partition="all", cursor=each) for each in names]
+        await asyncio.gather(*(each.commit() for each in readers))
+        assert set(await client.cursors("events")) == set(names)
+        with pytest.raises(InvalidArgument, match="at most"):
+            await read_all(client, partition="all")
+
+    with World("n1") as world:
+        world.carry_out(scenario)
+
+
+def test_a_restored_cursor_still_reads_all():
+    async def scenario(client):
+        await client.create_queue("old", retain="log", partitions=2)
+        await client.reader("old", partition="all", cursor="report").commit()
+        repository = new_repository()
+        await restore(client, repository, await create(client, repository), names={"old": "events"})
+        assert await refused_trims(client, await grow(client, 4)) == [0, 1, 2, 3]
 
     with World("n1", groups=2) as world:
         world.carry_out(scenario)

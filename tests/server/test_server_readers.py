@@ -278,7 +278,9 @@ def test_the_first_send_after_growth_goes_to_the_partition_of_its_key(world):
 
 def test_a_commit_writes_only_the_positions_that_the_cursor_lacks(world, monkeypatch):
     written, commit = [], QueueReads.commit
-    monkeypatch.setattr(QueueReads, "commit", lambda *args: written.append(args) or commit(*args))
+    monkeypatch.setattr(
+        QueueReads, "commit", lambda *args, **more: written.append(args) or commit(*args, **more)
+    )
 
     async def scenario(client):
         await client.create_queue("log", partitions=4)

@@ -77,7 +77,6 @@ class Reader(Generic[AnyMessage]):
         self._reads: QueueReads | None = None
         self._partitions: dict[int, PartitionReader[AnyMessage]] = {}
         self._committed: dict[int, int] = {}
-        self._is_cursor_new = True
         self._turns: deque[PartitionReader[AnyMessage]] = deque()
         """The partitions that are left in this pass; with `follow`, those that may have messages."""
         self._ready: deque[AnyMessage] = deque()
@@ -185,9 +184,7 @@ class Reader(Generic[AnyMessage]):
         """Begin in the partitions that have no position yet: at the cursor, or else at `start`."""
         wanted = range(len(reads.info.groups)) if self.partition == "all" else [self.partition]
         numbers = [Partition(each) for each in wanted if each not in self._partitions]
-        stored = await reads.cursor(self.cursor) if numbers and self.cursor else {}
-        if stored:
-            self._is_cursor_new = False
+        stored = (await reads.cursor(self.cursor)).offsets if numbers and self.cursor else {}
         if stored and self.partition == "all" and (self.starts_latest or start == "earliest"):
             start = 0  # A commit covers every partition, so the others were added since.
         found = {number: Beginning(offset) for number, offset in stored.items()}
@@ -220,22 +217,22 @@ class Reader(Generic[AnyMessage]):
         idle = [number for number, at in positions.items() if self._committed.get(number) == at]
 
         async def store(number: int) -> None:
-            await self._partitions[number].commit(cursor, positions[number])
+            reads_all = self.partition == "all" and number == 0
+            await self._partitions[number].commit(cursor, positions[number], reads_all=reads_all)
             self._committed[number] = positions[number]
 
         async def store_if_dropped() -> None:
             """One read replaces a log entry for each partition that has not moved."""
             stored = await reads.cursor(cursor)
-            await finish_all(store(each) for each in idle if stored.get(each, -1) < positions[each])
+            if not stored.reads_all:  # Only a commit to partition 0 records it.
+                stored.offsets.pop(0, None)
+            behind = [each for each in idle if stored.offsets.get(each, -1) < positions[each]]
+            await finish_all(map(store, behind))
 
         skipped = set(idle) if self.partition == "all" else set()
         steps: list[Callable[[], Awaitable[None]]] = [store_if_dropped] if skipped else []
         steps += [partial(store, each) for each in positions if each not in skipped]
         await finish_all(map(self._reconnect.run, steps))
-        is_log = reads.info.config.get("retain") == "log"
-        if self._is_cursor_new and self.partition == "all" and is_log:
-            await self._reconnect.run(partial(_commit_in_added, reads, cursor, len(positions)))
-        self._is_cursor_new = False
 
     # --- Iterating ---------------------------------------------------------------------------
 
@@ -337,16 +334,6 @@ class Reader(Generic[AnyMessage]):
         poll = self._router.in_background(request)
         poll.add_done_callback(lambda _: self._poll_ended.set())
         return poll
-
-
-async def _commit_in_added(reads: QueueReads, cursor: str, known: int) -> None:
-    """Put a new cursor at the start of the partitions after the `known` ones.
-
-    They were added before the cursor existed, so they did not inherit it, and a trim would pass it.
-    """
-    await reads.refresh(may_be_stale=True)  # A commit must not depend on the metadata group.
-    added = range(known, len(reads.info.groups))
-    await finish_all(reads.commit(cursor, Partition(each), 0) for each in added)
 
 
 async def _beginnings(

@@ -85,11 +85,11 @@ class PartitionReader(Generic[AnyMessage]):
         except IndexError:
             return after
 
-    async def commit(self, cursor: str, position: int) -> None:
+    async def commit(self, cursor: str, position: int, *, reads_all: bool) -> None:
         if self._seeks_earliest:  # A cursor at 0 would report what was gone before as a gap.
             held = await self._reads.held(self.number)
             position = held.start if self._seeks_earliest else position
-        await self._reads.commit(cursor, self.number, position)
+        await self._reads.commit(cursor, self.number, position, reads_all=reads_all)
 
     async def find_end(self) -> None:
         """Stop at the partition's present end."""

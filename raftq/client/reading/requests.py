@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
@@ -27,6 +27,14 @@ _BUFFER_BYTES: Final = 16 * READ_BYTES
 """For all partitions that are read at once. Each gets at least one batch."""
 
 
+class Cursor(NamedTuple):
+    """A cursor as the cluster stores it."""
+
+    offsets: dict[int, int]
+    """By partition."""
+    reads_all: bool
+
+
 class QueueReads:
     """Requests for the queue `info`. Each is retried for `seconds`; a slow download takes longer."""
 
@@ -35,13 +43,9 @@ class QueueReads:
         self._router = router
         self._seconds = seconds
 
-    async def refresh(self, *, may_be_stale: bool = False) -> None:
-        """Learn of every partition that was added before this call. Raises: QueueNotFound.
-
-        With `may_be_stale`, a node's own metadata will do while the metadata group has no leader.
-        """
-        look_up = self._router.recent_queue if may_be_stale else self._router.current_queue
-        info = await look_up(self.info.name, self._seconds)
+    async def refresh(self) -> None:
+        """Learn of every partition that was added before this call. Raises: QueueNotFound."""
+        info = await self._router.current_queue(self.info.name, self._seconds)
         if info.id != self.info.id:
             raise QueueNotFound(f"queue {info.name!r} was deleted and recreated")
         if len(info.groups) >= len(self.info.groups):  # Concurrent calls end in any order.
@@ -151,17 +155,36 @@ class QueueReads:
     async def offsets_at(self, time_us: int) -> list[ops.FoundOffset]:
         return (await self._pinned(ops.OFFSETS_AT(name=self.info.name, time=time_us)))["offsets"]
 
-    async def cursor(self, name: str) -> dict[int, int]:
-        """The cursor's offsets, by partition."""
+    async def cursors(self) -> dict[str, Cursor]:
+        """The queue's cursors, by name."""
+        found: dict[str, Cursor] = {}
         pages = await fetch_pages(self._pinned, ops.CURSORS(name=self.info.name))
-        return {row[0]: row[1] for page in pages for row in page["cursors"].get(name, ())}
+        reading_all = {name for page in pages for name in page.get("reading_all", ())}
+        for page in pages:
+            for name, rows in page["cursors"].items():
+                cursor = found.setdefault(name, Cursor({}, reads_all=name in reading_all))
+                cursor.offsets.update((row[0], row[1]) for row in rows)
+        return found
 
-    async def commit(self, cursor: str, partition: Partition, offset: int) -> None:
-        await self._pinned(
-            ops.COMMIT_CURSOR(
-                name=self.info.name, partition=partition, cursor=cursor, offset=offset
-            )
+    async def cursor(self, name: str) -> Cursor:
+        """One that does not exist has no offsets."""
+        return (await self.cursors()).get(name, Cursor({}, reads_all=False))
+
+    async def commit(
+        self, cursor: str, partition: Partition, offset: int, *, reads_all: bool = False
+    ) -> None:
+        """`reads_all`, in partition 0, records that the reader reads all. An older node records nothing."""
+        request = ops.COMMIT_CURSOR(
+            name=self.info.name, partition=partition, cursor=cursor, offset=offset
         )
+        if reads_all:
+            try:
+                await self._pinned(ops.Call[ops.Empty](request, reads_all=True))
+                return
+            except InvalidArgument as error:
+                if not older_nodes.lacks_field(error, "reads_all"):
+                    raise
+        await self._pinned(request)
 
     async def _call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         return await self._router.call(request, self._seconds)
@@ -172,7 +195,9 @@ class QueueReads:
         try:
             return await self._once_open(lambda: self._call(pinned))
         except InvalidArgument as error:
-            if not older_nodes.lacks_field(error):
+            # Sending it again without the pin would not help with another field, and the refresh
+            # would make a commit wait for the metadata group.
+            if not older_nodes.lacks_field(error) or older_nodes.lacks_field(error, "reads_all"):
                 raise
         await self.refresh()
         return await self._call(request)

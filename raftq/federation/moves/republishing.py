@@ -33,7 +33,7 @@ from raftq.federation.copying.origin import ORIGIN_PREFIX
 from raftq.federation.copying.partition import RepublishingCopy
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.member import MemberClient
-from raftq.ids import QueueId
+from raftq.ids import Partition, QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
 from raftq.queue_options import SubscriptionSpec, exported_options
 from raftq.tasks import together
@@ -204,19 +204,26 @@ class RepublishingMove:
         if await has_delayed(target, name):
             await together(each.copy_cancellations() for each in copies)
         if old.config.get("retain") == "log":
-            ends = await target.bounds(new)
-            for cursor, offsets in (await source.cursors(name)).items():
-                for partition, offset in (
-                    () if cursor.startswith(_UNCOPIED_CURSORS) else offsets.items()
-                ):
-                    unread = range(offset, copies[partition].position)
-                    behind = len(unread) - (await source.skipped(old, partition)).count_in(unread)
-                    copied = max(ends[partition].stop - behind, 0)
-                    await target.call(
-                        ops.COMMIT_CURSOR(
-                            name=name, cursor=cursor, partition=partition, offset=copied
-                        )
-                    )
+            await self._copy_cursors(old, new, copies)
+
+    async def _copy_cursors(
+        self, old: QueueInfo, new: QueueInfo, copies: list[RepublishingCopy]
+    ) -> None:
+        """Each cursor stays as many messages behind the end as it was."""
+        ends = await self._target.bounds(new)
+        for name, cursor in (await self._source.reads(old).cursors()).items():
+            if name.startswith(_UNCOPIED_CURSORS):
+                continue
+            for partition, offset in cursor.offsets.items():
+                unread = range(offset, copies[partition].position)
+                skipped = await self._source.skipped(old, partition)
+                behind = len(unread) - skipped.count_in(unread)
+                await self._target.reads(new).commit(
+                    name,
+                    Partition(partition),
+                    max(ends[partition].stop - behind, 0),
+                    reads_all=cursor.reads_all and partition == 0,
+                )
 
     async def _copy_partition(self, queue: QueueInfo, copy: RepublishingCopy, first: int) -> None:
         if not copy.position:  # Otherwise an earlier run may have copied any id.

@@ -7,6 +7,9 @@ A command for one partition follows that partition, because its sender's metadat
 move. A read of several is refused with Busy instead, so that the caller plans it again.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from raftq.errors import Busy, InvalidArgument, ProtocolError
 from raftq.ids import Micros, Partition, QueueId
 from raftq.limits import MAX_RECONFIGURED_MESSAGES
@@ -16,9 +19,16 @@ from raftq.queue.commands.sweep import PURGE, STARTS, Sweep
 from raftq.queue.machine import QueueMachine
 from raftq.queue.repeats import is_repeat
 from raftq.queue.replies import Purged, Redriven, Swept
+from raftq.server.admin.all_readers import (
+    apply_with_marker,
+    concerns_markers,
+    cursor_command,
+    marked,
+)
 from raftq.server.dead_letters.read import dead_letter_reply
 from raftq.server.handlers.read import offset_at
 from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import check_available, check_count
 from raftq.server.subscriptions.copies import activate_expiry
@@ -32,9 +42,28 @@ _SCANNED_MAX = 2_000
 """Dead letters scanned by one request that filters by reason; this takes about ten milliseconds."""
 
 
-@serves(ops.GROUP_PROPOSE)
-async def _group_propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
-    _check_partition_count(call.machine, fields)
+class GroupProposals:
+    """Handles `group_propose`. The state machine has no conditional commands, so markers need a lock."""
+
+    def __init__(self) -> None:
+        self._locks = Locks[QueueId]()
+
+    @serves(ops.GROUP_PROPOSE)
+    async def _group_propose(self, call: ServerCall, fields: ops.ProposeCommand) -> ops.Count:
+        _check_partition_count(call.machine, fields)
+        command = cursor_command(fields["header"])
+        reads_all = bool(fields.get("reads_all"))
+        if command is None or not concerns_markers(call, command, reads_all=reads_all):
+            return await _propose(call, fields)
+        async with self._locks.hold(command.queue):
+            call.lead(call.group.group)
+            with _restarting_if_fenced(call):
+                await apply_with_marker(call, command, reads_all=reads_all)
+        _check_partition_count(call.machine, fields)
+        return {"count": 0}
+
+
+async def _propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
     if is_repeat(call.machine, fields["header"]):
         await call.read()  # This node may be a stale leader.
         if is_repeat(call.machine, fields["header"]):
@@ -59,9 +88,17 @@ async def _group_sweep(call: ServerCall, fields: ops.Propose) -> ops.Swept:
 
 
 async def _apply(call: ServerCall, fields: ops.Propose) -> object:
+    with _restarting_if_fenced(call):
+        reply = await call.propose(fields["header"], object)
+    _check_partition_count(call.machine, fields)
+    return reply
+
+
+@contextmanager
+def _restarting_if_fenced(call: ServerCall) -> Iterator[None]:
     """A command that a fence has overtaken starts over, so that its siblings' counts are kept."""
     try:
-        reply = await call.propose(fields["header"], object)
+        yield
     except Busy as error:
         is_known = call.context.metadata.group_of(*call.partition) is not None
         if (
@@ -71,8 +108,6 @@ async def _apply(call: ServerCall, fields: ops.Propose) -> object:
         ):
             call.restart()
         raise
-    _check_partition_count(call.machine, fields)
-    return reply
 
 
 @serves(ops.GROUP_BACKLOG)
@@ -122,7 +157,7 @@ async def _group_offsets_at(call: ServerCall, fields: ops.AtTime) -> ops.GroupOf
 @serves(ops.GROUP_CURSORS)
 async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCursors:
     check_available(call.machine, fields["queue"], fields["partitions"])
-    return {
+    reply: ops.GroupCursors = {
         "cursors": [
             (number, cursor, offset)
             for number in fields["partitions"]
@@ -130,6 +165,9 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
             if not cursor.startswith(RESERVED_PREFIXES)
         ]
     }
+    if 0 in fields["partitions"]:
+        reply["reading_all"] = marked(call.machine.cursors(fields["queue"], Partition(0)))
+    return reply
 
 
 def _check_partition_count(machine: QueueMachine, fields: ops.Propose) -> None:

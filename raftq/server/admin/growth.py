@@ -20,7 +20,7 @@ from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.queue.config import QueueConfig
 from raftq.queue_options import SubscriptionSpec
-from raftq.server.admin.shared_cursors import shared_cursors
+from raftq.server.admin.all_readers import cursors_of_all_readers
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.fan_out import by_group
@@ -57,7 +57,7 @@ class QueueGrowth:
         """A standby inherits none, because it gets its cursors from its primary."""
         if queue.config.get("retain") != "log" or queue.queue in self._context.metadata.standbys:
             return []
-        return await shared_cursors(self._cluster, queue, {0, len(queue.groups) - 1})
+        return await cursors_of_all_readers(self._cluster, queue)
 
 
 async def _add_partitions(cluster: Calls, queue: Queue, cursors: list[str]) -> None:

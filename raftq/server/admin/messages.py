@@ -6,15 +6,15 @@ from raftq.ids import Offset
 from raftq.machine import Bound
 from raftq.queue.commands import sweep
 from raftq.queue.state.partition import Partition
+from raftq.server.admin.all_readers import cursors_of_all_readers
 from raftq.server.admin.group_operations import DEAD_PAGE_BYTES
-from raftq.server.admin.shared_cursors import shared_cursors
 from raftq.server.admin.sweep import SweepCall
 from raftq.server.compat import single_step
 from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import check_partitions
 from raftq.server.routing.server_call import ServerCall
-from raftq.server.stats.logs import cursor_lags, needing
+from raftq.server.stats.logs import needing
 from raftq.wire import control
 from raftq.wire import operations as ops
 from raftq.wire.errors import NotLeader
@@ -65,23 +65,25 @@ async def _trim(call: ServerCall, fields: ops.Trim) -> ops.Empty:
 
 
 async def _expected_cursors(call: ServerCall, name: str) -> list[str]:
-    """The cursors of the first two partitions, whose readers are likely to read this one too.
+    """The cursors of readers of all partitions, which this partition may lack.
 
-    A partition lacks such a cursor if it was added before the queue became a log or by an older node,
-    or if a commit failed halfway. That is rare, so a trim does not wait for a group that is down.
+    It lacks one that was first committed while it was being added, or before the queue became a log.
+    In a queue that never grew, only a commit that failed halfway leaves one out, so a trim there
+    does not wait for the group of partition 0.
     """
     queue = call.queue(name)
     _, number = call.partition
-    if number < 2 or not call.cluster.can_reach(queue.groups[:2]):
+    if number == 0 or not (queue.has_grown or call.cluster.can_reach(queue.groups[:1])):
         return []
     try:
-        shared = await shared_cursors(call.cluster, queue, {0, 1})
+        return await cursors_of_all_readers(call.cluster, queue)
     except (NotLeader, NoQuorum):
-        return []
-    # Readers may have divided the partitions among them. The reader of the first two would then
-    # never commit here, and would stop every trim.
-    own_cursors = cursor_lags(_hosted_log(call, name), name).keys() - shared
-    return [] if own_cursors and not queue.has_grown else shared
+        if not queue.has_grown:
+            return []
+        raise NoQuorum(
+            f"trimming {name!r} needs the cursors of partition 0, whose group has no leader; see "
+            "`raftq cluster status`, or use force=True"
+        ) from None
 
 
 def _hosted_log(call: ServerCall, name: str) -> Partition:

@@ -104,6 +104,8 @@ async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
     replies = await call.cluster.gather([ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]])
     for partition, cursor, offset in sorted(row for reply in replies for row in reply["cursors"]):
         found["cursors"].setdefault(cursor, []).append([partition, offset])
+    if reading_all := [cursor for reply in replies for cursor in reply.get("reading_all", ())]:
+        found["reading_all"] = reading_all
     return found
 
 
@@ -112,8 +114,35 @@ async def _commit_cursor(call: ServerCall, fields: ops.CommitCursor) -> ops.Empt
     queue, number = known_queue(call, fields), Partition(fields["partition"])
     check_partitions(queue, [number])
     header = _set_cursor(queue, fields["cursor"], fields["offset"], number)
-    await call.cluster.gather([ops.GROUP_PROPOSE(group=queue.groups[number], header=header)])
+    request = ops.GROUP_PROPOSE(group=queue.groups[number], header=header)
+    if not fields.get("reads_all"):
+        await call.cluster.gather([request])
+        return {}
+    if number != 0:
+        raise InvalidArgument("reads_all belongs in a commit to partition 0")
+    await call.cluster.gather([ops.Call[ops.Count](request, reads_all=True)])
+    await _begin_in_added(call, fields)
     return {}
+
+
+async def _begin_in_added(call: ServerCall, fields: ops.CommitCursor) -> None:
+    """Put the cursor at the start of a log's partitions that its reader does not know yet.
+
+    They did not inherit it if they were added before its first commit, and its lag would leave them out.
+    The cursor is safe from trims without this, so a group that is down does not fail the commit.
+    """
+    queue = known_queue(call, fields)
+    if queue.config.get("retain") != "log":
+        return
+    added = range(fields.get("partitions") or len(queue.groups), len(queue.groups))
+    header = partial(_set_cursor, queue, fields["cursor"], 0)
+    await call.cluster.each(
+        [
+            ops.GROUP_PROPOSE(group=queue.groups[number], header=header(Partition(number)))
+            for number in added
+            if call.cluster.can_reach([queue.groups[number]])
+        ]
+    )
 
 
 @serves(ops.DROP_CURSOR)

@@ -11,6 +11,7 @@ from xxhash import xxh3_128_hexdigest
 
 from raftq.queue.state.partition import Partition
 from raftq.queue_options import SubscriptionSpec
+from raftq.wire.cursors import READS_ALL_PREFIX
 
 MARKER_PREFIX: Final = "raftq-pending-"
 
@@ -40,4 +41,4 @@ def orphaned_markers(partition: Partition) -> list[str]:
     """The markers that have no copy, because a step was interrupted."""
     found = [name for name in partition.cursors if name.startswith(MARKER_PREFIX)]
     needed = set(map(marker, partition.subscriptions)) if found else ()
-    return [name for name in found if name not in needed]
+    return [name for name in found if name not in needed and not name.startswith(READS_ALL_PREFIX)]

@@ -26,9 +26,13 @@ class Propose(TypedDict):
     whole: NotRequired[Annotated[tuple[QueueId, int], "queue, partitions"]]
 
 
-GROUP_PROPOSE = Operation("group_propose", Propose, Count, "node", "partition leader")
+class ProposeCommand(Propose):
+    reads_all: NotRequired[bool]
+
+
+GROUP_PROPOSE = Operation("group_propose", ProposeCommand, Count, "node", "partition leader")
 """Applies a queue command and returns how many messages it affected. With `whole`, it fails with Busy
-if the queue has grown beyond that many partitions."""
+if the queue has grown beyond that many partitions. `reads_all` is that of `commit_cursor`."""
 
 Swept = TypedDict("Swept", {"done": bool, "counts": dict[str, int] | None})
 GROUP_SWEEP = Operation(
@@ -110,7 +114,9 @@ GROUP_OFFSETS_AT = Operation(
 """One group's part of `offsets_at`."""
 
 CursorRow = Annotated[tuple[int, str, int], "partition, cursor, offset"]
-GroupCursors = TypedDict("GroupCursors", {"cursors": list[CursorRow]})
+GroupCursors = TypedDict(
+    "GroupCursors", {"cursors": list[CursorRow], "reading_all": NotRequired[list[str]]}
+)
 GROUP_CURSORS = Operation(
     "group_cursors", InGroup, GroupCursors, "node", "group leader", linearizable=True
 )

@@ -588,23 +588,26 @@ class GetCursors(KnownQueue):
 
 class Cursors(TypedDict):
     cursors: dict[str, list[Position]]
+    reading_all: NotRequired[list[str]]
     next: NotRequired[int | None]
 
 
 CURSORS = Operation("cursors", GetCursors, Cursors, "receive", "all group leaders")
 """The committed positions of readers, by cursor. Paged by partition. `id` and `partitions` are as in
-`offsets_at`."""
+`offsets_at`. The page with partition 0 has `reading_all`, the cursors that were committed with `reads_all`."""
 
 
 class CommitCursor(KnownQueue):
     partition: PartitionNumber
     cursor: CursorName
     offset: int
+    reads_all: NotRequired[bool]
 
 
 COMMIT_CURSOR = Operation("commit_cursor", CommitCursor, Empty, "receive", "any node")
 """`offset` is the next message to read. A cursor never moves back and does not extend retention.
-`id` and `partitions` are as in `offsets_at`."""
+`id` and `partitions` are as in `offsets_at`. A reader of all partitions sets `reads_all` in its commits to
+partition 0. Until the cursor is dropped, it then counts as unread in the partitions of a log that lack it."""
 
 DropCursor = TypedDict("DropCursor", {"name": QueueName, "cursor": CursorName})
 DROP_CURSOR = Operation("drop_cursor", DropCursor, Empty, "receive", "all group leaders")

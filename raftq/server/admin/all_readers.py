@@ -1,0 +1,105 @@
+"""Records which cursors belong to readers of all partitions, including those that are added later.
+
+The record is a *marker*: a second cursor in partition 0, which that partition's leader writes and deletes.
+It travels with the partition in moves, backups and standbys, and needs no feature level.
+
+Markers share the prefix of pending subscriptions. Nodes of release 0.5.0 therefore hide them from clients
+and delete them, instead of listing them as readers or keeping them after their cursors are dropped.
+"""
+
+from collections.abc import Collection
+from typing import Final
+
+from xxhash import xxh3_128_hexdigest
+
+from raftq.limits import MAX_CURSORS
+from raftq.metadata import Queue
+from raftq.observability.logs import logger
+from raftq.queue.commands import SESSIONLESS, layout
+from raftq.queue.commands.offsets import SetCursor, encode_set_cursor
+from raftq.queue.commands.packing import OFFSET_MAX
+from raftq.queue.commands.reader import decode
+from raftq.server.routing.calls import Calls
+from raftq.server.routing.server_call import ServerCall
+from raftq.wire import operations as ops
+from raftq.wire.cursors import READS_ALL_PREFIX
+
+_log = logger("raftq.server")
+
+_CROWDED: Final = MAX_CURSORS - 16
+"""Markers give way at this many cursors, so that they take no room from readers or subscriptions."""
+
+
+def marked(cursors: Collection[str]) -> list[str]:
+    """Those of partition 0's cursors that belong to readers of all partitions."""
+    return [name for name in cursors if _marker(name) in cursors]
+
+
+async def cursors_of_all_readers(cluster: Calls, queue: Queue) -> list[str]:
+    """Ask the leader of partition 0. An older one reports none. Raises: WireError."""
+    request = ops.GROUP_CURSORS(group=queue.groups[0], queue=queue.queue, partitions=[0])
+    [reply] = await cluster.gather([request])
+    return reply.get("reading_all", [])
+
+
+def cursor_command(header: bytes) -> SetCursor | None:
+    """The command, if it commits or drops a cursor in partition 0. Raises: RaftqError."""
+    if not header or header[0] != layout.SET_CURSOR:
+        return None
+    command = decode(header)
+    assert isinstance(command, SetCursor)
+    return command if command.partition == 0 else None
+
+
+def concerns_markers(call: ServerCall, command: SetCursor, *, reads_all: bool) -> bool:
+    """False for an ordinary commit, which only advances a cursor."""
+    cursors = _cursors(call, command)
+    if command.offset is None or command.cursor not in cursors:
+        return True
+    return reads_all and _marker(command.cursor) not in cursors and len(cursors) < _CROWDED
+
+
+async def apply_with_marker(call: ServerCall, command: SetCursor, *, reads_all: bool) -> None:
+    """Commit or drop a cursor of partition 0, one at a time for each queue. Raises: RaftqError."""
+    marker = _marker(command.cursor)
+    cursors = _cursors(call, command)
+    is_new = command.offset is not None and command.cursor not in cursors
+    # The marker goes first, so that an interrupted drop leaves none for a later cursor to inherit.
+    if marker in cursors and (is_new or command.offset is None):
+        await _set(call, command, marker, None)
+    elif is_new and len(cursors) >= _CROWDED and (readers := marked(cursors)):
+        _warn_unmarked(command, readers[-1])
+        await _set(call, command, _marker(readers[-1]), None)
+    await _set(call, command, command.cursor, command.offset)
+    cursors = _cursors(call, command)
+    if not reads_all or marker in cursors:
+        return
+    if len(cursors) < _CROWDED:
+        # At the highest offset, no released node takes the marker for a reader that lags.
+        await _set(call, command, marker, OFFSET_MAX)
+    else:
+        _warn_unmarked(command, command.cursor)
+
+
+def _warn_unmarked(command: SetCursor, cursor: str) -> None:
+    _log.warning(
+        "too many cursors to protect this one in added partitions; drop unused cursors",
+        queue=command.queue,
+        cursor=cursor,
+    )
+
+
+def _marker(cursor: str) -> str:
+    """The cursor's own name may be too long to follow a prefix."""
+    return READS_ALL_PREFIX + xxh3_128_hexdigest(cursor.encode())
+
+
+def _cursors(call: ServerCall, command: SetCursor) -> dict[str, int]:
+    return call.machine.cursors(command.queue, command.partition)
+
+
+async def _set(call: ServerCall, command: SetCursor, name: str, offset: int | None) -> None:
+    header = encode_set_cursor(
+        SESSIONLESS, queue=command.queue, partition=command.partition, cursor=name, offset=offset
+    )
+    await call.propose(header)
