@@ -2,6 +2,7 @@
 
 - `client`, `blocking`: the public clients.
 - `sending`, `producer`, `receiving`, `consumer`, `polled`, `message`, `queues`: operations across the parts of a queue.
+- `subscriptions`, `subscription_notes`: keep the subscriptions of a queue's parts alike.
 - `admin`: adding, draining and removing clusters.
 - `sharding`, `rebuilding`, `adopting`: the registry's shards, and what follows the loss and the return of one.
 - `moves/`: moves a part to another cluster.

@@ -266,11 +266,16 @@ class QueueAdministration:
         await together(member.reach() for member in members)
         return members
 
-    async def _parts(self, name: str, cluster: str | None = None) -> list[MemberClient]:
-        """The members that hold the queue, or only the one named `cluster`."""
+    async def _settled_layout(self, name: str) -> Layout:
+        """Raises: Busy while the queue moves; QueueNotFound."""
         layout = (await self._registry.fetch(name)).layout
         if layout.move:
             raise moving_error(name, layout)
+        return layout
+
+    async def _parts(self, name: str, cluster: str | None = None) -> list[MemberClient]:
+        """The members that hold the queue, or only the one named `cluster`."""
+        layout = await self._settled_layout(name)
         if cluster is not None and cluster not in layout.involved:
             raise InvalidArgument(f"queue {name!r} has no part on cluster {cluster!r:.100}")
         return await self._reach(layout.involved if cluster is None else [cluster])
@@ -433,20 +438,17 @@ class QueueAdministration:
         start: Start = "earliest",
         expires_after: Duration | None = None,
     ) -> None:
-        """Create a subscription on every part. One that exists needs only the available parts."""
+        """Create a subscription on every part. One that exists and never expires needs only the available parts."""
 
         async def subscribe_part(part: MemberClient) -> None:
             await part.subscribe(name, subscription, start=start, expires_after=expires_after)
 
-        layout = (await self._registry.fetch(name)).layout
-        if layout.move:
-            raise moving_error(name, layout)
+        layout = await self._settled_layout(name)
         await self._subscriptions.create(name, subscription, layout, subscribe_part)
 
     async def unsubscribe(self, name: str, subscription: str) -> None:
         """Remove a subscription from every part."""
-        self._subscriptions.forget(name, subscription)
-        await together(part.unsubscribe(name, subscription) for part in await self._parts(name))
+        await self._subscriptions.delete(name, subscription, await self._settled_layout(name))
 
     async def purge_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard ready and delayed messages. Returns how many."""

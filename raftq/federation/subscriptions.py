@@ -9,6 +9,7 @@ from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import PROBE_SECONDS, MemberClient, log
+from raftq.federation.subscription_notes import SubscriptionNote
 from raftq.placement.federation import HOLD_PREFIX, Layout
 from raftq.queue_options import SubscriptionSpec
 from raftq.tasks import together
@@ -49,9 +50,13 @@ async def copy_subscriptions(
     await together(subscribe_like(part, queue, spec) for spec in missing)
     if present.get(DEFAULT_SUBSCRIPTION) == default:
         return
-    # A queue keeps its last subscription. An adopted one may hold messages for its `default`.
+    # The part's `default` is unwanted, or has other settings, which only creating it again can change.
+    # It must stay if it is the only subscription, because a queue cannot delete its last one, or if
+    # it holds messages, as it may in a queue that existed before it became a part.
     counts = (await part.describe_queue(queue)).subscriptions.get(DEFAULT_SUBSCRIPTION)
-    if wanted and counts is not None and not (counts.depth or counts.dead):
+    has_others = bool(wanted)
+    is_empty = counts is not None and not counts.depth and not counts.dead
+    if has_others and is_empty:
         await part.unsubscribe(queue, DEFAULT_SUBSCRIPTION)
     if default is not None:
         await subscribe_like(part, queue, default)
@@ -65,9 +70,7 @@ class PartSubscriptions:
         self._checked: dict[tuple[str, str], tuple[object, float]] = {}
         """The parts that were available, and until when the check holds."""
         self._unfinished: set[tuple[str, str]] = set()
-
-    def forget(self, queue: str, name: str) -> None:
-        self._checked.pop((queue, name), None)
+        """The queues and subscriptions whose creation by this client has reached only some parts."""
 
     async def create(
         self,
@@ -76,22 +79,47 @@ class PartSubscriptions:
         layout: Layout,
         subscribe: Callable[[MemberClient], Awaitable[None]],
     ) -> None:
-        """Call `subscribe` for every part, or for the available ones if they all have it already.
+        """Call `subscribe` for every part. The available ones suffice if all are known to have it.
 
-        Raises: ConnectionFailed if it is new and a part is unavailable; RaftqError.
+        Raises: ConnectionFailed if a part is unavailable and may lack it; RaftqError.
         """
         members = list(map(self._registry.member, layout.involved))
-        key = (queue, name)
-        existing = []
-        if len(members) > 1 and key not in self._unfinished:
+        if len(members) == 1:
+            await members[0].reach()
+            await subscribe(members[0])
+            return
+        note = SubscriptionNote(queue, name, layout)
+        found = await _find(members, queue, name)
+        available = list(found)
+        is_lasting = all(spec is not None and not spec.expires_us for spec in found.values())
+        if len(available) < len(members) and is_lasting and await note.is_in_any(available):
             # An application declares its subscriptions when it starts, also while a part is down.
-            existing = await _available_if_subscribed(members, queue, name)
-        if not existing:
-            await together(member.reach() for member in members)
-            self._unfinished.add(key)
-        for member in existing or members:
+            for member in available:
+                await subscribe(member)
+            return
+        await together(member.reach() for member in members)
+        is_whole = len(available) == len(members) and all(found.values())
+        if not is_whole:
+            await note.drop(members)
+        self._unfinished.add((queue, name))
+        for member in members:
             await subscribe(member)
-        self._unfinished.discard(key)
+        self._unfinished.discard((queue, name))
+        if not is_whole:
+            found = await _find(members, queue, name)
+        # One that expires gets no note, because it may do so in a part that cannot be asked.
+        lasting = [spec for spec in found.values() if spec is not None and not spec.expires_us]
+        if len(lasting) == len(members):
+            await note.write(members)
+
+    async def delete(self, queue: str, name: str, layout: Layout) -> None:
+        """Remove the subscription from every part. Raises: RaftqError."""
+        self._checked.pop((queue, name), None)
+        members = list(map(self._registry.member, layout.involved))
+        await together(member.reach() for member in members)
+        if len(members) > 1:
+            await SubscriptionNote(queue, name, layout).drop(members)
+        await together(member.unsubscribe(queue, name) for member in members)
 
     async def ensure(self, queue: str, name: str, layout: Layout) -> None:
         """Create the subscription where it is missing, and keep it from expiring in any part.
@@ -105,8 +133,7 @@ class PartSubscriptions:
         known, until = self._checked.get(key, (None, 0.0))
         if known == parts and self._registry.now() < until:
             return
-        replies = await together(_try_specs(each, queue) for each in members)
-        found = {m: r.get(name) for m, r in zip(members, replies, strict=True) if r is not None}
+        found = await _find(members, queue, name)
         if not (found or key in self._unfinished):
             return  # The receive reports what is wrong, or is served by the groups that are left.
         spec = next(filter(None, found.values()), SubscriptionSpec(name))
@@ -116,9 +143,13 @@ class PartSubscriptions:
                     f"creating subscription {name!r} needs every part of queue {queue!r}, and cluster "
                     f"{down[0]!r} is unavailable; see `raftq federation status`"
                 )
+            note = SubscriptionNote(queue, name, layout)
+            await note.drop(members)
             self._unfinished.add(key)
             await together(each.run(subscribe_like(each, queue, spec)) for each in members)
             self._unfinished.discard(key)
+            if not (layout.move or spec.expires_us):
+                await note.write(members)
         else:
             await together(_keep(m, queue, spec, is_missing=not s) for m, s in found.items())
         now, seconds = self._registry.now(), spec.expires_us / SECOND_US / 4 or _CHECK_SECONDS
@@ -126,14 +157,16 @@ class PartSubscriptions:
         self._checked[key] = parts, now + min(seconds, _CHECK_SECONDS)
 
 
-async def _available_if_subscribed(
+async def _find(
     members: list[MemberClient], queue: str, name: str
-) -> list[MemberClient]:
-    """The members whose parts respond; none if one of those lacks the subscription."""
+) -> dict[MemberClient, SubscriptionSpec | None]:
+    """The subscription in each part that responds; None where it is missing."""
     replies = await together(_try_specs(each, queue) for each in members)
-    if any(specs is not None and name not in specs for specs in replies):
-        return []
-    return [member for member, specs in zip(members, replies, strict=True) if specs is not None]
+    return {
+        member: specs.get(name)
+        for member, specs in zip(members, replies, strict=True)
+        if specs is not None
+    }
 
 
 async def _try_specs(member: MemberClient, queue: str) -> dict[str, SubscriptionSpec] | None:

@@ -118,16 +118,46 @@ def test_an_existing_subscription_can_be_declared_while_a_part_is_down(down):
     simulate(scenario, members="ab")
 
 
-@simulated
-async def test_a_subscribe_that_stopped_halfway_is_not_taken_for_done(world, client):
-    await client.create_queue("q", clusters=["a", "b"])
+async def interrupt(world, client, call, name, *, failing, down):
+    """The call reaches every part but the `failing` one, and then a cluster loses power."""
 
     async def fail(*_arguments, **_options):
-        world.power_loss("b")
-        raise raftq.ConnectionFailed("cluster 'b' is gone")
+        await asyncio.sleep(1)
+        world.power_loss(down)
+        raise raftq.ConnectionFailed("the cluster is gone")
 
-    client._registry.member("b").subscribe = fail
-    for _ in range(2):
-        with pytest.raises(raftq.ConnectionFailed):
+    setattr(client._registry.member(failing), call, fail)
+    with pytest.raises(raftq.ConnectionFailed):
+        await getattr(client, call)("q", name)
+
+
+@pytest.mark.parametrize("history", ["new", "deleted", "deleted part by part"])
+def test_a_subscribe_that_stopped_halfway_is_not_taken_for_done(history):
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"])
+        await client.receive("q", subscription="whole")
+        if history != "new":
             await client.subscribe("q", "billing")
-        await asyncio.sleep(10)
+        if history == "deleted":
+            await client.unsubscribe("q", "billing")
+        for part in "ab" if history == "deleted part by part" else "":
+            await client._registry.member(part).unsubscribe("q", "billing")
+        await interrupt(world, client, "subscribe", "billing", failing="b", down="b")
+        async with world.client("restarted", timeout=5) as restarted:
+            with pytest.raises(raftq.ConnectionFailed):
+                await restarted.subscribe("q", "billing")
+            await restarted.subscribe("q", "whole")
+
+    simulate(scenario, members="ab")
+
+
+@simulated
+async def test_a_subscription_that_only_an_unavailable_part_has_lost_is_refused(world, client):
+    await client.create_queue("q", clusters=["a", "b"])
+    await client.subscribe("q", "billing")
+    await client.subscribe("q", "brief", expires_after=600)
+    await interrupt(world, client, "unsubscribe", "billing", failing="a", down="b")
+    async with world.client("restarted", timeout=5) as restarted:
+        for name in "billing", "brief":
+            with pytest.raises(raftq.ConnectionFailed, match="'b'"):
+                await restarted.subscribe("q", name)

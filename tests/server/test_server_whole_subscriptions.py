@@ -1,6 +1,7 @@
 """A subscription is created, deleted and expired in all partitions of its queue, or in none."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 from server_world import World
@@ -9,6 +10,7 @@ from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, Timeout
 from raftq.limits import LOG_LEVEL, MAX_CURSORS
 from raftq.queue.administration import operations
 from raftq.queue.state.group import State
+from raftq.server.admin import group_operations
 from raftq.server.routing.router import Router
 from raftq.server.subscriptions import copies
 from raftq.server.subscriptions.pending import marker
@@ -81,6 +83,22 @@ def test_a_new_cursor_is_committed_while_the_metadata_group_is_down(world, down)
         down.clear()
         async with client.reader("events", **options) as reader:
             assert [each async for each in reader] == []
+
+    world.carry_out(scenario, timeout=2)
+
+
+@pytest.mark.parametrize("has_grown", [False, True])
+def test_only_the_trim_of_a_grown_log_needs_the_group_of_partition_0(world, down, has_grown):
+    async def scenario(client):
+        await client.create_queue("events", retain="log", partitions=1 if has_grown else 6)
+        await client.update_queue("events", partitions=6)
+        await client.send_many("events", KEYS, keys=KEYS)
+        rows = (await client.describe_queue("events")).partitions
+        other = next(each.partition for each in rows if each.group != rows[0].group)
+        down.add(rows[0].group)
+        with pytest.raises((NoQuorum, Timeout)) if has_grown else nullcontext():
+            await client.trim("events", before=1, partition=other)
+        await client.trim("events", before=1, partition=other, force=True)
 
     world.carry_out(scenario, timeout=2)
 
@@ -209,6 +227,48 @@ def test_concurrent_deletions_leave_one_subscription_whole(world):
         assert {holders(world), holders(world, "default")} in ({0, 6}, {6})
 
     world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("goal", ["subscribe", "unsubscribe"])
+def test_a_change_that_a_partition_has_no_room_to_mark_is_not_taken_for_done(
+    world, down, monkeypatch, goal
+):
+    """The full partition is the one that lacks the subscription, and then its group goes down."""
+    apply, propose = copies._apply, group_operations._apply
+
+    async def scenario(client):
+        await client.create_queue("q", partitions=6)
+        full = (await client.describe_queue("q")).partitions[0].group
+        if goal == "unsubscribe":
+            await client.subscribe("q", "billing")
+        await asyncio.gather(
+            *(
+                client._call(ops.COMMIT_CURSOR(name="q", partition=0, cursor=f"c{n}", offset=0))
+                for n in range(MAX_CURSORS)
+            )
+        )
+
+        def failing(original):
+            async def call_or_fail(call, commands):
+                if (call.group.group == full) == (goal == "subscribe"):
+                    raise Busy("the group is down")
+                return await original(call, commands)
+
+            return call_or_fail
+
+        with monkeypatch.context() as patched:
+            patched.setattr(copies, "_apply", failing(apply))
+            patched.setattr(group_operations, "_apply", failing(propose))
+            with pytest.raises(RaftqError):
+                await getattr(client, goal)("q", "billing")
+        down.add(full)
+        with nullcontext() if holders(world) == 6 else pytest.raises(NoQuorum):
+            await client.subscribe("q", "billing")
+        down.clear()
+        await getattr(client, goal)("q", "billing")
+        assert holders(world) == (6 if goal == "subscribe" else 0)
+
+    world.carry_out(scenario, timeout=2)
 
 
 def test_a_queue_with_the_most_cursors_still_takes_subscriptions(world):

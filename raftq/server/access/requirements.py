@@ -36,8 +36,11 @@ def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[N
         return [Need(permission)]
     if operation.cleans_system_queues and fields["name"] in SYSTEM_QUEUES:
         return [Need("admin")]
-    if operation is ops.COMMIT_CURSOR and fields["cursor"].startswith(NOTE_PREFIX):
-        return [Need(permission, fields["name"], "manage")]  # Whoever creates a queue notes it.
+    if operation in (ops.COMMIT_CURSOR, ops.DROP_CURSOR) and fields["cursor"].startswith(
+        NOTE_PREFIX
+    ):
+        # Whoever creates a federated queue, or deletes a subscription, keeps its notes up to date.
+        return [Need(permission, fields["name"], "manage")]
     needs = [Need(permission, queue) for queue in queues] or [Need("admin")]
     if operation not in (ops.CREATE_QUEUE, ops.UPDATE_QUEUE):
         return needs

@@ -1,9 +1,11 @@
 """Creates or deletes a subscription without pending markers, with one command for each partition.
 
-This serves clusters below feature level 5, whose nodes may not know markers, and a queue that has no
+This serves clusters below feature level 5, whose nodes may not know markers, and groups that have no
 room for another cursor. Nothing changes while a group is down, but a group that fails during the change
 leaves it half done until the call is repeated.
 """
+
+from collections.abc import Container
 
 from raftq.ids import Partition
 from raftq.metadata import Queue
@@ -14,8 +16,10 @@ from raftq.server.routing.fan_out import by_group, each_partition
 from raftq.wire import operations as ops
 
 
-async def change_directly(cluster: Calls, queue: Queue, change: ops.ChangeSubscription) -> None:
-    """Raises: WireError."""
+async def change_directly(
+    cluster: Calls, queue: Queue, change: ops.ChangeSubscription, partitions: Container[int]
+) -> None:
+    """Make the change in these partitions. Raises: WireError."""
     spec, goal = SubscriptionSpec(*change["spec"]), change["goal"]
 
     def header(partition: Partition) -> bytes:
@@ -32,4 +36,5 @@ async def change_directly(cluster: Calls, queue: Queue, change: ops.ChangeSubscr
     if goal != "recover":
         # Every release serves this read, and only with a quorum.
         await cluster.gather([ops.GROUP_CURSORS(**p | {"partitions": []}) for p in by_group(queue)])
-        await cluster.gather(each_partition(queue, header))
+        requests = enumerate(each_partition(queue, header))
+        await cluster.gather([request for number, request in requests if number in partitions])

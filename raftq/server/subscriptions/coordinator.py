@@ -31,7 +31,7 @@ from raftq.wire import operations as ops
 from raftq.wire.errors import WIRE_ERRORS, NotLeader, WireError
 
 _STEPS_MAX: Final = 8
-"""A change takes at most four steps, unless another coordinator interferes."""
+"""A change takes at most five steps, unless another coordinator interferes."""
 
 
 async def change_subscription(
@@ -59,7 +59,7 @@ async def change_subscription(
         if is_queue_wide:
             await cluster.gather([ops.CHANGE_SUBSCRIPTION(**change)])
         else:
-            await change_directly(cluster, queue, change)
+            await change_directly(cluster, queue, change, range(len(queue.groups)))
     except NotLeader:
         raise _leaderless_error(queue_id, spec.name) from None
 
@@ -147,9 +147,16 @@ class _Change:
             self._check(goal, {each.state for each in copies})
             if (step := plan.next_step(copies, goal, self.token, is_idle=is_idle)) is None:
                 return
-            if not (all(s["can_mark"] for s in surveys) or any(each.token for each in copies)):
-                await change_directly(self._cluster, self._queue, self._fields)
-                return
+            full = [
+                Copy(*row)
+                for survey in surveys
+                if not survey["can_mark"]
+                for row in survey["copies"]
+            ]
+            step, unmarked = plan.split(step, full)
+            if unmarked:
+                await change_directly(self._cluster, self._queue, self._fields, unmarked)
+                continue
             if not self.token or any(each.token not in {0, self.token} for each in copies):
                 # A cursor only moves forward.
                 self.token = max(each.token for each in copies) + 1 + self._entropy.bits(40)

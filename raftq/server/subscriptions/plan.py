@@ -45,3 +45,19 @@ def next_step(
         return Step("confirm", pending)
     creates = goal == "create" or (goal == "complete" and len(missing) < len(copies))
     return Step("create", missing) if missing and creates else None
+
+
+def split(step: Step, without_room: Sequence[Copy]) -> tuple[Step, list[int]]:
+    """Take the copies whose group has no room for a marker out of a step.
+
+    Returns the rest of the step, and the partitions that are to be changed directly before it. They are
+    created first and deleted last. So a confirmed copy in any other group still proves that every
+    partition has one.
+    """
+    if step.action not in {"create", "mark"}:
+        return step, []
+    unmarked = [each for each in step.copies if each in without_room and not each.token]
+    others = [each for each in step.copies if each not in unmarked]
+    is_their_turn = step.action == "create" or not others
+    partitions = [each.partition for each in unmarked] if is_their_turn else []
+    return Step(step.action, others), partitions
