@@ -25,7 +25,7 @@ from raftq.past.catalog import Catalog
 from raftq.past.moves import Transitions
 from raftq.past.replay import AppliedCommand
 from raftq.queue.administration.queries import DELAYED, Standing, standings
-from raftq.queue.administration.skipped import skipped
+from raftq.queue.administration.skipped import skipped, unexplained, without_size
 from raftq.queue.commands import layout
 from raftq.queue.commands.move import (
     ABORT,
@@ -217,7 +217,10 @@ def _arrived(machine: QueueMachine) -> Iterator[Partition]:
 
 
 def _needs(partition: Partition) -> Needs:
-    known = union((*partition.lost, *skipped(partition))).missing(
+    # A standby never gets what its primary has expired, so skipped offsets may have no batch. If an
+    # older node has lost their record, they are among the undeliverable ones that nothing explains.
+    maybe_skipped = (*skipped(partition), *unexplained(partition, 0), *without_size(partition))
+    known = union((*partition.lost, *maybe_skipped)).missing(
         partition.needed_from, partition.next_offset
     )
     offsets = [part for each in known for part in partition.gone(*each).missing(*each)]
