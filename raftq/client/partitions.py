@@ -5,7 +5,6 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
-from functools import cached_property
 from typing import Final, NamedTuple
 
 from raftq.batch import EncodedHeaders, encode, read_header
@@ -107,16 +106,7 @@ class PartitionClient(AsyncClient):
 
     async def skipped(self, queue: QueueInfo, partition: int) -> Skipped:
         """The offsets that promotions have skipped. No batch is returned for them, and none is missing."""
-        key = (queue.id, partition)
-        if key not in self._skipped:
-            reads = QueueReads(self._router, queue, self.timeout)
-            self._skipped[key] = await reads.skipped(Partition(partition))
-        return self._skipped[key]
-
-    @cached_property
-    def _skipped(self) -> dict[tuple[int, int], Skipped]:
-        """By queue id and partition."""
-        return {}
+        return await self.reads(queue).skipped(Partition(partition))
 
     def reads(self, queue: QueueInfo) -> QueueReads:
         """The requests of a reader of this queue."""

@@ -409,6 +409,10 @@ class QueueMachine:
     def partition_count(self) -> int:
         return len(self._state.partitions)
 
+    def partition_state(self, queue: QueueId, partition: Partition) -> PartitionState | None:
+        """A partition that is in service in this group, for reading only."""
+        return self._state.partitions.get((queue, partition))
+
     def partitions_of(self, queue: QueueId) -> Sequence[PartitionState]:
         """The queue's partitions in this group, for reading only."""
         return self._state.queues.get(queue, ())

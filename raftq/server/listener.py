@@ -49,7 +49,7 @@ from raftq.server.stats.refusals import RefusedRequests
 from raftq.wire import cbor, errors, handshake
 from raftq.wire import operations as ops
 from raftq.wire.connection import CANCELLABLE, OPEN, PING, PONG, ServerConnection
-from raftq.wire.frames import FORWARDED_REPLY, Frame, FrameKind, encode_frame
+from raftq.wire.frames import FORWARDED_REPLY, NOTHING_SKIPPED, Frame, FrameKind, encode_frame
 from raftq.wire.progress import Progress, progress_frame
 from raftq.wire.requests import Receive
 
@@ -282,6 +282,7 @@ class ClientConnection(BufferedProtocol):
         """By group and session, the attachment."""
         self._goodbye = False
         self._marks_forwarded = False
+        self._marks_nothing_skipped = False
         self._takes_alerts = False
         self._takes_checksums = False
         self.age = ClientAge()
@@ -528,6 +529,7 @@ class ClientConnection(BufferedProtocol):
             return
         self._started_at = None
         self._marks_forwarded = handshake.FORWARDED_REPLIES in hello.features
+        self._marks_nothing_skipped = handshake.SKIPPED in hello.features
         self._takes_alerts = handshake.ALERTS in hello.features
         self._takes_checksums = handshake.ROUTES in hello.features
         self._takes_reports = handshake.PROGRESS in hello.features
@@ -539,6 +541,7 @@ class ClientConnection(BufferedProtocol):
                 handshake.FAILURES,
                 handshake.CREDIT,
                 handshake.PROGRESS,
+                handshake.SKIPPED,
             ),
             cluster=self._context.host.identity.cluster,
             node=self._context.config.name,
@@ -601,6 +604,8 @@ class ClientConnection(BufferedProtocol):
                 self._track_session(session_operation, parts)
             if self._transport is not None and not self._transport.is_closing():
                 flags = FORWARDED_REPLY if request.is_forwarded and self._marks_forwarded else 0
+                if request.has_nothing_skipped and self._marks_nothing_skipped:
+                    flags |= NOTHING_SKIPPED
                 self._send(self._wire.reply(kind, stream, *parts, flags=flags))
                 if kind == FrameKind.DELIVERED and len(parts) > 1:  # It has messages.
                     self._registry.hurry(self)

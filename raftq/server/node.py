@@ -220,8 +220,8 @@ class Node:
         self.receive_handler = ReceiveHandler(context, router, calls, stats, relay)
         SettleHandler(router, stats, relay)
         TransactionHandler(context, router, calls, stats, relay)
-        ReadHandler(context, router)
         self._skipped_offsets = add(SkippedOffsets(context))
+        ReadHandler(context, router, self._skipped_offsets.has_none)
         add(ReadKeyOperation(KeyIndexer(context), self._skipped_offsets.of))
         disconnects = add(DisconnectHandler(context, calls, relay))
         upkeep = self.receive_handler.upkeep

@@ -370,18 +370,17 @@ class BatchIndex:
     ) -> Iterator[tuple[int, int]]:
         """The ranges in [start, stop) that have no batch."""
         runs = self._current(queue, partition)
+        position = start  # Every offset below it has a batch, or is in a gap that was yielded.
         for run in runs[bisect_right(runs, start, key=_Run.end) :]:
             if run.start() >= stop:
                 break
-            span = run.end() - run.start()
-            is_dense = sum(run.counts) == span
-            batches = [(run.start(), span)] if is_dense else zip(run.bases, run.counts, strict=True)
-            for base, count in batches:
-                if start < min(base, stop):
-                    yield start, min(base, stop)
-                start = max(start, base + count)
-        if start < stop:
-            yield start, stop
+            for stored_start, stored_stop in _stored_ranges(run):
+                gap_stop = min(stored_start, stop)
+                if position < gap_stop:
+                    yield position, gap_stop
+                position = max(position, stored_stop)
+        if position < stop:
+            yield position, stop
 
     def first_from(
         self, queue: QueueId, partition: Partition, offset: Offset
@@ -514,3 +513,12 @@ def up_to_gap(runs: list[FoundRun]) -> list[FoundRun]:
                 return [*runs[:at], _rows(run, slice(row))] if row else runs[:at]
             end = base + run.counts[row]
     return runs
+
+
+def _stored_ranges(run: _Run) -> Iterator[tuple[int, int]]:
+    """The offsets of a run's batches. A run without gaps gives one range, so that its batches are not visited."""
+    if sum(run.counts) == run.end() - run.start():
+        yield run.start(), run.end()
+        return
+    for base, count in zip(run.bases, run.counts, strict=True):
+        yield base, base + count

@@ -25,6 +25,7 @@ from raftq.limits import MAX_STREAMS
 from raftq.wire.frames import (
     FORWARDED_REPLY,
     KIND_NAMES,
+    NOTHING_SKIPPED,
     Buffer,
     Frame,
     FrameKind,
@@ -122,7 +123,7 @@ class ClientEnd:
     __slots__ = ("_last", "_takes_reports", "reader", "state", "streams")
 
     def __init__(self) -> None:
-        self.reader = FrameReader(flags=FORWARDED_REPLY)
+        self.reader = FrameReader(flags=FORWARDED_REPLY | NOTHING_SKIPPED)
         self.state = GREETING
         self.streams: dict[int, int] = {}
         self._last = 0

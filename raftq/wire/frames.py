@@ -6,7 +6,7 @@
     | u32    | u8 = 1  | u8   | u16     | u32      | length - 8 bytes |
     +--------+---------+------+---------+----------+------------------+
 
-`flags` is 0, except for FORWARDED_REPLY (1) in replies to clients that support it.
+`flags` is 0, except for FORWARDED_REPLY (1) and NOTHING_SKIPPED (2) in replies to clients that support them.
 
 Rules:
 
@@ -45,6 +45,9 @@ CHUNK_BYTES_MAX: Final = 256 * 1024
 
 FORWARDED_REPLY: Final = 1
 """Flag: another node produced this reply, so the client can reach that node more directly."""
+
+NOTHING_SKIPPED: Final = 2
+"""Flag of BATCHES: no promotion has skipped offsets of the partition, so the client need not ask for them."""
 
 _HTTP: Final = int.from_bytes(b"HTTP", "little")
 """The start of an HTTP response, read as a frame length."""

@@ -34,6 +34,8 @@ VERSIONS: Final = (PROTOCOL_VERSION,)
 LIMITS: Final = {"frame_bytes": MAX_FRAME_BYTES, "streams": MAX_STREAMS}
 FORWARDED_REPLIES: Final = "detours"
 """The feature of clients that accept the FORWARDED_REPLY flag (`frames.py`)."""
+SKIPPED: Final = "skipped"
+"""The feature of nodes that know `skipped_offsets`, and of clients that accept the NOTHING_SKIPPED flag."""
 GROWTH: Final = "growth"
 """The feature of clients whose consumers notice partitions that are added to a queue."""
 

@@ -26,7 +26,8 @@ from raftq.backup.restore import restore
 from raftq.client.browse import FINISHED, Browser, Position
 from raftq.client.reading.requests import QueueReads
 from raftq.client.reading.skipped import Skipped
-from raftq.errors import Conflict, InvalidArgument, OffsetOutOfRange
+from raftq.client.transport.routing import Router
+from raftq.errors import Conflict, InvalidArgument, OffsetOutOfRange, ProtocolError
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.limits import MAX_CURSORS
@@ -131,6 +132,55 @@ def test_a_reader_passes_skipped_offsets_at_the_end_of_the_log(sites):
             assert (await following).body == b"new"
 
     sites.run(scenario)
+
+
+def test_an_older_nodes_silence_is_not_kept(sites):
+    call = Router.call
+
+    async def as_with_an_older_node(router, request, *arguments, **options):
+        if request["do"] == "skipped_offsets":
+            raise ProtocolError("no operation is called 'skipped_offsets'")
+        return await call(router, request, *arguments, **options)
+
+    async def offsets(client, info):
+        responses = client.batches(info, 0, range(7))
+        return [each.base_offset async for response in responses for each in response]
+
+    async def scenario(east, west):
+        await promote_beyond_cut(east, west, retain="log")
+        outside = sites.east.client_environment
+        async with ClusterClient(f"w1:{CLIENT_PORT}", outside=outside) as mirror:
+            info, reader = await mirror.queue_info("orders"), west.reader("orders", follow=False)
+            with patch.object(Router, "call", as_with_an_older_node):
+                assert (await anext(reader)).offset == 0
+                assert await offsets(mirror, info) == [*range(7)]
+            assert await offsets(mirror, info) == [0, 1, 2]
+            assert [each.offset async for each in reader] == [1, 2]
+
+    with patch("raftq.client.reading.requests.READ_BYTES", 1):
+        sites.run(scenario)
+
+
+def test_a_client_asks_once_and_only_about_a_partition_that_has_skipped_offsets(sites):
+    asked, call = [], Router.call
+
+    async def counted(router, request, *arguments, **options):
+        if request["do"] == "skipped_offsets":
+            asked.append(request["name"])
+        return await call(router, request, *arguments, **options)
+
+    async def scenario(east, west):
+        await promote_beyond_cut(east, west, retain="log")
+        await west.create_queue("plain", retain="log", partitions=4)
+        keys = [b"%d" % number for number in range(20)]
+        await west.send_many("plain", keys, keys=keys)
+        for _ in range(3):
+            assert await bodies(west) == BEFORE_CUT
+            assert len(await bodies(west, "plain", partition="all")) == 20
+
+    with patch.object(Router, "call", counted):
+        sites.run(scenario)
+    assert asked == ["orders"]
 
 
 def test_pages_of_a_key_go_on_after_skipped_messages(sites):
@@ -250,6 +300,33 @@ def test_a_log_that_was_promoted_without_markers_gets_them(sites, start, has_gap
     restart(sites.west)
     sites.run(use, sites.west)
     assert markers(partition_of(sites.west)) == [(CUT, 7)]
+
+
+@pytest.mark.parametrize("start", ["earliest", "latest"])
+@pytest.mark.parametrize("own_ttl", [None, 1], ids=["queue", "own"])
+def test_skipped_messages_with_a_time_to_live_are_told_from_expired_ones(sites, own_ttl, start):
+    async def promote(east, west):
+        await east.create_queue("orders", message_ttl=0 if own_ttl else 1, **INDEXED)
+        await send(east, "orders", (b"a", b"placed"), (b"b", b"placed"), ttl=own_ttl)
+        await sync(east, west)
+        await send(east, "orders", (b"a", b"shipped"), (b"b", b"shipped"), ttl=own_ttl)
+        await sync_without_commit(east, west)
+        await west.cluster.promote("orders")
+        await west.send("orders", b"", ttl=own_ttl)
+        await send(west, "orders", (b"a", b"cancelled"), ttl=own_ttl)
+        await asyncio.sleep(3)
+        await replace_subscriptions(west, start)
+
+    async def check(west):
+        assert await bodies(west) == [b"placed", b"placed", b"", b"cancelled"]
+        history = await west.read_key("orders", b"a")
+        assert [each.body for each in history.messages] == [b"placed", b"cancelled"]
+
+    with without_markers():
+        sites.run(promote)
+    restart(sites.west)
+    sites.run(check, sites.west)
+    assert markers(partition_of(sites.west)) == [(2, 4)]
 
 
 def test_skipped_messages_are_hidden_before_their_marker_commits(sites):

@@ -16,16 +16,22 @@ from spark_live import InProcess, live_cluster, read, rows_of
 
 from raftq.backup.create import create
 from raftq.backup.repository import Repository
+from raftq.embedded import Node
 from raftq.env.directory_store import DirectoryStore
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
+from raftq.host.tuning import Tuning
+from raftq.server.standby.skipped import SkippedOffsets
 from raftq.spark import tasks as spark_tasks
+from raftq.spark.logs import machine_replay
 from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.mirror_audit import MirrorReport, audit_mirror
 from raftq.spark.pipeline.replay import replay
+from raftq.spark.run import audit
 from raftq.spark.source import RaftqReader
 from raftq.spark.tables import schema_of
+from raftq.storage.sizes import Sizes
 
 HISTORY = {0: b"placed", 1: b"placed", 2: b"paid", 7: b"cancelled"}
 
@@ -108,3 +114,42 @@ def test_an_export_and_its_replay_have_no_gap(sources, east, kind, tmp_path):
 def test_a_mirror_matches_its_promoted_source(sources, east):
     sides = Connection(sources["cluster"]), Connection(east.url)
     assert audit_mirror(*sides, "orders", "mirrored") == MirrorReport(matched=4)
+
+
+@pytest.mark.parametrize("record", ["marker", "replay"])
+def test_a_deleted_queue_keeps_its_one_history(tmp_path, monkeypatch, record):
+    """Either record is enough: the log may no longer replay that far, and an older node wrote no marker."""
+
+    async def promote_and_delete(url):
+        async with ClusterClient(east.url) as primary, ClusterClient(url) as standby:
+            await promote_beyond_cut(primary, standby, **INDEXED)
+            await standby.send("orders", b"cancelled", key=b"a")
+            for client in primary, standby:
+                await client.delete_queue("orders", force=True)
+
+    if record == "marker":
+        monkeypatch.setattr(machine_replay, "starts", lambda *_: [])
+    else:
+        monkeypatch.setattr(SkippedOffsets, "record", lambda *_: None)
+    with live_cluster(tmp_path / "east") as east, live_cluster(tmp_path / "west") as west:
+        asyncio.run(promote_and_delete(west.url))
+        options = {"path": str(west.data), "table": "messages"}
+        reader = RaftqReader(options, schema_of("messages", ["offset", "body"]))
+        assert history(rows_of(reader, reader.partitions())) == HISTORY
+
+
+def test_the_audit_accepts_a_gap_whose_record_an_older_node_has_lost(tmp_path, monkeypatch):
+    async def promote():
+        async with ClusterClient(primary.url) as east, ClusterClient(standby.url) as west:
+            await promote_beyond_cut(east, west, has_gap=True, audit_retention=0, **INDEXED)
+            await replace_subscriptions(west)
+
+    monkeypatch.setattr(SkippedOffsets, "record", lambda *_: None)
+    tuning = Tuning(
+        snapshot_entries=20, sizes=Sizes(segment_bytes_first=32_768, segment_bytes_max=32_768)
+    )
+    monkeypatch.setattr("raftq.embedded.runtime.read_tuning", lambda *_: tuning)
+    with Node(data=tmp_path / "east") as primary, Node(data=tmp_path / "west") as standby:
+        asyncio.run(promote())
+    report = audit(tmp_path / "west", engine="in-process")
+    assert report.verdict == "passed", report.findings

@@ -20,7 +20,7 @@ from raftq.client.message import AnyMessage, Settler, SinglesSource, Source, Tar
 from raftq.client.reading.ahead import ReadAhead
 from raftq.client.reading.duplicates import Duplicates
 from raftq.client.reading.requests import QueueReads
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
 from raftq.errors import OffsetOutOfRange, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, SessionId
 from raftq.wire.reading import LATEST, BatchFields, fields_of
@@ -67,8 +67,7 @@ class PartitionReader(Generic[AnyMessage]):
         self._name = f"{info.name!r}/{number}"
         self._target = Target(info.name, info.id, "", info.groups[number], SessionId(0))
         self._duplicates = Duplicates(reads, number, are_skipped=unpacking.skips_duplicates)
-        self._skipped: Skipped | None = None
-        """None until there is something to read."""
+        self._skipped = NOTHING_SKIPPED
         self._open: Open | None = None
         self._next = beginning.offset or 0
         """The offset after those in `ready`."""
@@ -109,7 +108,7 @@ class PartitionReader(Generic[AnyMessage]):
         first: int = max(
             reply.first_offset, _base_offset(batches[0]) if batches else reply.end_offset
         )
-        if self._skipped is None and start < reply.end_offset:
+        if start < reply.end_offset:
             self._skipped = await reads.skipped(self.number)
         if self._skipped:
             batches = [each for each in batches if not _is_skipped(each, self._skipped)]

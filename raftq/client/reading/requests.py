@@ -15,8 +15,8 @@ from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound
 from raftq.ids import Offset, Partition
+from raftq.wire import frames, handshake, reading
 from raftq.wire import operations as ops
-from raftq.wire import reading
 from raftq.wire.frames import FrameKind
 from raftq.wire.reading import LATEST, Batches, Read
 
@@ -25,6 +25,8 @@ Result = TypeVar("Result")
 READ_BYTES: Final = 1024 * 1024
 _BUFFER_BYTES: Final = 16 * READ_BYTES
 """For all partitions that are read at once. Each gets at least one batch."""
+_CACHED_QUEUES: Final = 256
+"""A client remembers the skipped offsets of this many queues."""
 
 
 class Cursor(NamedTuple):
@@ -72,6 +74,10 @@ class QueueReads:
             if frame.was_forwarded:
                 router.find_leader_later(group)
                 router.suspect_move(info.name, QUEUE_CACHE_US)
+            if frame.flags & frames.NOTHING_SKIPPED:
+                self._known_skipped()[partition] = []
+            elif not frame.was_forwarded and self._known_skipped().get(partition) == []:
+                del self._known_skipped()[partition]  # An unused queue can become a standby.
             return reading.decode_batches(frame.body)
 
         return await self._once_open(
@@ -105,9 +111,21 @@ class QueueReads:
         )
 
     async def skipped(self, partition: Partition) -> Skipped:
-        """The offsets that promotions have skipped. An older node reports none."""
-        request = ops.SKIPPED_OFFSETS(name=self.info.name, id=self.info.id, partition=partition)
+        """The offsets that promotions have skipped. A client asks once, unless a READ says there are none.
+
+        An older node reports none. That is not kept, since the node may be upgraded, so call this for each READ.
+        """
+        ranges = self._known_skipped().get(partition)
+        if ranges is None:
+            ranges = await self._ask_skipped(partition)
+        return Skipped(ranges) if ranges else NOTHING_SKIPPED
+
+    async def _ask_skipped(self, partition: Partition) -> list[tuple[int, int]]:
         group = self._router.latest(self.info).groups[partition]
+        leader = self._router.open_to(group)
+        if leader is not None and handshake.SKIPPED not in leader.features:
+            return []
+        request = ops.SKIPPED_OFFSETS(name=self.info.name, id=self.info.id, partition=partition)
         try:
             reply = await self._once_open(
                 partial(self._router.call, request, self._seconds, group=group)
@@ -115,8 +133,17 @@ class QueueReads:
         except ProtocolError as error:
             if not older_nodes.lacks_operation(error):
                 raise
-            return NOTHING_SKIPPED
-        return Skipped([(start, stop) for start, stop in reply["ranges"]])
+            return []
+        ranges = [(start, stop) for start, stop in reply["ranges"]]
+        self._known_skipped()[partition] = ranges
+        return ranges
+
+    def _known_skipped(self) -> dict[int, list[tuple[int, int]]]:
+        """The client's cache for this queue, by partition."""
+        by_queue = self._router.skipped_ranges
+        if self.info.id not in by_queue and len(by_queue) >= _CACHED_QUEUES:
+            del by_queue[next(iter(by_queue))]
+        return by_queue.setdefault(self.info.id, {})
 
     async def key_page(self, partition: Partition, request: ops.Call[ops.KeyPage]) -> ops.KeyPage:
         group = self._router.latest(self.info).groups[partition]

@@ -43,6 +43,7 @@ from raftq.wire.handshake import (
     PLACEMENT,
     PROGRESS,
     ROUTES,
+    SKIPPED,
     VERSIONS,
     Hello,
 )
@@ -95,7 +96,7 @@ class ConnectionPool(ABC):
         self._servers = servers = servers.with_login()
         self._hello = Hello(
             VERSIONS,
-            (FORWARDED_REPLIES, GROWTH, ALERTS, PLACEMENT, PROGRESS, ROUTES),
+            (FORWARDED_REPLIES, GROWTH, ALERTS, PLACEMENT, PROGRESS, ROUTES, SKIPPED),
             name,
             servers.user,
             servers.act_as,

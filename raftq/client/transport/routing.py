@@ -85,6 +85,8 @@ class Router(ConnectionPool):
         self.on_new_queue: Callable[[tuple[str, QueueId]], None] = lambda _: None
         self._moved: dict[str, QueueInfo] = {}
         """The newest metadata of each queue whose partitions have moved. It outlives the cache."""
+        self.skipped_ranges: dict[QueueId, dict[int, list[tuple[int, int]]]] = {}
+        """By queue and partition, the offsets that promotions have skipped, as far as nodes have said."""
         self.placed_together: dict[frozenset[tuple[QueueId, int]], None] = {}
         """Recent sets of queues and placements that held at the same time, oldest first."""
 
@@ -209,6 +211,7 @@ class Router(ConnectionPool):
 
     def release(self, name: str, queue: QueueId) -> None:
         """Drop all that is cached of the queue with this id."""
+        self.skipped_ranges.pop(queue, None)
         if name not in self._queues or self._queues[name].id == queue:
             self.forget(name)
         if self.moved(name, queue):

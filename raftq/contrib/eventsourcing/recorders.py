@@ -29,6 +29,7 @@ from raftq.client.blocking.transaction import BlockingTransaction
 from raftq.client.message import BaseMessage
 from raftq.client.reading.requests import QueueReads
 from raftq.client.reading.skipped import Skipped
+from raftq.client.results import QueueDescription
 from raftq.contrib.eventsourcing import events
 from raftq.errors import Conflict, MessageTooLarge, OffsetOutOfRange, RaftqError
 from raftq.ids import Partition
@@ -56,22 +57,24 @@ def _commit(client: Client, stage: Callable[[BlockingTransaction], None]) -> lis
             return [receipt.offset for receipt in tx.receipts]
 
 
-def _below(messages: Iterator[BaseMessage], stop: int | None, first: int) -> Iterator[BaseMessage]:
-    """The messages from `first` up to the offset `stop`. Counting them would not do, since a promotion skips offsets."""
-    if stop is not None and stop <= first:
-        return
+def _below(messages: Iterator[BaseMessage], stop: int) -> Iterator[BaseMessage]:
+    """The messages whose offsets are below `stop`. Counting them would not do, since a promotion skips offsets."""
     for message in messages:
-        if stop is None or message.offset < stop:
-            yield message
-        if stop is not None and message.offset + 1 >= stop:
+        if message.offset >= stop:
             return
+        yield message
+        if message.offset == stop - 1:
+            return  # Reading one more could take another request, or raise at a gap beyond `stop`.
 
 
-def _skipped_offsets(client: Client, log: str) -> Skipped:
+def _skipped_offsets(client: Client, log: QueueDescription) -> Skipped:
+    """Those of the log's only partition. They are cached, so most calls make no request."""
     router = client._inner._router  # noqa: SLF001 - the client has no public call for them.
 
     async def ask() -> Skipped:
-        info = await router.recent_queue(log, client.timeout)
+        info = await router.queue(log.name, client.timeout)
+        if info.id != log.id:
+            info = await router.recent_queue(log.name, client.timeout)
         return await QueueReads(router, info, client.timeout).skipped(Partition(0))
 
     return client._bridge.run(ask())  # noqa: SLF001
@@ -170,7 +173,9 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
     ) -> Sequence[Notification]:
         first = max((start or 0) - inclusive_of_start, 0)
         with library_errors(), self.client.reader(self.log, start=first, follow=False) as reader:
-            found = map(events.notification_of, _below(reader, stop, first))
+            if stop is not None and stop <= first:
+                return []
+            found = map(events.notification_of, reader if stop is None else _below(reader, stop))
             try:
                 return [*islice((n for n in found if not topics or n.topic in topics), limit)]
             except OffsetOutOfRange:
@@ -180,8 +185,11 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
 
     def max_notification_id(self) -> int | None:
         with library_errors():
-            end = self.client.describe_queue(self.log).partitions[0].next_offset
-            return _skipped_offsets(self.client, self.log).end_before(end) or None
+            log = self.client.describe_queue(self.log)
+            end = log.partitions[0].next_offset
+            if not end:
+                return None
+            return _skipped_offsets(self.client, log).end_before(end) or None
 
     def subscribe(
         self, gt: int | None = None, topics: Sequence[str] = ()

@@ -129,11 +129,17 @@ def first_needed(state: State, key: tuple[int, int], start: int, stop: int) -> O
 
 
 def _first_stored(partition: Partition, start: int, lost_in_transit: RangeSet | None) -> int:
-    """Passes what is lost, and what a promotion may have skipped, because a log may never have had that."""
+    """The first needed offset from `start` on whose batch this log must have.
+
+    It need not have lost messages, nor skipped ones: a standby never gets what its primary has expired.
+    """
     first = partition.first_needed(start)
     absent = [each for each in (partition.lost, lost_in_transit, skipped(partition)) if each]
-    if partition.arrival and partition.void.overlaps(first, first + 1):
-        absent.append(union(itertools.islice(unexplained(partition, first), 1)))
+    is_undeliverable = partition.void.overlaps(first, first + 1)
+    if partition.arrival and is_undeliverable:
+        # It may be skipped without a marker. A repair would then wait for good for a batch that no replica has.
+        maybe_skipped = itertools.islice(unexplained(partition, first), 1)
+        absent.append(union(maybe_skipped))
     while (after := max([each.first_missing(first) for each in absent], default=first)) > first:
         first = partition.first_needed(after)
     return first

@@ -30,11 +30,18 @@ def marker(start: int, stop: int) -> str:
     return f"{MARKER_PREFIX}{start}-{stop}"
 
 
+def range_of(cursor: str) -> tuple[int, int] | None:
+    """The range that a marker records; None for any other cursor."""
+    match = _MARKER.fullmatch(cursor)
+    if match is None:
+        return None
+    start, stop = int(match[1]), int(match[2])
+    return (start, stop) if start < stop else None
+
+
 def markers(partition: Partition) -> list[tuple[int, int]]:
     """The ranges that have a marker, ascending."""
-    matches = filter(None, map(_MARKER.fullmatch, partition.cursors))
-    ranges = [(int(match[1]), int(match[2])) for match in matches]
-    return sorted((start, stop) for start, stop in ranges if start < stop)
+    return sorted(filter(None, map(range_of, partition.cursors)))
 
 
 def skipped(partition: Partition) -> RangeSet:
@@ -53,19 +60,56 @@ def unexplained(partition: Partition, start: int) -> Iterator[tuple[int, int]]:
     Each was skipped, or has expired by its own time to live; only its batch can tell. Skipped offsets
     lose their record if all subscriptions are replaced under a leader that writes no markers.
     """
-    if not (partition.arrival and partition.void) or partition.config.message_ttl_us:
+    if partition.config.message_ttl_us:
+        return  # Any message may have expired, and its batch would not show that.
+    # Below `origins.since`, duplicates and cancelled messages are undeliverable without a record too.
+    start = max(start, partition.origins.since, _end_of_ttls(partition))
+    yield from _without_reason(partition, start)
+
+
+def without_size(partition: Partition) -> Iterator[tuple[int, int]]:
+    """The undeliverable messages of a log that have no reason on record, and count as zero bytes.
+
+    Each is empty, or was skipped, whatever its time to live: a promotion counts no bytes for what it skips.
+    The log forgets that when it thins its sizes, a thousand or more batches later.
+    """
+    for start, stop in _without_reason(partition, 0):
+        yield from partition.sizes.empty_within(start, stop)
+
+
+def may_lack_record(partition: Partition) -> bool:
+    """Whether a promotion may have skipped offsets that `skipped` does not list."""
+    return any(_without_reason(partition, 0))
+
+
+def _without_reason(partition: Partition, start: int) -> Iterator[tuple[int, int]]:
+    """The retained, undeliverable messages from `start` on that neither a subscription nor the partition explains."""
+    if not partition.arrival or not partition.void:
         return
-    start = max(start, partition.keep_from, partition.origins.since, _end_of_ttls(partition))
-    unseen = [(start, partition.next_offset)] if start < partition.next_offset else []
+    undeliverable = (
+        part
+        for unseen in _unseen_by_all(partition, max(start, partition.keep_from))
+        for part in partition.void.covered(*unseen)
+    )
+    explanations = (skipped(partition), partition.lost, *partition.origins.annulled.values())
+    for candidate in islice(undeliverable, _VOID_RANGES_MAX):
+        remaining = [candidate]
+        for explained in explanations:
+            remaining = [rest for part in remaining for rest in explained.missing(*part)]
+        yield from remaining
+
+
+def _unseen_by_all(partition: Partition, start: int) -> list[tuple[int, int]]:
+    """The offsets from `start` on whose fate was decided before any present subscription began.
+
+    A subscription that has seen a message become undeliverable has the reason on record.
+    """
+    if start >= partition.next_offset:
+        return []
+    unseen = [(start, partition.next_offset)]
     for subscription in partition.subscriptions.values():
         unseen = [part for each in unseen for part in _unseen_by(subscription, *each)]
-    records = (skipped(partition), partition.lost, *partition.origins.annulled.values())
-    void = (part for each in unseen for part in partition.void.covered(*each))
-    for each in islice(void, _VOID_RANGES_MAX):
-        parts = [each]
-        for record in records:
-            parts = [left for part in parts for left in record.missing(*part)]
-        yield from parts
+    return unseen
 
 
 def _end_of_ttls(partition: Partition) -> int:

@@ -12,7 +12,7 @@ bounds the error of a position. The marks are replicated state, because they dec
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, pairwise
 from operator import floordiv, sub
 from typing import Final
@@ -123,6 +123,16 @@ class MessageBytes:
         """Bytes of the messages in [start, stop)."""
         end = self.end_position if stop == self.end_offset else self.position(stop)
         return end - self.position(start)
+
+    def empty_within(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """The parts of [start, stop) between two successive marks that have no bytes."""
+        offsets, positions = self._offsets, self._positions
+        first = max(bisect_right(offsets, start) - 1, self._forgotten)
+        for at in range(first, bisect_left(offsets, stop)):
+            is_last = at + 1 == len(offsets)
+            if positions[at] == (self.end_position if is_last else positions[at + 1]):
+                end = self.end_offset if is_last else offsets[at + 1]
+                yield max(offsets[at], start), min(end, stop)
 
     def total(self, ranges: Iterable[tuple[int, int]]) -> int:
         """The sum of `between` over the ranges; fastest if they ascend."""

@@ -8,6 +8,7 @@ A wait that runs out is exempt: its reader asks again, and an idle group can sta
 """
 
 from asyncio import TimerHandle
+from collections.abc import Callable
 
 from raftq.errors import QueueNotFound, RaftqError, ReplicaDamaged
 from raftq.host import Group
@@ -24,9 +25,18 @@ Readers = dict[Request, tuple[reading.Read, TimerHandle]]
 
 
 class ReadHandler:
-    """Handles READ, and keeps the readers that wait at the end."""
+    """Handles READ, and keeps the readers that wait at the end.
 
-    def __init__(self, context: NodeContext, router: Router) -> None:
+    `has_nothing_skipped` tells whether a partition is known to have no offsets that a promotion skipped.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        router: Router,
+        has_nothing_skipped: Callable[[Group, QueueId, Partition], bool],
+    ) -> None:
+        self._has_nothing_skipped = has_nothing_skipped
         self._context = context
         self._router = router
         self._waiting: dict[GroupId, dict[PartitionKey, Readers]] = {}
@@ -138,6 +148,7 @@ class ReadHandler:
             except (RaftqError, OSError) as error:
                 raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error
         rows = [(read.partition, each.base_offset, each.log_time, each.data) for each in found]
+        request.has_nothing_skipped = self._has_nothing_skipped(group, read.queue, read.partition)
         request.answer(FrameKind.BATCHES, *reading.encode_batches((first, end, rows)))
 
 

@@ -23,6 +23,7 @@ class Request:
         "body",
         "flush",
         "group",
+        "has_nothing_skipped",
         "hops",
         "is_cancelled",
         "is_forwarded",
@@ -51,6 +52,8 @@ class Request:
         """The caller has cancelled or disconnected, so a handler need not start waiting."""
         self.is_forwarded = False
         """It was forwarded to the group's leader, which the client could contact directly."""
+        self.has_nothing_skipped = False
+        """It is a READ of a partition without skipped offsets, and this node has served it."""
         self.on_cancel: Callable[[], None] | None = None
         """Set by a handler that waits; called when the caller cancels or disconnects."""
         self.receives: Receive | None = None

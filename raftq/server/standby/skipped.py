@@ -4,12 +4,13 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from raftq.batch import EXPIRE, read_header
-from raftq.errors import Corrupted, RaftqError
+from raftq.batch import EXPIRE, Header, read_header
+from raftq.errors import Busy, Corrupted, RaftqError
 from raftq.host import Group
 from raftq.ids import Micros, Offset, QueueId
+from raftq.ids import Partition as PartitionNumber
 from raftq.limits import MAX_CURSORS
-from raftq.queue.administration.skipped import marker, markers, skipped, unexplained
+from raftq.queue.administration.skipped import marker, markers, skipped, unexplained, without_size
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.queue.commands.packing import OFFSET_MAX
@@ -24,7 +25,7 @@ from raftq.server.stats.hosted import open_partition
 from raftq.wire import operations as ops
 
 _EXAMINED_RANGES: Final = 64
-"""Each costs two reads when a leadership begins. A log with more has messages with their own time to live."""
+"""Each costs a read or two when a leadership begins. A log with more has messages with their own time to live."""
 _OLD_MARKERS: Final = 16
 """This many outlast the release of their offsets, for jobs that read batches from data directories."""
 
@@ -41,18 +42,29 @@ class SkippedOffsets:
         """The queues to look at again in the next tick."""
         self._revealed: dict[tuple[Group, QueueId, int], list[tuple[int, int]]] = {}
         """By partition, the ranges that only batches have revealed. Readers must not see them before their markers commit."""
+        self._unreadable: set[tuple[Group, QueueId, int]] = set()
+        """The partitions whose batches could not be examined. Clients would keep an incomplete answer."""
         context.events.led.listen(self._led)
         context.events.tick.listen(self._tick)
 
     @serves(ops.SKIPPED_OFFSETS)
     async def _report(self, call: ServerCall, fields: ops.GetSkipped) -> ops.Skipped:
         known_queue(call, fields)
+        if (call.group, *call.partition) in self._unreadable:
+            raise Busy(f"the skipped offsets of {fields['name']!r} cannot be read now; retry")
         return {"ranges": list(self.of(call.group, open_partition(call.machine, *call.partition)))}
 
     def of(self, group: Group, partition: Partition) -> RangeSet:
         """All skipped offsets of a partition that this node leads."""
         revealed = self._revealed.get((group, partition.queue, partition.number), ())
         return union((*skipped(partition), *revealed))
+
+    def has_none(self, group: Group, queue: QueueId, number: PartitionNumber) -> bool:
+        """Whether a partition that this node leads is known to have no skipped offsets."""
+        partition = machine_of(group).partition_state(queue, number)
+        if partition is None or (group, queue, number) in self._unreadable:
+            return False
+        return not partition.arrival or not self.of(group, partition)
 
     def _led(self, group: Group) -> None:
         if isinstance(group.machine, QueueMachine):
@@ -63,6 +75,7 @@ class SkippedOffsets:
         postponed, self._postponed = self._postponed, {}
         postponed |= dict.fromkeys((group, queue) for group, queue, _ in self._revealed)
         self._revealed = {}
+        self._unreadable = set()
         for group, queue in postponed:
             if group.leading and not group.stopped:
                 self.record(group, queue)
@@ -74,7 +87,9 @@ class SkippedOffsets:
             try:
                 revealed = _without_record(group, partition)
             except (Corrupted, OSError):
-                revealed, self._postponed[group, queue] = [], None
+                revealed = []
+                self._postponed[group, queue] = None
+                self._unreadable.add((group, queue, partition.number))
             if revealed:
                 self._revealed[group, queue, partition.number] = revealed
             unmarked = _unmarked(partition) + revealed
@@ -97,26 +112,42 @@ def _unmarked(partition: Partition) -> list[tuple[int, int]]:
 def _without_record(group: Group, partition: Partition) -> list[tuple[int, int]]:
     """The skipped ranges that only their batches reveal. Raises: Corrupted, OSError."""
 
-    def may_expire(start: int, stop: int) -> bool:
+    def header_at(offset: int) -> Header | None:
         where = (partition.queue, partition.number)
-        found = group.log.batches(*where, Offset(start), Offset(stop), 1)
-        headers = [read_header(each.data) for each in found]
-        return any(each.ttl or each.flags & EXPIRE for each in headers)
+        found = group.log.batches(*where, Offset(offset), Offset(offset + 1), 1)
+        return read_header(found[0].data) if found else None
 
-    return [
+    def may_expire(offset: int) -> bool:
+        header = header_at(offset)
+        return header is not None and bool(header.ttl or header.flags & EXPIRE)
+
+    def has_bytes(offset: int) -> bool:
+        header = header_at(offset)
+        return header is not None and header.body_bytes + header.key_bytes > 0
+
+    never_expiring = [
         (start, stop)
         for start, stop in islice(unexplained(partition, 0), _EXAMINED_RANGES)
-        if not may_expire(start, stop) and not may_expire(stop - 1, stop)
+        if not may_expire(start) and not may_expire(stop - 1)
     ]
+    # A published message counts with its size. So if one has bytes that were not counted, it was skipped.
+    never_counted = [
+        (start, stop)
+        for start, stop in islice(without_size(partition), _EXAMINED_RANGES)
+        if has_bytes(stop - 1)
+    ]
+    return list(union((*never_expiring, *never_counted)))
 
 
 def _commands(partition: Partition, unmarked: list[tuple[int, int]]) -> list[bytes]:
-    """A marker stands at the highest offset, so that no released node takes it for a reader that lags."""
+    """The commands that write markers for these ranges, and delete those that are no longer needed."""
     encode = partial(
         encode_set_cursor, SESSIONLESS, queue=partition.queue, partition=partition.number
     )
+    # A marker is no longer needed once the log has released its offsets. The newest stay anyway.
     released = [(start, stop) for start, stop in markers(partition) if stop <= partition.released]
-    return [
-        *(encode(cursor=marker(*each), offset=None) for each in released[:-_OLD_MARKERS]),
-        *(encode(cursor=marker(*each), offset=OFFSET_MAX) for each in unmarked),
-    ]
+    outdated = released[:-_OLD_MARKERS]
+    deletions = [encode(cursor=marker(start, stop), offset=None) for start, stop in outdated]
+    # At the highest offset, no released node takes a marker for a reader that lags.
+    additions = [encode(cursor=marker(start, stop), offset=OFFSET_MAX) for start, stop in unmarked]
+    return deletions + additions

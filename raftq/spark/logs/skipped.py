@@ -1,57 +1,137 @@
-"""Finds the offsets that promotions have skipped, by replaying the end of each log. It does not import Spark."""
+"""Finds the offsets that promotions have skipped, by replaying logs. It does not import Spark.
 
-from collections.abc import Sequence
+The last state of a group has them, unless their queue was deleted, or an older node has lost the record.
+Only then is the group's whole log searched.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
+from typing import TypeVar
 
 from raftq.client.reading.skipped import Skipped
-from raftq.errors import Busy, Corrupted
-from raftq.queue.administration.skipped import skipped
+from raftq.errors import Busy, Corrupted, RaftqError
+from raftq.ids import Partition, QueueId
+from raftq.queue.administration.skipped import may_lack_record, range_of, skipped
+from raftq.queue.commands import layout
+from raftq.queue.commands.offsets import SetCursor
+from raftq.queue.commands.reader import decode
 from raftq.queue.machine import QueueMachine
+from raftq.queue.structures.ranges import union
+from raftq.raft.entry import COMMANDS, Entry, commands
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.copies import Choice
-from raftq.spark.logs.plan import Planned, by_group
+from raftq.spark.logs.plan import Planned, by_group, portions
+from raftq.spark.logs.rows import entry_rows
 
 SkippedInLogs = dict[tuple[int, int], Skipped]
 """By queue id and partition. One that has skipped nothing is left out."""
 
+_Key = tuple[QueueId, Partition]
+_Found = set[tuple[_Key, tuple[int, int]]]
+"""Pairs of a partition and one of its skipped ranges."""
+_Result = TypeVar("_Result")
+
 
 def find_skipped(planned: Sequence[Planned], choice: Choice) -> SkippedInLogs:
     """Only the groups into which a partition was imported are replayed. Raises: Busy."""
-    importing = {series.group for series in choice.offsets if series.arrival}
-    found: SkippedInLogs = {}
-    for group, replicas in by_group(planned).items():
-        machine = _last_state(replicas) if group in importing else None
+    imported: dict[int, set[_Key]] = {}
+    for series in choice.offsets:
+        if series.arrival:
+            key = QueueId(series.queue), Partition(series.partition)
+            imported.setdefault(series.group, set()).add(key)
+    groups = {group: each for group, each in by_group(planned).items() if group in imported}
+    found: _Found = set()
+    recorded: set[_Key] = set()
+    for replicas in groups.values():
+        machine = _from_best(replicas, _last_state)
         if machine is None:
             continue
         for queue in machine.queues():
             for partition in machine.partitions_of(queue):
-                if ranges := list(skipped(partition)):
-                    found[queue, partition.number] = Skipped(ranges)
-    return found
+                key = queue, partition.number
+                found.update((key, each) for each in skipped(partition))
+                if not may_lack_record(partition):
+                    recorded.add(key)
+    for group, replicas in groups.items():
+        if wanted := imported[group] - recorded:
+            found |= _from_best(replicas, partial(_in_earlier_states, wanted)) or set()
+            found.update(_in_marker_commands(wanted, replicas))
+    by_partition: dict[_Key, list[tuple[int, int]]] = {}
+    for key, offsets in found:
+        by_partition.setdefault(key, []).append(offsets)
+    return {key: Skipped(list(union(ranges))) for key, ranges in sorted(by_partition.items())}
 
 
-def _last_state(replicas: Sequence[Planned]) -> QueueMachine | None:
-    """As far as a replica can be replayed. The read that follows reports any damage."""
+def _from_best(
+    replicas: Sequence[Planned], replay: Callable[[Planned], _Result | None]
+) -> _Result | None:
+    """The result of the furthest replica that can be replayed. The read that follows reports any damage."""
     ranked = sorted(replicas, key=lambda one: (one.marked_through, one.replica.last_index))
     is_changing = False
     for one in reversed(ranked):
         try:
-            machine = _replay(one)
+            result = replay(one)
         except (Busy, FileNotFoundError):  # A running node replaces its snapshots.
             is_changing = True
             continue
-        if machine is not None:
-            return machine
+        if result is not None:
+            return result
     if is_changing:
         raise Busy(f"the files of group {replicas[0].group} changed while they were read; retry")
     return None
 
 
-def _replay(one: Planned) -> QueueMachine | None:
-    directory, replica, machine = one.directory, one.replica, None
+def _states(one: Planned, *, from_oldest: bool) -> Iterator[QueueMachine]:
+    """From the newest snapshot or the oldest, as far as the log can be replayed. The object is reused."""
+    directory, replica = one.directory, one.replica
     with suppress(Corrupted):
         if starts := machine_replay.starts(directory, replica):
-            bounds = {"start": starts[-1], "stop": replica.last_index}
-            for _, state in machine_replay.states(directory, replica, **bounds):
-                machine = state
-    return machine
+            bounds = {"start": starts[0 if from_oldest else -1], "stop": replica.last_index}
+            for _, machine in machine_replay.states(directory, replica, **bounds):
+                yield machine
+
+
+def _last_state(one: Planned) -> QueueMachine | None:
+    last = None
+    for machine in _states(one, from_oldest=False):
+        last = machine
+    return last
+
+
+def _in_earlier_states(wanted: Collection[_Key], one: Planned) -> _Found | None:
+    """A partition skips nothing once it is in service, so its first state after arriving is enough."""
+    found: _Found | None = None
+    awaited = set(wanted)
+    for machine in _states(one, from_oldest=True):
+        found = found or set()
+        for key in list(awaited):
+            partition = machine.partition_state(*key)
+            if partition is not None and partition.arrival:
+                awaited.remove(key)
+                found.update((key, each) for each in skipped(partition))
+        if not awaited:
+            break
+    return found
+
+
+def _in_marker_commands(wanted: Collection[_Key], replicas: Sequence[Planned]) -> _Found:
+    """A log keeps entries that are older than its oldest snapshot, and cannot be replayed."""
+    found: _Found = set()
+    for portion in portions(replicas, once=True):
+        for row in (row for chunk in portion for row in entry_rows(chunk)):
+            with suppress(RaftqError):  # The read that follows reports the damage.
+                for command in _cursor_commands(row.found.entry) if row.found else ():
+                    key, offsets = (command.queue, command.partition), range_of(command.cursor)
+                    if key in wanted and offsets is not None:
+                        found.add((key, offsets))
+    return found
+
+
+def _cursor_commands(entry: Entry) -> Iterator[SetCursor]:
+    """Raises: RaftqError."""
+    for header, _ in commands(entry) if entry.kind == COMMANDS else ():
+        if header and header[0] == layout.SET_CURSOR:
+            command = decode(bytes(header))
+            assert isinstance(command, SetCursor)
+            yield command
