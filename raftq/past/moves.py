@@ -7,8 +7,11 @@ from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, Sessio
 from raftq.metadata.records import PastMove
 from raftq.past.replay import AppliedCommand
 from raftq.queue.administration.queries import Standing
+from raftq.queue.administration.skipped import range_of
 from raftq.queue.commands import layout, move
 from raftq.queue.commands.move import Move, read_move
+from raftq.queue.commands.offsets import SetCursor
+from raftq.queue.commands.reader import decode
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.guests import is_guest_id
 from raftq.queue.state.partition import Partition as PartitionState
@@ -50,6 +53,16 @@ def steps_in(entry: Entry) -> Iterator[MoveStep]:
     for header, _ in commands(entry) if entry.kind == COMMANDS else ():
         if header and header[0] == layout.MOVE:
             yield MoveStep(read_move(header), entry.index, entry.chain)
+
+
+def skip_markers_in(entry: Entry) -> Iterator[tuple[tuple[QueueId, Partition], tuple[int, int]]]:
+    """Each partition and range that an entry's commands name as skipped by a promotion. Raises: RaftqError."""
+    for header, _ in commands(entry) if entry.kind == COMMANDS else ():
+        if header and header[0] == layout.SET_CURSOR:
+            command = decode(bytes(header))
+            assert isinstance(command, SetCursor)
+            if offsets := range_of(command.cursor):
+                yield (command.queue, command.partition), offsets
 
 
 def state_of(machine: QueueMachine, queue: QueueId, number: Partition) -> PartitionState | None:

@@ -1,13 +1,15 @@
 """A folded partition is read, moved, restored and followed; groups clean up after deleted queues."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import server_world
-from backup_world import new_repository
+from backup_world import drain, new_repository
 from standby_world import Sites, sync
+from test_server_kept import TUNING
 
 from raftq.backup.create import create
 from raftq.backup.cut import Cut
@@ -15,6 +17,7 @@ from raftq.backup.restore import restore
 from raftq.errors import OffsetOutOfRange, UnsupportedVersion
 from raftq.machine import PastBound
 from raftq.queue.administration import cleanup
+from raftq.wire import operations as ops
 
 
 def groups(site):
@@ -128,6 +131,66 @@ def test_a_mirror_that_names_its_level_only_for_revisions_gets_folded_state():
         pass_all(sites.east)
         sites.run(promoted)
         assert list(hosted(sites.west)[1].folded) == [(1, 3)]
+
+
+def test_older_and_current_tools_take_turns_while_a_queue_folds_moves_and_fails_over():
+    """Each backup builds on the other tool's, and the standby gets folded and unfolded states in turn."""
+
+    def is_folded(offset):
+        machines = [
+            g.machine for node in east.nodes.values() for n, g in node.host.groups.items() if n
+        ]
+        partitions = [each for machine in machines for each in machine._state.partitions.values()]
+        return all(each.folded.overlaps(offset, offset + 1) for each in partitions)
+
+    async def age(client):
+        dead.append(b"dead %d" % len(dead))
+        receipt = await client.send("q", dead[-1], key=dead[-1])
+        await client.nack(await client.receive("q", wait=5))
+        for _ in range(150):
+            if is_folded(receipt.offset + 1):
+                return
+            await client.send("q", bytes(16_000), key=b"job")
+            await client.ack(await client.receive("q", wait=5))
+            await asyncio.sleep(0.2)
+        pytest.fail("nothing was folded")
+
+    async def redriven(client, name):
+        await client.redrive(name)
+        return sorted(await drain(client, name))
+
+    async def copy(source, target):
+        name = f"copy{len(dead)}"
+        await restore(target, repository, await create(source, repository), names={"q": name})
+        assert await redriven(target, name) == dead
+        await sync(source, target)
+
+    def without_level(cut, request):
+        return cut._cluster.call(ops.Call(request, level=0))
+
+    with Sites(nodes=3, groups=(2, 1), tuning=TUNING) as sites:
+        east, repository, dead = sites.east, new_repository(), []
+        options = {
+            "ordering": "key",
+            "delivery_limit": 1,
+            "audit_retention": 0,
+            "compression": "none",
+        }
+        sites.run(lambda client: client.create_queue("q", **options), east)
+        for is_older in True, False, True:
+            sites.run(age, east)
+            if is_older:
+                sites.run(moved)
+            else:
+                name = east.leader(east.nodes["e1"].metadata.queue("q").groups[0])
+                east.kill(name)
+                east.start(name)
+            with (
+                patch.object(Cut, "_call_with_level", without_level) if is_older else nullcontext()
+            ):
+                sites.run(copy)
+        sites.run(lambda client: client.cluster.promote("q"), sites.west)
+        assert sites.run(lambda client: redriven(client, "q"), sites.west) == dead
 
 
 def test_an_older_cluster_refuses_folded_state(older_west):

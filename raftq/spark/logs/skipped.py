@@ -12,13 +12,10 @@ from typing import TypeVar
 from raftq.client.reading.skipped import Skipped
 from raftq.errors import Busy, Corrupted, RaftqError
 from raftq.ids import Partition, QueueId
-from raftq.queue.administration.skipped import may_lack_record, range_of, skipped
-from raftq.queue.commands import layout
-from raftq.queue.commands.offsets import SetCursor
-from raftq.queue.commands.reader import decode
+from raftq.past.moves import skip_markers_in
+from raftq.queue.administration.skipped import may_lack_record, skipped
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import union
-from raftq.raft.entry import COMMANDS, Entry, commands
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.plan import Planned, by_group, portions
@@ -121,17 +118,6 @@ def _in_marker_commands(wanted: Collection[_Key], replicas: Sequence[Planned]) -
     for portion in portions(replicas, once=True):
         for row in (row for chunk in portion for row in entry_rows(chunk)):
             with suppress(RaftqError):  # The read that follows reports the damage.
-                for command in _cursor_commands(row.found.entry) if row.found else ():
-                    key, offsets = (command.queue, command.partition), range_of(command.cursor)
-                    if key in wanted and offsets is not None:
-                        found.add((key, offsets))
+                markers = skip_markers_in(row.found.entry) if row.found else ()
+                found.update((key, offsets) for key, offsets in markers if key in wanted)
     return found
-
-
-def _cursor_commands(entry: Entry) -> Iterator[SetCursor]:
-    """Raises: RaftqError."""
-    for header, _ in commands(entry) if entry.kind == COMMANDS else ():
-        if header and header[0] == layout.SET_CURSOR:
-            command = decode(bytes(header))
-            assert isinstance(command, SetCursor)
-            yield command
