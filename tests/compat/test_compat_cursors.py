@@ -7,7 +7,7 @@ from compat_site import command
 import raftq
 from raftq.embedded import Node
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.soak]
 
 
 def test_a_released_node_hides_the_record_and_takes_commits(tree_of, tmp_path):

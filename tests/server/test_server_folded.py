@@ -133,6 +133,7 @@ def test_a_mirror_that_names_its_level_only_for_revisions_gets_folded_state():
         assert list(hosted(sites.west)[1].folded) == [(1, 3)]
 
 
+@pytest.mark.soak
 def test_older_and_current_tools_take_turns_while_a_queue_folds_moves_and_fails_over():
     """Each backup builds on the other tool's, and the standby gets folded and unfolded states in turn."""
 
