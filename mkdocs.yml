@@ -91,6 +91,7 @@ nav:
       - The Celery transport: reference/celery.md
       - The Spark connector: reference/spark.md
       - Audits, tables and history: reference/audit.md
+      - Log archives: reference/archive.md
       - Access control and connection limits: reference/security.md
       - Cluster behavior: reference/cluster.md
       - Memory, disk and other resources: reference/resources.md
@@ -141,4 +142,5 @@ nav:
       - 0034 Audits by interval: decisions/0034-audits-by-interval.md
       - 0035 Conditional appends: decisions/0035-conditional-appends.md
       - 0036 The key index: decisions/0036-key-index.md
+      - 0037 The archive's chain: decisions/0037-archive-chain.md
       - Differences from the Raft paper: decisions/raft-divergence.md

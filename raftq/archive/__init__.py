@@ -1,14 +1,24 @@
 """Log archives: each group's committed log, copied to a directory or S3.
 
-    format      the head, the intervals and the catalog, and the names of their files
-    repository  reads and writes those files, and verifies them
+    format      the records, the intervals, and the names of their files
+    contents    what a sequence of records adds up to
+    repository  writes the files of intervals, and reads and verifies them
+    damage      what is wrong with a record
+    version_1   reads an archive that has a head in place of records
+    chain       reads the records, and reports where they are damaged
     source      an archive as the source for `queue_at` and `history`
+    ownership   which cluster may continue an archive
+    pruning     which intervals `--keep-for` deletes
+    strays      the files that no record names
+    journal     appends records
     metadata    follows the metadata group, for the groups, the catalog and whether there are users
-    writer      extends and prunes the archive of one group
-    rounds      copies all groups, and commits the head
+    writer      extends the archive of one group
+    rounds      copies all groups, and commits
     archiver    `raftq archive`: the connection, the lock and the lease
     stats       its progress
     metrics     its Prometheus metrics
 
-A file belongs to the archive once the head refers to it, so a kill at any point leaves a valid archive.
+An archive is a chain of records, each with the SHA-256 of the one before it and of the files that it adds.
+A file is written before its record, so a kill at any point leaves a valid archive. Neither is ever replaced.
+A file is deleted only because a record says so, never because no record names it.
 """

@@ -10,10 +10,15 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.archive.format import HEAD, Head, SavedCatalog
+from raftq.archive import ownership
+from raftq.archive.chain import Chain, is_unchanged, later_prunes, read_chain
+from raftq.archive.contents import Contents
+from raftq.archive.format import Origin, Pruned
+from raftq.archive.journal import Journal
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.rounds import FATAL, Options, Rounds
 from raftq.archive.stats import ArchiveStats
+from raftq.archive.strays import describe_strays, find_strays
 from raftq.backup.locks import Lock
 from raftq.backup.repository import Repository
 from raftq.backup.store import Store, delete_or_replace
@@ -22,19 +27,27 @@ from raftq.env.offload import offload
 from raftq.env.process import is_alive
 from raftq.errors import (
     Busy,
+    ConnectionFailed,
     Corrupted,
     InvalidArgument,
     RaftqError,
+    Timeout,
 )
 from raftq.limits import SECOND
-from raftq.past.cluster import Cluster
+from raftq.past.cluster import Cluster, Identity
 from raftq.past.lease import LogLease
-from raftq.tasks import cancel_all
+from raftq.past.record import utc
 
 ROUND_SECONDS: Final = 5
 LEASE_SECONDS: Final = 600
 """Nodes keep what is not archived for this long after the archiver stops."""
 LOCK_SECONDS: Final = 120
+
+
+def check_keep_for(seconds: float | None) -> None:
+    """Raises: InvalidArgument."""
+    if seconds is not None and not 0 < seconds < math.inf:
+        raise InvalidArgument("--keep-for must be a positive duration, such as 90d")
 
 
 class Archiver:
@@ -44,9 +57,9 @@ class Archiver:
         connect: Makes a connection. A forced recovery changes the cluster's id, which needs a new one.
         store: The archive.
         options: The user's choices.
-        clock: For the lock and the lag.
+        clock: For the lock, the records and the lag.
         process: This process's namespace and id, by which a lock is known to be that of a killed run.
-        warn: Told of gaps, and of failures that are retried.
+        warn: Told of gaps, of damage, of unknown files, and of failures that are retried.
     """
 
     def __init__(
@@ -59,9 +72,8 @@ class Archiver:
         process: tuple[str, int],
         warn: Callable[[str], None],
     ) -> None:
-        if options.keep_for is not None and not 0 < options.keep_for < math.inf:
-            raise InvalidArgument("--keep-for must be a positive duration, such as 90d")
-        self.stats = ArchiveStats(clock.wall)
+        check_keep_for(options.keep_for)
+        self.stats = ArchiveStats(clock.monotonic)
         self.stopping = asyncio.Event()
         """Set it to end a run with `follow` after one more round."""
         self._connect = connect
@@ -70,8 +82,10 @@ class Archiver:
         self._clock = clock
         self._process = process
         self._warn = warn
-        self._has_begun = False
+        self._has_reached_cluster = False
+        self._last_journal: Journal | None = None
         self._last_lease: Callable[[Cluster], LogLease] | None = None
+        self._reported: set[str] = set()
 
     async def run(self) -> None:
         """With `follow`, it retries all that can pass. Raises: RaftqError, OSError."""
@@ -79,65 +93,140 @@ class Archiver:
             try:
                 return await self._connected()
             except (RaftqError, OSError) as error:
-                if isinstance(error, FATAL) or not (self._options.follow and self._has_begun):
+                if not self._is_retried(error):
                     raise
                 self._warn(f"{error}; trying again")
             await asyncio.sleep(ROUND_SECONDS)
+
+    def _is_retried(self, error: Exception) -> bool:
+        """Before the archive is open, most failures come from a wrong URL or path, so they end the run."""
+        if isinstance(error, FATAL) or not self._options.follow:
+            return False
+        is_store_down = self._has_reached_cluster and isinstance(error, ConnectionFailed | Timeout)
+        return self._last_journal is not None or is_store_down
 
     async def _connected(self) -> None:
         repository, options = ArchiveRepository(self._store), self._options
         async with self._connect() as cluster, AsyncExitStack() as stack:
             identity = await cluster.identity()
+            self._has_reached_cluster = True
             if self._last_lease:  # The store may be down for longer than a lease lasts.
                 await self._last_lease(cluster).renew()
-            ids = (identity.first_cluster, *identity.earlier_clusters, identity.cluster)
-            new = Head([f"{each:032x}" for each in dict.fromkeys(ids)], [*identity.first_members()])
-            lock = await offload(self._free_lock)
-            stack.push_async_callback(offload, lock.release)
-            await offload(lock.renew)
-            stack.push_async_callback(cancel_all, [asyncio.create_task(_keep_renewing(lock))])
-            head, catalog = await offload(self._open, repository, new)
+            journal = await self._open(repository, identity, stack)
+            contents = journal.contents
             new_lease = partial(
                 Cluster.lease,
                 holder="archive",
                 hold_others=True,
                 seconds=LEASE_SECONDS,
-                key=xxh3_64_intdigest(b"%d" % head.created_at) >> 1,
+                key=xxh3_64_intdigest(b"%d" % contents.origin.created_at) >> 1,
                 release=not options.follow,
             )
-            ends = {group: each.current.end.index for group, each in head.groups.items()}
+            ends = {group: log.current.end.index for group, log in contents.logs.items()}
             lease = await stack.enter_async_context(new_lease(cluster, after=ends))
             self._last_lease = partial(new_lease, after=lease.after)
             rounds = Rounds(
                 cluster,
                 repository,
-                head,
-                catalog,
+                journal,
                 options,
-                lock=lock,
                 lease=lease,
+                clock=self._clock,
                 stats=self.stats,
                 warn=self._warn,
             )
-            while options.follow and not self.stopping.is_set():
-                for group, error in (await rounds.run()).items():
+            is_new = not contents.logs
+            while True:
+                is_final = not options.follow or self.stopping.is_set()
+                errors = await rounds.run(is_final=is_final)
+                if is_new:
+                    self._report_late_start(journal.contents)
+                    is_new = False
+                for group, error in errors.items():
+                    if is_final:
+                        text = f"group {group} was not archived to its end: {error}"
+                        raise type(error)(text) from error
                     self._warn(f"group {group}: {error}; trying again")
-                self._has_begun = True
+                if is_final:
+                    return
                 with suppress(TimeoutError):
                     async with asyncio.timeout(ROUND_SECONDS):
                         await self.stopping.wait()
-            for group, error in (await rounds.run()).items():
-                raise type(error)(f"group {group} was not archived to its end: {error}") from error
 
-    def _free_lock(self) -> Lock:
-        """Raises: Busy."""
+    async def _open(
+        self, repository: ArchiveRepository, identity: Identity, stack: AsyncExitStack
+    ) -> Journal:
+        """Takes the lock until `stack` ends. A cluster that is refused has written nothing."""
+        chain, origin = await offload(self._read, repository, identity)
+        lock = await offload(self._free_lock, chain.contents())
+        stack.push_async_callback(offload, lock.release)
+        await offload(lock.renew)
+        if not await offload(is_unchanged, repository, chain.tip, chain.recorded.number + 1):
+            chain, origin = await offload(self._read, repository, identity)
+        journal = Journal(
+            repository,
+            chain,
+            origin,
+            writer=lock.name,
+            pace=self._options.pace,
+            clock=self._clock,
+            warn=self._warn,
+        )
+        sizes = await offload(lambda: dict(self._store.walk()))
+        self._report_findings(chain, journal, sizes)
+        await journal.resume(sizes)
+        if firsts := await offload(later_prunes, self._store, journal.contents, sizes):
+            earlier = {g: log.first for g, log in journal.contents.logs.items() if log.first > 1}
+            journal.add(Pruned(earlier | firsts))
+        if chain.recorded.number == 0:
+            # From here on, a kill leaves an archive, and the archiver of format 1 leaves it alone.
+            await journal.commit()
+        self._last_journal = journal
+        return journal
+
+    def _read(self, repository: ArchiveRepository, identity: Identity) -> tuple[Chain, Origin]:
+        """Raises: InvalidArgument, AuthenticationFailed, Corrupted, Busy."""
+        store, options = self._store, self._options
+        chain = read_chain(repository, holds_last_files=False)
+        origin = chain.contents().origin
+        if origin.clusters:
+            # The choice is about the cluster that the user saw, not one that the URL leads to later.
+            accepts = options.accept_relocation and self._last_journal is None
+            origin = ownership.continued_origin(
+                origin, identity, str(store), accepts_relocation=accepts
+            )
+        elif chain.damage:
+            raise Corrupted(
+                f"{store} cannot be continued: {chain.damage[0].text}. Put back any earlier version "
+                "of that file, or give another DEST"
+            )
+        elif self._last_journal is not None:
+            raise Busy(
+                f"{store} no longer holds the archive. Check its mount, or restart this command "
+                "to begin a new archive there"
+            )
+        elif Repository(store).backups():
+            raise InvalidArgument(f"{store} has backups; give the log archive its own DEST")
+        else:
+            origin = ownership.new_origin(identity, self._clock.wall())
+        if origin.salt and (options.passphrase or options.with_users):
+            repository.unlock(origin, [options.passphrase] if options.passphrase else [])
+        elif options.passphrase:
+            origin = repository.protect(origin, options.passphrase)
+        return chain, origin
+
+    def _free_lock(self, contents: Contents) -> Lock:
+        """The lock is written once. Its holder's commits show that it still runs. Raises: Busy."""
+        store = self._store
         space, pid = self._process
-        for name in self._store.names("locks"):
-            found = re.fullmatch(rf"archive-{space}-(\d+)", name)
+        held = {f"locks/{name}" for name, size in store.sizes("locks").items() if size}
+        for name in sorted(held):
+            found = re.fullmatch(rf"locks/archive-{space}-(\d+)", name)
             if found and int(found[1]) != pid and not is_alive(int(found[1])):
-                delete_or_replace(self._store, f"locks/{name}", b"")
+                delete_or_replace(store, name, b"")
+                held.remove(name)
         lock = Lock(
-            self._store,
+            store,
             f"locks/archive-{space}-{pid}",
             excludes="archive",
             command="archive",
@@ -145,43 +234,39 @@ class Archiver:
             warn=self._warn,
             micros=LOCK_SECONDS * SECOND,
         )
+        is_recent = abs(self._clock.wall() - contents.written_at) < LOCK_SECONDS * SECOND
         try:
+            if is_recent and contents.writer in held - {lock.name}:
+                raise lock.conflict(contents.writer)
             lock.check_others()  # Before it is written, or the running one would see a conflict.
         except Busy:
             self._last_lease = None  # The other archiver advances it now.
             raise
         return lock
 
-    def _open(self, repository: ArchiveRepository, new: Head) -> tuple[Head, SavedCatalog]:
-        passphrase, catalog = self._options.passphrase, SavedCatalog()
-        if repository.exists():
-            head = repository.head()
-        elif Repository(self._store).backups():
-            raise InvalidArgument(f"{self._store} has backups; give the log archive its own DEST")
-        else:
-            head, new.created_at = new, self._clock.wall()
-        if head.clusters[-1] not in new.clusters:
-            raise InvalidArgument(
-                f"{self._store} is the log archive of cluster {head.clusters[-1]}, not of "
-                f"{new.clusters[-1]}; give each cluster its own DEST"
+    def _report_findings(self, chain: Chain, journal: Journal, sizes: dict[str, int]) -> None:
+        store, last = self._store, self._last_journal
+        if last and not last.contents.origin.is_same_archive(journal.contents.origin):
+            self._warn(f"{store} now holds another archive of this cluster; continuing that one")
+        elif last and journal.position < last.position:
+            self._warn(f"{store} has lost its newest records; continuing from those that it has")
+        lines = [
+            f"{store} is damaged: {each.text}; `raftq audit` tells more" for each in chain.damage
+        ]
+        if chain.head_problem and chain.recorded.number:
+            lines.append(f"{chain.head_problem}; it is rebuilt from the records")
+        if strays := find_strays(sizes, journal.contents):
+            lines.append(f"{store}: {describe_strays(strays)}; they are left alone")
+        for line in lines:
+            if line not in self._reported:
+                self._reported.add(line)
+                self._warn(line)
+
+    def _report_late_start(self, contents: Contents) -> None:
+        """An empty mount point looks like a new destination, so a new archive says what it lacks."""
+        late = [log.since for log in contents.logs.values() if log.intervals[0].start.index]
+        if late and self._options.keep_for is None:
+            self._warn(
+                f"{self._store} is a new archive, and has no history from before {utc(max(late))}. "
+                "If you expected an archive there, check its mount"
             )
-        head.clusters = list(dict.fromkeys((*head.clusters, *new.clusters)))
-        if head.salt and (passphrase or self._options.with_users):
-            repository.unlock(head, [passphrase] if passphrase else [])
-        elif passphrase:
-            repository.protect(head, passphrase)
-        if head is new:
-            repository.save(HEAD, head)
-        try:
-            catalog = repository.catalog()
-        except Corrupted as error:
-            if head.groups:
-                self._warn(f"{error}; the new one lacks queues that the cluster has forgotten")
-        return head, catalog
-
-
-async def _keep_renewing(lock: Lock) -> None:
-    while True:
-        await asyncio.sleep(LOCK_SECONDS / 6)
-        with suppress(RaftqError, OSError):  # The next commit notices.
-            await offload(lock.renew)

@@ -18,7 +18,7 @@ class ArchiveCollector(Collector):
         stats = self._stats
         yield GaugeMetricFamily(
             "raftq_archive_lag_seconds",
-            "Age of the time up to which all groups are archived, or +Inf.",
+            "Time since all groups were last up to date in the archive, or +Inf.",
             value=stats.lag_seconds,
         )
         for name, text, value in (

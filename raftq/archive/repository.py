@@ -1,28 +1,51 @@
-"""Reads and writes the files of a log archive."""
+"""Writes the files of a log archive's intervals, and reads and verifies them."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from hashlib import sha256
+from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Final
+
+from msgspec.structs import replace
 
 from raftq.archive import format as formats
-from raftq.archive.format import CATALOG, HEAD, File, Head, Interval, Record, SavedCatalog
+from raftq.archive.format import File, FileKind, Interval, Offsets, Origin
 from raftq.backup import credentials
-from raftq.backup.store import Store
+from raftq.backup.store import Store, read_checked
 from raftq.env.stores import is_s3, open_store
 from raftq.errors import AuthenticationFailed, Corrupted, InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.past.cluster import parse_entries
 from raftq.raft.entry import Entry, verify
 
-_CONTEXT = b"raftq log archive"
+VERSION_1_CATALOG: Final = "archive/catalog"
+_CONTEXT: Final = b"raftq log archive"
+_NAME_DIGITS: Final = 16
 
 
 def is_missing(error: Corrupted) -> bool:
     """Whether a file is absent, as opposed to altered."""
     return isinstance(error.__cause__, FileNotFoundError)
+
+
+def read_file(store: Store, name: str, digest: str | None = None) -> bytes:
+    """The bytes, verified by their SHA-256, or else by the checksum in their first line.
+
+    Raises: Corrupted if the file is missing or altered, UnsupportedVersion, and what the store raises.
+    """
+    try:
+        return read_checked(store, name, partial(_verified, name, digest))
+    except FileNotFoundError as error:
+        raise Corrupted(f"{name} is missing") from error
+
+
+def _verified(name: str, digest: str | None, data: bytes) -> bytes:
+    if digest is None:
+        formats.version_of(name, data)
+    elif formats.digest_of(data) != digest:
+        raise Corrupted(f"{name} does not match its checksum")
+    return data
 
 
 @dataclass
@@ -35,93 +58,75 @@ class ArchiveRepository:
 
     def exists(self) -> bool:
         """Also if it is damaged."""
-        return any(f"archive/{name}" in {HEAD, CATALOG} for name in self.store.names("archive"))
+        names = {f"archive/{name}" for name in self.store.names("archive")}
+        if formats.HEAD in names or VERSION_1_CATALOG in names:
+            return True
+        return bool(self.record_numbers())
 
-    def head(self) -> Head:
-        return self._record(HEAD, Head)
+    def record_numbers(self) -> list[int]:
+        """Those of the chain's files, ascending."""
+        folder = formats.CHAIN_FOLDER
+        matches = (formats.RECORD_NAME.fullmatch(f"{folder}/{n}") for n in self.store.names(folder))
+        return [int(each[1]) for each in matches if each]
 
-    def catalog(self) -> SavedCatalog:
-        return self._record(CATALOG, SavedCatalog)
+    def encrypts(self, group: GroupId) -> bool:
+        return bool(self.key) and group == METADATA_GROUP
 
-    def closed(self, group: GroupId, number: int) -> Interval:
-        found = self._record(name := formats.interval_name(group, number), Interval)
-        if (found.group, found.number) != (group, number):
-            raise Corrupted(f"{name} describes another interval")
-        return found
-
-    def interval(self, head: Head, group: GroupId, number: int) -> Interval:
-        current = head.groups[group].current
-        return current if number == current.number else self.closed(group, number)
-
-    def _record(self, name: str, kind: type[Record]) -> Record:
-        return formats.decode(name, self._read(name), kind)
-
-    def _read(self, name: str) -> bytes:
-        try:
-            return self.store.read(name)
-        except FileNotFoundError as error:
-            raise Corrupted(f"{name} is missing") from error
-
-    def save(self, name: str, record: object) -> None:
-        self.store.write(name, formats.encode(record))
-
-    def put(
-        self, group: GroupId, number: int, kind: Literal["entries", "snapshot"], data: bytes
-    ) -> File:
-        if is_encrypted := bool(self.key) and group == METADATA_GROUP:
+    def put(self, group: GroupId, number: int, kind: FileKind, data: bytes) -> File:
+        is_encrypted = self.encrypts(group) and kind != "offsets"
+        if is_encrypted:
             data = credentials.encrypt(self.key, data, _CONTEXT)
-        digest = sha256(data).hexdigest()
-        name = f"{formats.folder(group)}/{number:08}-{digest[:32]}.{kind}"
-        self.store.write(name, data)
+        digest = formats.digest_of(data)
+        name = formats.file_name(group, number, kind, digest[:_NAME_DIGITS])
+        try:
+            self.store.create(name, data)
+        except FileExistsError:  # A damaged leftover has the name, and must be left alone.
+            name = formats.file_name(group, number, kind, digest)
+            self.store.create(name, data)
         return File(name, len(data), digest, is_encrypted)
 
-    def stored(self, interval: Interval, file: File) -> bytes:
-        """The verified bytes. A running archiver replaces the last chunk with a longer one."""
-        while True:
-            try:
-                data = self._read(file.name)
-                break
-            except Corrupted:
-                if not interval.chunks or file in interval.files[:-1]:
-                    raise
-                newer = self.interval(self.head(), interval.group, interval.number)
-                if file == (file := newer.chunks[len(interval.chunks) - 1]):
-                    raise
-        if sha256(data).hexdigest() != file.digest:
-            raise Corrupted(f"{file.name} does not match its checksum")
-        return data
+    def stored(self, file: File) -> bytes:
+        """The verified bytes."""
+        if file.inline:
+            return _verified(file.name, file.digest, file.inline)
+        return read_file(self.store, file.name, file.digest)
 
-    def _content(self, interval: Interval, file: File) -> bytes:
-        data = self.stored(interval, file)
+    def _content(self, file: File) -> bytes:
+        data = self.stored(file)
         if not file.is_encrypted:
             return data
-        if not self.key or (plain := credentials.decrypt(self.key, data, _CONTEXT)) is None:
+        plain = credentials.decrypt(self.key, data, _CONTEXT) if self.key else None
+        if plain is None:
             raise AuthenticationFailed(f"{file.name} is encrypted; {credentials.ADVICE}")
         return plain
 
+    def offsets(self, interval: Interval) -> Offsets:
+        file = interval.offsets_file
+        return formats.decode(file.name, self.stored(file), Offsets) if file else Offsets()
+
     def snapshot(self, interval: Interval) -> Iterator[bytes]:
+        check_recorded(interval)
         assert interval.snapshot is not None, "it is not the beginning of the log"
-        return formats.split_slices(self._content(interval, interval.snapshot))
+        return formats.split_slices(self._content(interval.snapshot))
 
     def entries(self, interval: Interval) -> Iterator[Entry]:
         """In order, and verified by their hash chain."""
-        index, _, chain = interval.start
+        check_recorded(interval)
+        index, chain = interval.start.index, interval.start.chain
         for file in interval.chunks:
-            for entry in parse_entries(self._content(interval, file)):
-                if index == interval.end.index:
-                    break
+            for entry in parse_entries(self._content(file)):
                 if entry.index != index + 1 or not verify(entry, chain):
                     raise Corrupted(f"entry {index + 1} in {file.name} breaks the chain")
                 yield entry
                 index, chain = entry.index, entry.chain
-        if (index, chain) != (interval.end.index, interval.end.chain):
+        if index != interval.end.index or chain != interval.end.chain:
             raise Corrupted(f"the entries do not lead to entry {interval.end.index}")
 
-    def unlock(self, head: Head, passphrases: Sequence[str]) -> None:
+    def unlock(self, origin: Origin, passphrases: Sequence[str]) -> None:
         """Derive the key of an encrypted archive. Raises: AuthenticationFailed, NotInstalled."""
         for each in passphrases:
-            key = credentials.derive_key(each, head.salt)
-            if credentials.decrypt(key, head.key_check, _CONTEXT) is not None:
+            key = credentials.derive_key(each, origin.salt)
+            if credentials.decrypt(key, origin.key_check, _CONTEXT) is not None:
                 self.key = key
                 return
         raise AuthenticationFailed(
@@ -130,11 +135,17 @@ class ArchiveRepository:
             else f"the log archive {self.store} is encrypted; {credentials.ADVICE}"
         )
 
-    def protect(self, head: Head, passphrase: str) -> None:
+    def protect(self, origin: Origin, passphrase: str) -> Origin:
         """Encrypt from now on. Raises: NotInstalled."""
-        head.salt = credentials.new_salt()
-        self.key = credentials.derive_key(passphrase, head.salt)
-        head.key_check = credentials.encrypt(self.key, b"", _CONTEXT)
+        salt = credentials.new_salt()
+        self.key = credentials.derive_key(passphrase, salt)
+        return replace(origin, salt=salt, key_check=credentials.encrypt(self.key, b"", _CONTEXT))
+
+
+def check_recorded(interval: Interval) -> None:
+    """Raises: Corrupted if the records do not name all that a replay of the interval needs."""
+    if not interval.is_replayable:
+        raise Corrupted(f"a record of interval {interval.number} is lost") from FileNotFoundError()
 
 
 def find_archive(paths: Sequence[str | Path]) -> ArchiveRepository | None:
@@ -142,7 +153,8 @@ def find_archive(paths: Sequence[str | Path]) -> ArchiveRepository | None:
     for path in paths:
         if is_s3(path) or (path and "://" not in str(path)):
             with suppress(NotADirectoryError):
-                if (found := ArchiveRepository(open_store(path))).exists():
+                found = ArchiveRepository(open_store(path))
+                if found.exists():
                     if len(paths) > 1:
                         raise InvalidArgument("a log archive is read by itself; give no other path")
                     return found

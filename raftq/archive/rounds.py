@@ -1,24 +1,23 @@
-"""Copies all groups in rounds, and commits the head."""
+"""Copies all groups in rounds, and commits."""
 
-import asyncio
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from raftq.archive.format import CATALOG, HEAD, Head, SavedCatalog
+from raftq.archive.format import Added, Began, Listing
+from raftq.archive.journal import REFUSALS, Journal, Pace
 from raftq.archive.metadata import MetadataFollower, metadata_machine
+from raftq.archive.pruning import next_prune
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.stats import ArchiveStats
-from raftq.archive.writer import GroupWriter, Sizes
+from raftq.archive.writer import GroupWriter, Sizes, describe_break
 from raftq.backup.credentials import Protector
-from raftq.backup.locks import Lock
-from raftq.env.offload import offload
+from raftq.env import Clock
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
-    Busy,
     InvalidArgument,
     MomentOutOfRange,
     NotInstalled,
@@ -27,6 +26,7 @@ from raftq.errors import (
 )
 from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import SECOND
+from raftq.metadata.records import Group
 from raftq.past.cluster import Cluster
 from raftq.past.lease import LogLease
 from raftq.past.record import ReplayableRange
@@ -43,6 +43,7 @@ FATAL: Final = (
     UnsupportedVersion,
 )
 _SIZES: Final = Sizes()
+_PACE: Final = Pace()
 
 
 @dataclass(frozen=True)
@@ -53,55 +54,52 @@ class Options:
     keep_for: float | None = None
     passphrase: str | None = field(default=None, repr=False)
     with_users: bool = True
+    accept_relocation: bool = False
     sizes: Sizes = _SIZES
+    pace: Pace = _PACE
 
 
 class Rounds:
-    """Each round copies all groups to their present end, and commits."""
+    """Each round copies all groups to their present end, prunes, and commits."""
 
     def __init__(
         self,
         cluster: Cluster,
         repository: ArchiveRepository,
-        head: Head,
-        catalog: SavedCatalog,
+        journal: Journal,
         options: Options,
         *,
-        lock: Lock,
         lease: LogLease,
+        clock: Clock,
         stats: ArchiveStats,
         warn: Callable[[str], None],
     ) -> None:
         self._cluster = cluster
         self._repository = repository
-        self._head = head
-        self._saved_catalog = catalog
+        self._journal = journal
         self._options = options
-        self._lock = lock
         self._lease = lease
+        self._clock = clock
         self._stats = stats
         self._warn = warn
-        self._metadata = MetadataFollower(cluster.record(METADATA_GROUP), head, catalog)
+        contents = journal.contents
+        log = cluster.record(METADATA_GROUP)
+        self._metadata = MetadataFollower(log, contents.origin, contents.queues)
         self._writers: dict[GroupId, GroupWriter] = {}
-        self._committing = asyncio.Lock()
         self._unleased: set[object] = set()
-        self._may_delete = True
+        self._next_delete_at = 0
 
-    async def run(self) -> dict[GroupId, RaftqError]:
+    async def run(self, *, is_final: bool) -> dict[GroupId, RaftqError]:
         """Returns the errors of single groups, which do not stop the others."""
-        head, options, metadata = self._head, self._options, self._metadata
+        began, metadata = self._clock.monotonic(), self._metadata
         # Group 0 is copied no further than this, so no credential is stored before the choice.
         listed = await metadata.refresh()
+        options = self._options
         protector = Protector(self._repository.store, options.passphrase, options.with_users)
         protector.choose(has_users=metadata.has_users)
-        groups = [each.group for each in metadata.catalog.groups.values() if each.state == "active"]
-        if not options.with_users:
-            groups.remove(METADATA_GROUP)
-            self._lease.after[METADATA_GROUP] = listed.last
-        head.pending = {
-            g: head.pending.get(g, head.listed_at) for g in groups if g not in head.groups
-        }
-        head.followed, head.listed_at = groups, listed.until
+        groups = metadata.groups
+        followed = self._follow(groups, listed)
+        self._catalog(groups)
         errors: dict[GroupId, RaftqError] = {}
 
         async def copy(group: GroupId) -> None:
@@ -112,89 +110,112 @@ class Rounds:
                     raise
                 errors[group] = error
 
-        await at_most(_GROUPS_AT_ONCE, map(copy, dict.fromkeys((*groups, *head.groups))))
+        await at_most(_GROUPS_AT_ONCE, map(copy, followed))
         await metadata.refresh()  # For the queues that were created meanwhile.
         if options.keep_for is not None:
-            metadata.forget(min((each.since for each in head.groups.values()), default=Micros(0)))
-        await self._commit()
+            await self._prune(listed, is_final=is_final)
+        self._catalog(groups)
+        await self._commit(is_final=is_final)
+        if not errors:
+            self._stats.complete_at = began
+        if options.keep_for is not None:
+            await self._delete_pruned(is_final=is_final)
         for address, problem in self._lease.problems.items():
             if address not in self._unleased:
                 self._warn(f"{address} may compact entries before they are archived: {problem}")
         self._unleased = set(self._lease.problems)
         return errors
 
+    def _follow(self, groups: dict[int, Group], listed: ReplayableRange) -> list[GroupId]:
+        """Returns the groups to copy."""
+        contents = self._journal.contents
+        followed = [each.group for each in groups.values() if each.state == "active"]
+        if not self._options.with_users:
+            followed.remove(METADATA_GROUP)
+            self._lease.after[METADATA_GROUP] = listed.last
+        pending, last_listed_at = contents.pending, contents.listing.listed_at
+        absent_at = {g: pending.get(g, last_listed_at) for g in followed if g not in contents.logs}
+        contents.listing = Listing(listed.until, tuple(followed), absent_at)
+        return followed
+
+    def _catalog(self, groups: dict[int, Group]) -> None:
+        """`groups` are those of the listing. An audit would miss any that were created after it."""
+        step = self._metadata.take_changes(groups)
+        if step.queues or step.forgotten or groups != self._journal.contents.groups:
+            self._journal.add(step)
+
     async def _copy(self, group: GroupId, listed: ReplayableRange) -> None:
-        writer, keep_for = await self._writer(group), self._options.keep_for
-        is_followed = group in self._head.followed
-        for attempts_left in reversed(range(_ATTEMPTS if is_followed else 0)):
+        writer = self._writer(group)
+        for attempts_left in reversed(range(_ATTEMPTS)):
             extent = await self._cluster.record(group).extent() if group else listed
             try:
-                await writer.copy(extent, self._head.pending.get(group, Micros(0)))
+                await writer.copy(extent, self._journal.contents.pending.get(group, Micros(0)))
                 break
             except MomentOutOfRange:
                 if not attempts_left:
                     raise
-        if keep_for is not None:
-            # One clock that jumps ahead must not empty the archive.
-            now = min(listed.until, self._stats.now())
-            await writer.prune(now - int(keep_for * SECOND), may_roll=is_followed)
+        if self._options.keep_for is not None:
+            await writer.close_if_older(self._oldest_kept(listed))
 
-    async def _writer(self, group: GroupId) -> GroupWriter:
+    def _writer(self, group: GroupId) -> GroupWriter:
         if group not in self._writers:
             sizes, keep_for = self._options.sizes, self._options.keep_for or math.inf
-            writer = GroupWriter(
+            interval_micros = int(min(sizes.interval_micros, keep_for * SECOND))
+            origin = self._journal.contents.origin
+            self._writers[group] = GroupWriter(
                 self._repository,
+                self._journal,
                 group,
                 self._cluster.record(group),
-                QueueMachine if group else partial(metadata_machine, self._head),
-                self._head.groups.get(group),
-                sizes=sizes._replace(
-                    interval_micros=int(min(sizes.interval_micros, keep_for * SECOND))
-                ),
+                QueueMachine if group else partial(metadata_machine, origin),
+                sizes=sizes._replace(interval_micros=interval_micros),
                 commit=self._commit,
-                stats=self._stats,
-                warn=self._warn,
             )
-            # At once, because it may write the same files again.
-            await self._delete(await offload(writer.unused))
-            self._writers[group] = writer
-        if not self._may_delete:
-            self._writers[group].sizes = self._writers[group].sizes._replace(merge_bytes=0)
         return self._writers[group]
 
-    async def _commit(self) -> None:
-        async with self._committing:
-            head, obsolete = self._head, list[str]()
-            entries, size = self._stats.entries, self._stats.bytes
-            for group, writer in self._writers.items():
-                if writer.head is not None:
-                    head.groups[group] = writer.head
-                    head.pending.pop(group, None)
-                obsolete += writer.obsolete
-                entries, size = entries + writer.new_entries, size + writer.new_bytes
-                writer.obsolete, writer.new_entries, writer.new_bytes = [], 0, 0
-            await offload(self._save, self._metadata.catalog)
-            for group in head.followed:
-                if group in head.groups:
-                    self._lease.after[group] = head.groups[group].current.end.index
-            self._stats.groups, self._stats.until = len(head.groups), head.until
-            self._stats.entries, self._stats.bytes = entries, size
-            await self._delete(obsolete)
+    def _oldest_kept(self, listed: ReplayableRange) -> int:
+        assert self._options.keep_for is not None, "the archive is pruned"
+        # One clock that jumps ahead must not empty the archive.
+        now = min(listed.until, self._clock.wall())
+        return now - int(self._options.keep_for * SECOND)
 
-    def _save(self, catalog: SavedCatalog) -> None:
-        self._lock.renew()
-        if self._lock.has_lapsed:
-            raise Busy(f"the lock on {self._repository.store} expired while the command ran")
-        if catalog != self._saved_catalog:
-            self._repository.save(CATALOG, catalog)
-        self._saved_catalog = catalog
-        self._repository.save(HEAD, self._head)
+    async def _prune(self, listed: ReplayableRange, *, is_final: bool) -> None:
+        journal = self._journal
+        # Only the newest prune's files are remembered, so they must be gone before the next.
+        await self._delete_pruned(is_final=False)
+        if journal.undeleted or not (is_final or journal.may_record):
+            return
+        logs = journal.contents.logs
+        if step := next_prune(journal.contents, self._oldest_kept(listed)):
+            intervals_before = sum(len(each.intervals) for each in logs.values())
+            journal.add(step)
+            self._stats.pruned += intervals_before - sum(len(e.intervals) for e in logs.values())
+        self._metadata.forget(min((each.since for each in logs.values()), default=Micros(0)))
 
-    async def _delete(self, names: list[str]) -> None:
+    async def _delete_pruned(self, *, is_final: bool) -> None:
+        """A store that protects its files must not stop the copying, so a refusal fails only the last round."""
+        now = self._clock.monotonic()
+        if not self._journal.undeleted or (now < self._next_delete_at and not is_final):
+            return
         try:
-            if names and self._may_delete:
-                await offload(self._repository.store.delete_all, names)
-        except (AccessDenied, InvalidArgument):
-            if self._options.keep_for is not None:
+            await self._journal.delete_pruned()
+        except REFUSALS as error:
+            if is_final:
                 raise
-            self._may_delete = False
+            self._next_delete_at = now + self._options.pace.record_micros
+            self._warn(f"pruned files stay, and nothing more is pruned until they can go: {error}")
+
+    async def _commit(self, *, is_final: bool = False) -> None:
+        committed, stats = await self._journal.commit(is_final=is_final), self._stats
+        contents = self._journal.contents
+        for group in contents.listing.followed:
+            if group in committed.ends:
+                self._lease.after[group] = committed.ends[group]
+        stats.groups, stats.until = len(committed.ends), committed.until
+        for step in committed.steps:
+            if isinstance(step, Added):
+                stats.entries += step.end.index - step.start.index
+                stats.bytes += step.file.size
+            elif isinstance(step, Began) and step.interval.after:
+                stats.gaps += 1
+                self._warn(describe_break(step.interval, step.interval.after))

@@ -1,11 +1,11 @@
 """A log archive as the source for `queue_at` and `history`."""
 
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
-from raftq.archive.format import Interval
+from raftq.archive.chain import read_chain
+from raftq.archive.format import Interval, Offsets
 from raftq.archive.repository import ArchiveRepository
 from raftq.backup.store import Store
 from raftq.client.transport.queue_info import QueueInfo
@@ -26,17 +26,20 @@ class Archive:
 
     Raises:
         InvalidArgument: It is not a log archive.
-        Corrupted: Its head or catalog is damaged.
+        Corrupted: Its records are too damaged to tell what it holds.
     """
 
     def __init__(self, destination: str | Path | Store) -> None:
         store = open_store(destination) if isinstance(destination, str | Path) else destination
         self._repository = ArchiveRepository(store)
-        if not self._repository.exists():
+        chain = read_chain(self._repository)
+        contents = chain.contents()
+        if chain.damage and not contents.queues:
+            raise Corrupted(chain.damage[0].text)
+        if chain.tip is None:
             raise InvalidArgument(f"{store} is not a log archive")
-        self._head = self._repository.head()
-        self._queues = self._repository.catalog().queues
-        self._intervals: dict[GroupId, list[Interval]] = {}
+        self._logs = contents.logs
+        self._queues = contents.queues
         self._moment: Micros | None = None
 
     async def queue(self, name: str, moment: Micros | None) -> QueueInfo:
@@ -50,16 +53,11 @@ class Archive:
 
     def record(self, group: GroupId) -> RecordedLog:
         """Internal: the log of a group, as it was before any later forced recovery."""
-        if (saved := self._head.groups.get(group)) is None:
+        saved = self._logs.get(group)
+        if saved is None:
             raise InvalidArgument(f"the log archive has nothing of group {group}")
-        if group not in self._intervals:
-            found = []
-            for number in range(saved.first, saved.current.number):
-                with suppress(Corrupted):  # It reads as a gap.
-                    found.append(self._repository.closed(group, number))
-            self._intervals[group] = [*found, saved.current]
         line: list[Interval] = []
-        for each in self._intervals[group]:
+        for each in saved.intervals:
             if line and each.after and each.after.kind == "fork":
                 if self._moment is not None and self._moment <= each.after.log_time:
                     break
@@ -75,6 +73,7 @@ class _ArchivedLog:
         self._repository = repository
         self._line = line
         self._until = until
+        self._offsets: dict[int, Offsets] = {}
 
     @cached_property
     def _stops(self) -> list[Index]:
@@ -119,7 +118,7 @@ class _ArchivedLog:
         def candidates() -> Iterator[Entry]:
             for each, stop in zip(self._line, self._stops, strict=True):
                 try:
-                    if each.may_hold(queue, partition, offset):
+                    if self._may_hold(each, queue, partition, offset):
                         yield from self._read(each, stop)
                 except Corrupted as error:
                     damage.append(error)
@@ -128,3 +127,11 @@ class _ArchivedLog:
         if found is None and damage:
             raise damage[0]
         return found
+
+    def _may_hold(self, interval: Interval, queue: int, partition: int, offset: int) -> bool:
+        if interval.number not in self._offsets:
+            try:
+                self._offsets[interval.number] = self._repository.offsets(interval)
+            except Corrupted:  # The entries can still be intact.
+                self._offsets[interval.number] = Offsets()
+        return self._offsets[interval.number].may_hold(queue, partition, offset)

@@ -1,19 +1,19 @@
-"""Extends and prunes the archive of one group."""
+"""Extends the archive of one group."""
 
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from raftq.archive import format as formats
-from raftq.archive.format import Break, GroupHead, Interval
+from raftq.archive.contents import GroupLog
+from raftq.archive.format import Added, Began, Break, File, Interval, OffsetRange, Offsets, Sealed
+from raftq.archive.journal import Journal
+from raftq.archive.pruning import is_worth_closing
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.stats import ArchiveStats
 from raftq.env.offload import offload
 from raftq.errors import Corrupted, MomentOutOfRange
-from raftq.ids import GroupId, Index, Micros
-from raftq.limits import MIB, SECOND
+from raftq.ids import METADATA_GROUP, GroupId, Index, Micros
+from raftq.limits import KIB, MIB, SECOND
 from raftq.machine import Machine
 from raftq.past.record import RecordedLog, ReplayableRange, Start, begin, replay_to, utc
 from raftq.past.replay import Replay
@@ -31,52 +31,45 @@ class Sizes(NamedTuple):
     interval_entries: int = 200_000
     interval_micros: int = 3_600 * SECOND
     chunk_bytes: int = 8 * MIB
-    merge_bytes: int = MIB
-    """A last chunk below this size is replaced by a longer one, so that files stay few."""
+    merge_bytes: int = 256 * KIB
+    """Fewer bytes of entries wait in a draft for more, so that files stay few."""
 
 
 class GroupWriter:
-    """`head` refers only to stored files. Methods raise what the log and the store raise."""
+    """Adds the group's steps to the journal. Methods raise what the log and the journal raise."""
 
     def __init__(
         self,
         repository: ArchiveRepository,
+        journal: Journal,
         group: GroupId,
         log: RecordedLog,
         new_machine: Callable[[], Machine[object]],
-        head: GroupHead | None,
         *,
         sizes: Sizes,
         commit: Callable[[], Awaitable[None]],
-        stats: ArchiveStats,
-        warn: Callable[[str], None],
     ) -> None:
-        self.head = head
-        self.sizes = sizes
-        self.obsolete: list[str] = []
-        """Files to delete once `head` is committed."""
-        self.new_entries = self.new_bytes = 0
-        """Copied since the last commit."""
-        self._stats = stats
-        self._warn = warn
         self._repository = repository
+        self._journal = journal
         self._group = group
         self._log = log
         self._new_machine = new_machine
+        self._sizes = sizes
         self._commit = commit
-        self._tail = b""
-        self._is_resumed = head is not None
-        self._oldest_end = 0
+        self._is_resumed = self._has_begun
 
     @property
-    def _saved(self) -> GroupHead:
-        assert self.head is not None, "the first interval has begun"
-        return self.head
+    def _has_begun(self) -> bool:
+        return self._group in self._journal.contents.logs
+
+    @property
+    def _saved(self) -> GroupLog:
+        return self._journal.contents.logs[self._group]
 
     async def copy(self, extent: ReplayableRange, absent_at: Micros) -> None:
         """Copy up to the end of `extent`. `absent_at` is a time at which a new group did not exist, or 0."""
         oldest = extent.starts[0]
-        if self.head is None:
+        if not self._has_begun:
             is_late = absent_at and oldest.index
             await self._begin_at(oldest, Break("gap", Index(0), absent_at) if is_late else None)
         end = self._saved.current.end
@@ -93,7 +86,12 @@ class GroupWriter:
             except Corrupted:
                 await self._fork(extent)
         await self._append(extent.last)
-        self.head = replace(self._saved, until=max(extent.until, self._saved.until))
+        self._saved.until = max(extent.until, self._saved.until)
+
+    async def close_if_older(self, before: int) -> None:
+        """Begin another interval if all entries are older than this log time, so that they can be pruned."""
+        if self._has_begun and is_worth_closing(self._saved.current, before):
+            await self._roll()
 
     async def _append(self, stop: Index) -> None:
         buffered: list[Entry] = []
@@ -101,10 +99,12 @@ class GroupWriter:
         async with aclosing(self._log.entries(self._saved.current.end, stop)) as entries:
             async for entry in entries:
                 is_due = self._is_due(entry, buffered, size)
-                if is_due or size >= self.sizes.chunk_bytes:
+                if is_due or size >= self._sizes.chunk_bytes:
                     await self._flush(buffered)
                     buffered, size = [], 0
-                    await (self._roll() if is_due else self._commit())
+                    if is_due:
+                        await self._roll()
+                    await self._commit()
                 self._is_resumed = False
                 buffered.append(entry)
                 size += entry.size
@@ -112,7 +112,9 @@ class GroupWriter:
 
     def _is_due(self, entry: Entry, buffered: list[Entry], size: int) -> bool:
         """Whether `entry` begins an interval. A new run does, so that an audit need not repeat the last."""
-        current, sizes = self._saved.current, self.sizes
+        current, sizes = self._saved.current, self._sizes
+        if current.offsets_file or not current.is_replayable:
+            return True
         if not (current.chunks or buffered):
             return False
         age = entry.log_time - (current.first_time or buffered[0].log_time)
@@ -129,24 +131,23 @@ class GroupWriter:
     async def _flush(self, entries: list[Entry]) -> None:
         if not entries:
             return
-        saved, last = self._saved, entries[-1]
-        current, chunks = saved.current, list(saved.current.chunks)
-        added = b"".join(vector for entry in entries for vector in entry.vectors)
-        data = self._tail + added
-        file = await offload(self._repository.put, self._group, current.number, "entries", data)
-        if self._tail:
-            self.obsolete.append(chunks.pop().name)
-        self._tail = data if len(data) < self.sizes.merge_bytes else b""
-        current = replace(
-            current,
+        current, last = self._saved.current, entries[-1]
+        data = b"".join(vector for entry in entries for vector in entry.vectors)
+        # A draft is never encrypted, so it must not hold credentials that need to be.
+        if len(data) < self._sizes.merge_bytes and not self._repository.encrypts(self._group):
+            file = File("a draft", len(data), formats.digest_of(data), inline=data)
+        else:
+            file = await self._journal.put(self._group, current.number, "entries", data)
+        added = Added(
+            group=self._group,
+            number=current.number,
+            start=current.end,
             end=Start(last.index, last.log_time, last.chain),
+            first_time=entries[0].log_time,
             term=last.term,
-            chunks=(*chunks, file),
-            first_time=current.first_time or entries[0].log_time,
+            file=file,
         )
-        self.head = GroupHead(saved.first, saved.since or current.since, last.log_time, current)
-        self.new_entries += len(entries)
-        self.new_bytes += len(added)
+        self._journal.add(added)
 
     async def _roll(self) -> None:
         """Begin the next interval. Its state comes from a node's snapshot if the current one has any."""
@@ -201,86 +202,33 @@ class GroupWriter:
         await self._begin(start, formats.join_slices(slices), after)
 
     async def _begin(self, start: Start, state: bytes, after: Break | None) -> None:
-        saved, snapshot = self.head, None
-        number = saved.current.number + 1 if saved else 1
-        if start.index:
-            snapshot = await offload(self._repository.put, self._group, number, "snapshot", state)
-        term = saved.current.term if saved and not after else 0
-        current = Interval(self._group, number, start, start, snapshot, after, term=term)
-        if saved:
-            await offload(self._close, saved.current)
-            self.head = replace(saved, current=current, until=max(saved.until, start.log_time))
-        else:
-            self.head = GroupHead(number, start.log_time, start.log_time, current)
-        self._tail = b""
-        if after:
-            self._stats.gaps += 1
-            self._warn(describe_break(current, after))
-        await self._commit()
+        group, journal = self._group, self._journal
+        previous = self._saved.current if self._has_begun else None
+        number = previous.number + 1 if previous else 1
+        snapshot = await journal.put(group, number, "snapshot", state) if start.index else None
+        if previous and previous.offsets_file is None:
+            offsets = formats.encode(await offload(self._offsets, previous))
+            file = await journal.put(group, previous.number, "offsets", offsets)
+            journal.add(Sealed(group, previous.number, file))
+        term = previous.term if previous and not after else 0
+        journal.add(Began(Interval(group, number, start, start, snapshot, after, term=term)))
 
-    def _close(self, interval: Interval) -> None:
-        bounds: dict[tuple[int, int], tuple[int, int]] = {}
-        with suppress(Corrupted):  # The audit reports it.
-            for entry in self._repository.entries(interval) if self._group else ():
+    def _offsets(self, interval: Interval) -> Offsets:
+        ranges: dict[tuple[int, int], OffsetRange] = {}
+        try:
+            for entry in (
+                self._repository.entries(interval) if self._group != METADATA_GROUP else ()
+            ):
                 for header, _ in commands(entry) if entry.kind == COMMANDS else ():
                     if stamp := stamped(header):
-                        low, high = bounds.get(stamp[:2], stamp[2:4])
-                        bounds[stamp[:2]] = min(low, stamp[2]), max(high, stamp[3])
-            interval = replace(interval, offsets=tuple(key + span for key, span in bounds.items()))
-        self._repository.save(formats.interval_name(self._group, interval.number), interval)
-
-    async def prune(self, before: int, *, may_roll: bool) -> None:
-        """Drop the oldest intervals whose entries are all older than this log time."""
-        current = self._saved.current
-        if may_roll and (current.chunks or current.after) and current.end.log_time < before:
-            await self._roll()
-        saved = self._saved
-        if saved.first == saved.current.number or self._oldest_end >= before:
-            return
-        first, since = await offload(self._first_kept, saved, before)
-        if first > saved.first:
-            self.head = replace(saved, first=first, since=since)
-            self._stats.pruned += first - saved.first
-            unused = await offload(self.unused)
-            self.obsolete += unused
-
-    def _first_kept(self, saved: GroupHead, before: int) -> tuple[int, Micros]:
-        """An unreadable interval stays until the next one shows that it is old enough."""
-        first, since = saved.first, saved.since
-        for number in range(saved.first, saved.current.number + 1):
-            with suppress(Corrupted):
-                is_open = number == saved.current.number
-                each = saved.current if is_open else self._repository.closed(self._group, number)
-                if number == first or each.since < before:
-                    first, since = number, each.since
-                self._oldest_end = each.end.log_time
-                if is_open or each.end.log_time >= before:
-                    break
-                first, since = number + 1, each.end.log_time
-        return first, since
-
-    def unused(self) -> list[str]:
-        """The files of pruned intervals, and those that an interrupted run has left."""
-        used: set[str] = set()
-        settled = range(0)
-        if saved := self.head:
-            used.update(each.name for each in saved.current.files)
-            settled = range(saved.first, saved.current.number)
-        if settled:
-            with suppress(Corrupted):
-                used.update(
-                    each.name for each in self._repository.closed(self._group, settled[-1]).files
-                )
-                used.add(formats.interval_name(self._group, settled[-1]))
-                settled = settled[:-1]
-        folder = formats.folder(self._group)
-        return [
-            f"{folder}/{name}"
-            for name in self._repository.store.names(folder)
-            if (found := formats.GROUP_FILE.fullmatch(name))
-            and int(found[1] or 0) not in settled
-            and f"{folder}/{name}" not in used
-        ]
+                        batch = OffsetRange(*stamp)
+                        known = ranges.get((batch.queue, batch.partition), batch)
+                        ranges[batch.queue, batch.partition] = known._replace(
+                            start=min(known.start, batch.start), stop=max(known.stop, batch.stop)
+                        )
+        except Corrupted:  # The audit reports it.
+            return Offsets()
+        return Offsets(tuple(ranges.values()))
 
 
 def describe_break(interval: Interval, after: Break) -> str:

@@ -82,14 +82,18 @@ class Lock:
         sizes = self._store.sizes(folder) if others else {}
         for each in others:
             if sizes.get(each) and self._is_live(name := f"{folder}/{each}"):
-                raise Busy(
-                    f"`raftq {self._command}` is running on {self._store}. If it was killed, wait "
-                    f"{self._minutes} minutes, or delete {name}"
-                )
+                raise self.conflict(name)
         with suppress(RaftqError, OSError):  # They block nothing.
             for each in others:
                 self._store.delete(f"{folder}/{each}")
         return own in locks
+
+    def conflict(self, name: str) -> Busy:
+        """The error for another lock that is held."""
+        return Busy(
+            f"`raftq {self._command}` is running on {self._store}. If it was killed, wait "
+            f"{self._minutes} minutes, or delete {name}"
+        )
 
     def confirm(self) -> bool:
         """As `renew`, for work that frees space and relies on what it has read.

@@ -11,23 +11,22 @@ Files with other names are not raftq's, and are left alone.
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from hashlib import sha256
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from raftq.backup import manifest as manifests
 from raftq.backup.locks import Lock
 from raftq.backup.manifest import Manifest
-from raftq.backup.store import Store, delete_or_replace
-from raftq.errors import ConnectionFailed, Corrupted, InvalidArgument
+from raftq.backup.store import Store, delete_or_replace, read_checked
+from raftq.errors import Corrupted, InvalidArgument
 
 _ID: Final = re.compile(r"\d{8}T\d{6}\.\d{6}Z")
 _OBJECT: Final = re.compile(r"[0-9a-f]{64}|\.\w{8}")
 """The latter is what an interrupted write leaves in a directory."""
 
 LockKind = Literal["create", "prune"]
-Decoded = TypeVar("Decoded")
 
 
 class Repository:
@@ -43,27 +42,9 @@ class Repository:
     def get(self, digest: str) -> bytes:
         """Raises: Corrupted."""
         try:
-            return self._read(f"objects/{digest}", partial(_matching, digest))
+            return read_checked(self.store, f"objects/{digest}", partial(_matching, digest))
         except FileNotFoundError:
             raise Corrupted(f"objects/{digest} is missing") from None
-
-    def _read(self, name: str, decode: Callable[[bytes], Decoded]) -> Decoded:
-        """A file is damaged only if two reads agree on it.
-
-        Otherwise one bad transfer would mark an intact object, or let a prune drop a needed backup.
-        """
-        first = self.store.read(name)
-        with suppress(Corrupted):
-            return decode(first)
-        second = self.store.read(name)
-        try:
-            return decode(second)
-        except Corrupted:
-            if second == first:
-                raise
-        raise ConnectionFailed(
-            f"{self.store} returns other bytes for {name} each time; check the way to the store"
-        )
 
     def sizes(self) -> dict[str, int]:
         """Of all objects."""
@@ -90,7 +71,7 @@ class Repository:
         """By default the newest. Raises: InvalidArgument, Corrupted, UnsupportedVersion."""
         if name and _ID.fullmatch(name):
             try:
-                return self._read(f"backups/{name}", partial(manifests.decode, name))
+                return read_checked(self.store, f"backups/{name}", partial(manifests.decode, name))
             except FileNotFoundError:
                 pass
         if not (names := self.backups()):

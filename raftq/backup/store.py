@@ -1,9 +1,12 @@
 """Where backups are kept; `raftq.env.stores.open_store` opens one. S3 has no rename, so nor has this."""
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Protocol, TypeVar
 
-from raftq.errors import AccessDenied, InvalidArgument
+from raftq.errors import AccessDenied, ConnectionFailed, Corrupted, InvalidArgument
+
+Decoded = TypeVar("Decoded")
 
 
 class Store(Protocol):
@@ -15,6 +18,10 @@ class Store(Protocol):
 
     is_private: bool
     """Whether only its owner can read what is written."""
+
+    def walk(self) -> Iterator[tuple[str, int]]:
+        """The name and the bytes of every file, at any depth."""
+        ...
 
     def sizes(self, folder: str) -> dict[str, int]:
         """The bytes of each file in a folder, by its name there."""
@@ -52,6 +59,25 @@ class Store(Protocol):
     def delete_all(self, names: Sequence[str]) -> None:
         """As `delete` for each, in any order and with fewer requests."""
         ...
+
+
+def read_checked(store: Store, name: str, decode: Callable[[bytes], Decoded]) -> Decoded:
+    """`decode` raises Corrupted for damage. That is believed only if two reads agree on the bytes.
+
+    Otherwise one bad transfer would mark an intact object, or let a prune drop a needed backup.
+    """
+    first = store.read(name)
+    with suppress(Corrupted):
+        return decode(first)
+    second = store.read(name)
+    try:
+        return decode(second)
+    except Corrupted:
+        if second == first:
+            raise
+    raise ConnectionFailed(
+        f"{store} returns other bytes for {name} each time; check the way to the store"
+    )
 
 
 def delete_or_replace(store: Store, name: str, data: bytes) -> bool:

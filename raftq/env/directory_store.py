@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from stat import S_ISDIR
 from typing import Final
 
 _NO_HARD_LINKS: Final = frozenset(
@@ -33,6 +34,16 @@ class DirectoryStore:
             return sorted(each.name for each in (self._path / folder).iterdir())
         except FileNotFoundError:
             return []
+
+    def walk(self, folder: str = "") -> Iterator[tuple[str, int]]:
+        """It leaves out folders that it may not list, such as a volume's lost+found."""
+        for name, stat in self._stats(folder):
+            path = f"{folder}/{name}" if folder else name
+            if S_ISDIR(stat.st_mode):
+                with suppress(PermissionError):
+                    yield from self.walk(path)
+            else:
+                yield path, stat.st_size
 
     def sizes(self, folder: str) -> dict[str, int]:
         return {name: stat.st_size for name, stat in self._stats(folder)}

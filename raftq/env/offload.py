@@ -1,19 +1,31 @@
 """Runs CPU-bound work off the event loop."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar
 
 from raftq.env.threads import is_own_thread, run_on_thread
 
+Item = TypeVar("Item")
 Result = TypeVar("Result")
+_ITEMS_PER_THREAD = 16
 
 
 def set_threads(count: int) -> None:
     """Let the running loop offload `count` calls at a time, for work that mostly waits."""
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(count, "raftq-offload"))
+
+
+def map_on_threads(
+    work: Callable[[Item], Result], items: Sequence[Item], threads: int
+) -> Iterator[Result]:
+    """The results in order, for blocking work that mostly waits. Only a window of them is held."""
+    window = threads * _ITEMS_PER_THREAD
+    with ThreadPoolExecutor(threads, "raftq-map") as pool:
+        for start in range(0, len(items), window):
+            yield from pool.map(work, items[start : start + window])
 
 
 async def offload(work: Callable[..., Result], *arguments: Any) -> Result:

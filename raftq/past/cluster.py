@@ -17,6 +17,7 @@ from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.host import identity as identities
+from raftq.host.identity import Identity
 from raftq.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import SNAPSHOT_CHUNK_BYTES
 from raftq.metadata.records import PastMove
@@ -27,6 +28,8 @@ from raftq.raft.entry import Entry, parse, verify
 from raftq.storage import small_file
 from raftq.storage.snapshots import body_slices
 from raftq.wire import operations as ops
+
+__all__ = ["Cluster", "Identity", "parse_entries"]
 
 _NAME = "raftq-past"
 
@@ -79,7 +82,7 @@ class Cluster:
             return ()
         return [PastMove(*row[:5], note=row[5]) for row in reply["moves"]]
 
-    async def identity(self) -> identities.Identity:
+    async def identity(self) -> Identity:
         """Internal: the identity of any node, which has the cluster's ids and initial members."""
         try:
             await self.record(METADATA_GROUP).extent()  # Waits until the cluster has formed.

@@ -20,7 +20,14 @@ SPLIT_BYTES: Final = 16 * MIB
 SPLIT_ROWS: Final = 1 << 17
 
 _REQUIRED: Final = ("queue", "partition", "base_offset", "count", "index", "chain")
-_OPTIONAL: Final = {"group": -1, "digest": None, "producer": 0, "epoch": 0, "sequence": 0}
+_OPTIONAL: Final = {
+    "group": -1,
+    "digest": None,
+    "producer": 0,
+    "epoch": 0,
+    "sequence": 0,
+    "term": 0,
+}
 _NAMES: Final = (*_REQUIRED, *_OPTIONAL)
 _ROWS_AT_ONCE: Final = 8192
 
@@ -39,6 +46,8 @@ class Row(NamedTuple):
     producer: int
     epoch: int
     sequence: int
+    term: int = 0
+    """Of the entry; 0 is unknown."""
 
 
 @dataclass
@@ -186,6 +195,12 @@ class Ledgers:
         self._surveys[split.file.name].append(survey)
         self.survey.append(survey)
         self._included += 1
+
+    def rewind(self) -> None:
+        """Forget what has been read, so that the splits can be read again."""
+        self.survey = Survey()
+        self._surveys = {name: Survey() for name in self._surveys}
+        self._included = 0
 
     def rows(self) -> Iterator[Row]:
         """Read the remaining splits in this process. Raises: InvalidArgument."""

@@ -1,11 +1,13 @@
 """The result of `audit`: a verdict, and what each audit checked and found."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from raftq.past.coverage import Coverage, Verdict
 from raftq.past.record import utc
 from raftq.spark.timeline import Timeline
+from raftq.version import VERSION
 
 FINDINGS_MAX: Final = 100
 """Findings listed per audit; all are counted."""
@@ -68,9 +70,15 @@ class Finding(NamedTuple):
         return cls(audit, is_note, node, group, None, None, None, detail)
 
     def __str__(self) -> str:
+        return self.describe({})
+
+    def describe(self, queue_names: Mapping[int, str]) -> str:
+        """The finding as one line, with its queue's name if that is among `queue_names`."""
         fields = ("node", "group", "queue", "partition", "offset")
-        named = [(name, getattr(self, name)) for name in fields]
-        where = ", ".join(f"{name} {value}" for name, value in named if value is not None)
+        place = {name: getattr(self, name) for name in fields}
+        if self.queue is not None and self.queue in queue_names:
+            place["queue"] = f"{self.queue} ({queue_names[self.queue]})"
+        where = ", ".join(f"{name} {value}" for name, value in place.items() if value is not None)
         return f"{where}: {self.detail}" if where else self.detail
 
 
@@ -122,6 +130,13 @@ class AuditReport:
     """What was covered, if a log archive was audited."""
     engine: str = "in-process"
     """Where the scans and checks ran: "spark" or "in-process"."""
+    queue_names: Mapping[int, str] = field(default_factory=dict, repr=False)
+    """By the ids that findings have."""
+
+    @property
+    def digest(self) -> str | None:
+        """For a log archive: the SHA-256 of its newest record, which a later audit can demand with `extends`."""
+        return self.archive.digest if self.archive else None
 
     @property
     def proven(self) -> list[tuple[int, int]]:
@@ -135,8 +150,13 @@ class AuditReport:
     @property
     def is_whole(self) -> bool:
         """Nothing was compacted or is missing, so the verdict covers the whole history."""
-        is_truncated = self.archive.is_truncated if self.archive else self.history
-        return not is_truncated and not self.coverage.missing
+        if self.coverage.missing:
+            return False
+        if self.archive is None:
+            return not self.history
+        ledger_checks = (each for each in self.audits if each.name == "acknowledged")
+        has_unchecked_rows = any(each.figures.get("unchecked") for each in ledger_checks)
+        return not self.archive.is_truncated and not has_unchecked_rows
 
     @property
     def verdict(self) -> Verdict:
@@ -175,12 +195,21 @@ class AuditReport:
         lines = self.coverage.lines()
         for audit in self.audits:
             for finding in audit.findings:
-                lines.append(
-                    f"{'note' if finding.is_note else 'VIOLATION'} ({audit.name}) {finding}"
-                )
+                kind = "note" if finding.is_note else "VIOLATION"
+                lines.append(f"{kind} ({audit.name}) {finding.describe(self.queue_names)}")
             if (more := audit.violations + audit.notes - len(audit.findings)) > 0:
                 lines.append(f"({audit.name}) and {more} more")
         return lines
+
+    def _archive_map(self) -> dict[str, Any]:
+        if self.archive is None:
+            return {}
+        identity = {"cluster": self.archive.cluster, "digest": self.digest}
+        return identity | {"archive": self.archive.to_map(self.proven)}
+
+    def _finding_map(self, finding: Finding) -> dict[str, Any]:
+        name = None if finding.queue is None else self.queue_names.get(finding.queue)
+        return finding._asdict() | {"queue_name": name}
 
     def to_map(self) -> dict[str, Any]:
         """Plain values, for JSON."""
@@ -189,7 +218,8 @@ class AuditReport:
             "violations": self.violations,
             "directories": list(self.directories),
             **({} if self.backup is None else {"backup": self.backup}),
-            **({} if self.archive is None else {"archive": self.archive.to_map(self.proven)}),
+            "version": VERSION,
+            **self._archive_map(),
             "nodes": list(self.nodes),
             "groups": self.groups,
             "messages": self.messages,
@@ -211,7 +241,7 @@ class AuditReport:
                     "seconds": round(audit.seconds, 3),
                     "figures": audit.figures,
                     "skipped": audit.skipped,
-                    "findings": [finding._asdict() for finding in audit.findings],
+                    "findings": [self._finding_map(finding) for finding in audit.findings],
                 }
                 for audit in self.audits
             ],

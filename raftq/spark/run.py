@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from raftq.archive.repository import find_archive
 from raftq.errors import InvalidArgument
-from raftq.parsing import normalize_choice
+from raftq.parsing import Duration, normalize_choice
 from raftq.past.inventory import data_directories, local_nodes
+from raftq.spark.archives.expectations import Expectations, Moment
 from raftq.spark.audits.scanned_logs import Logs
 from raftq.spark.engines import engine_for_master, engine_for_session
 from raftq.spark.java import SparkUnavailableError
@@ -69,6 +70,7 @@ class _Request:
     ledger_is_before_cut: bool
     full: bool
     passphrase: str | Sequence[str] | None
+    expectations: Expectations
     logs: Logs | None = None
 
 
@@ -89,6 +91,10 @@ def audit(
     full: bool = False,
     passphrase: str | Sequence[str] | None = None,
     engine: str = "auto",
+    since: Moment | None = None,
+    until: Moment | None = None,
+    max_age: Duration | None = None,
+    extends: str | None = None,
 ) -> AuditReport:
     """Audit a cluster, a log archive or a backup.
 
@@ -109,6 +115,11 @@ def audit(
         passphrase: That of a log archive, or several to try; without it, encrypted files are checked by checksum.
         engine: "spark" starts Spark, runs the scans and checks as its tasks, and stops it.
             "in-process" needs no Java. "auto" chooses by size. The report's `engine` says which ran.
+        since: Audit a log archive from this time on, and demand that it is whole from there. It is a datetime,
+            seconds since 1970, ISO 8601 text, or a duration before now such as "24h".
+        until: Likewise, up to this time.
+        max_age: Fail if the log archive ends longer ago than this, in seconds or as text such as "1h".
+        extends: Fail unless the log archive continues the state that had this `digest` in an earlier report.
 
     Raises: InvalidArgument, SparkUnavailableError, SparkQueryError, OSError; with `url`, what a
     client raises; Busy when a node stops or compacts a file during the audit.
@@ -130,6 +141,7 @@ def audit(
         ledger_is_before_cut=ledger_is_before_cut,
         full=full,
         passphrase=passphrase,
+        expectations=Expectations.parse(since, until, max_age, extends),
     )
     with _opened(request) as opened, ExitStack() as stack:
         if engine == "auto":
@@ -161,6 +173,10 @@ def audit_with(
     full: bool = False,
     passphrase: str | Sequence[str] | None = None,
     engine: str = "auto",
+    since: Moment | None = None,
+    until: Moment | None = None,
+    max_age: Duration | None = None,
+    extends: str | None = None,
 ) -> AuditReport:
     """Like `audit`, in the session `spark`, which the engine "auto" uses whatever the size.
 
@@ -179,6 +195,7 @@ def audit_with(
         ledger_is_before_cut=ledger_is_before_cut,
         full=full,
         passphrase=passphrase,
+        expectations=Expectations.parse(since, until, max_age, extends),
         logs=logs,
     )
     with _opened(request) as opened:
@@ -226,7 +243,10 @@ def _opened(request: _Request) -> Iterator[_Audit]:
             raise SparkUnavailableError(
                 f"an audit needs the package {package}: `pip install '.[spark]'` in a checkout"
             ) from error
-    if stored := _open_archive(request) or _open_backup(request):
+    archive = _open_archive(request)
+    if archive is None and request.expectations != Expectations():
+        raise InvalidArgument("--since, --until, --max-age and --extends need a log archive")
+    if stored := archive or _open_backup(request):
         yield stored
     else:
         with _opened_logs(request) as logs:
@@ -254,6 +274,7 @@ def _open_archive(request: _Request) -> _Audit | None:
         _ledgers(request),
         is_complete=request.ledger_is_complete,
         is_full=request.full,
+        expectations=request.expectations,
         passphrases=_listed(request.passphrase or ()),
     )
 

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from typing import Any, Final, Literal, NamedTuple
 
 from raftq.past.record import utc
+from raftq.version import VERSION
 
 MARKS: Final = {"audited": "=", "gap": ".", "lost": "~", "failed": "X"}
 """Where spans share a column, the later state is shown."""
@@ -30,6 +31,19 @@ def merged(spans: Iterable[Span]) -> tuple[Span, ...]:
     return tuple(found)
 
 
+class Prune(NamedTuple):
+    """How many of a group's oldest intervals `--keep-for` has deleted. Its log now begins at `until`."""
+
+    group: int
+    intervals: int
+    until: int
+
+    def __str__(self) -> str:
+        return (
+            f"group {self.group}: {self.intervals:,} intervals before {utc(self.until)} were pruned"
+        )
+
+
 class Timeline(NamedTuple):
     """All groups are archived from `since` to `until`, except for their gaps."""
 
@@ -40,7 +54,15 @@ class Timeline(NamedTuple):
     audited: int
     """The intervals that this run checked; the others had a saved result."""
     is_truncated: bool
-    """Whether a log began before the archive."""
+    """Whether a log has entries that are not in the archive's beginning, or not in the chosen span."""
+    cluster: str | None = None
+    """The id of the cluster that the archive belongs to."""
+    digest: str | None = None
+    """The SHA-256 of the newest record; None if the archive has no chain of records."""
+    digest_until: int = 0
+    """The digest covers all groups up to this time."""
+    prunes: tuple[Prune, ...] = ()
+    """Since the digest that the archive was to extend, or else ever."""
 
     def unbroken(self) -> list[tuple[int, int]]:
         """The times in which every group was audited."""
@@ -79,10 +101,23 @@ class Timeline(NamedTuple):
             lines.append(f"group {group:<4} {''.join(cells)}")
         return [*lines, " " * 11 + "   ".join(f"{mark} {state}" for state, mark in MARKS.items())]
 
+    def identity_lines(self) -> list[str]:
+        lines = (
+            [f"archive of cluster {self.cluster}, audited by raftq {VERSION}"]
+            if self.cluster
+            else []
+        )
+        if self.digest:
+            reach = f", up to {utc(self.digest_until)}" if self.digest_until else ""
+            lines.append(f"digest {self.digest}{reach}")
+        return [*lines, *map(str, self.prunes)]
+
     def to_map(self, proven: Iterable[tuple[int, int]]) -> dict[str, Any]:
         return {
             "intervals": self.intervals,
             "audited": self.audited,
+            "digest_until": utc(self.digest_until) if self.digest and self.digest_until else None,
+            "prunes": [each._asdict() | {"until": utc(each.until)} for each in self.prunes],
             "proven": [{"since": utc(since), "until": utc(until)} for since, until in proven],
             "timeline": [
                 each._asdict() | {"since": utc(each.since), "until": utc(each.until)}

@@ -1,18 +1,23 @@
 """Log archives of the simulated cluster, kept in memory."""
 
+import math
 from contextlib import contextmanager
 from functools import partial
 
 from server_world import CLIENT_PORT
 
 from raftq.archive.archiver import Archiver
+from raftq.archive.chain import read_chain
+from raftq.archive.journal import Pace
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.rounds import Options
 from raftq.archive.writer import Sizes
 from raftq.errors import RaftqError
 from raftq.past.cluster import Cluster
+from raftq.sim.backups.store import MemoryStore
 
 SMALL_FILES = Sizes(interval_entries=40, chunk_bytes=16_000, merge_bytes=8_000)
+MOSTLY_DRAFTS = Pace(spare_records=0, drafts_max=4)
 
 
 def connector(world, login=""):
@@ -21,6 +26,7 @@ def connector(world, login=""):
 
 
 def archiver(world, store, *, login="", process=("a", 1), sizes=SMALL_FILES, **options):
+    options.setdefault("pace", MOSTLY_DRAFTS)
     warnings = []
     job = Archiver(
         connector(world, login),
@@ -86,8 +92,34 @@ def work(world, count, name="jobs", size=100, **config):
     world.run(0.1)  # The end of the client's session is an entry too.
 
 
+def contents(store):
+    return read_chain(ArchiveRepository(store)).contents()
+
+
 def intervals(store, group):
-    repository = ArchiveRepository(store)
-    head = repository.head()
-    numbers = range(head.groups[group].first, head.groups[group].current.number + 1)
-    return [repository.interval(head, group, number) for number in numbers]
+    return contents(store).logs[group].intervals
+
+
+class DyingStore(MemoryStore):
+    """Takes no change after `left` of them, as if the process had been killed."""
+
+    def __init__(self, files=(), left=math.inf):
+        super().__init__()
+        self.files, self.left = dict(files), left
+        self.written, self.deleted = [], []
+
+    def _change(self):
+        self.left -= 1
+        if self.left < 0:
+            raise OSError("killed")
+
+    def write(self, name, data):
+        self._change()
+        super().write(name, data)
+        self.written.append((name, len(data)))
+
+    def delete(self, name):
+        self._change()
+        if name in self.files:
+            self.deleted.append(name)
+        super().delete(name)

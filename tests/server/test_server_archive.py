@@ -5,14 +5,25 @@ from itertools import count, pairwise
 from urllib.parse import quote
 
 import pytest
-from archive_world import archive, catch_up, connector, finish, following, intervals, work
+from archive_world import (
+    DyingStore,
+    archive,
+    catch_up,
+    connector,
+    contents,
+    finish,
+    following,
+    intervals,
+    work,
+)
 from recovery_world import Disaster
 from secured_world import PASSWORD, SecuredWorld, verifier
 from server_world import SECOND, World
 from test_server_space import SMALL
 
 from raftq.archive import archiver
-from raftq.archive.format import interval_name
+from raftq.archive.chain import verify_chain
+from raftq.archive.journal import Pace
 from raftq.archive.metrics import ArchiveCollector
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.source import Archive
@@ -46,23 +57,25 @@ def store():
     return MemoryStore()
 
 
-def check_whole(world, store, *, breaks=()):
+def check_whole(world, store, *, breaks=(), was_killed=False):
     """The chains verify, no file is left over, and each group ends in the cluster's state."""
     repository, used, found = ArchiveRepository(store), set(), set()
-    for group in repository.head().groups:
-        line = intervals(store, group)
+    chain = verify_chain(repository)
+    assert (chain.damage, chain.head_problem) == ([], "")
+    for group, log in chain.contents().logs.items():
+        line = log.intervals
         assert all(b.after or a.end == b.start for a, b in pairwise(line))
         found.update(each.after.kind for each in line if each.after)
-        used.update(interval_name(group, each.number) for each in line[:-1])
         for each in line:
             assert len(list(repository.entries(each))) == each.entries
-            used.update(file.name for file in each.files)
+            used.update(file.name for file in each.stored_files)
         if group:
             replay = finish(world, replay_to(Archive(store).record(group), QueueMachine()))
             assert (
                 replay.machine.digest() == world.group(world.leader(group), group).machine.digest()
             )
-    assert {name for name in store.files if name.startswith("log-")} == used
+    stored = {name for name in store.files if name.startswith("log-")}
+    assert stored >= used if was_killed else stored == used
     assert found == set(breaks)
 
 
@@ -96,27 +109,6 @@ def test_history_and_states_equal_the_clusters_and_outlive_the_queue(world, stor
     check_whole(world, store)
 
 
-class DyingStore(MemoryStore):
-    """Takes no change after `left` of them, as if the process had been killed."""
-
-    def __init__(self, files, left):
-        super().__init__()
-        self.files, self.left = dict(files), left
-
-    def _change(self):
-        self.left -= 1
-        if self.left < 0:
-            raise OSError("killed")
-
-    def write(self, name, data):
-        self._change()
-        super().write(name, data)
-
-    def delete(self, name):
-        self._change()
-        super().delete(name)
-
-
 @pytest.mark.parametrize("prunes", [False, True])
 def test_it_resumes_after_a_kill_at_every_store_operation(world, store, prunes):
     work(world, 15, partitions=1)
@@ -133,8 +125,8 @@ def test_it_resumes_after_a_kill_at_every_store_operation(world, store, prunes):
         except OSError:
             dying.left = 10**9
         archive(world, dying, **options)
-        check_whole(world, dying)
-    assert changes > 20
+        check_whole(world, dying, was_killed=True)
+    assert changes > 10
 
 
 def test_following_survives_failovers_new_groups_and_compaction(store):
@@ -182,7 +174,7 @@ def test_random_faults_of_the_store_and_a_node_leave_no_gap(store, seed):
             catch_up(world, job)
             world.run(20)
             catch_up(world, job)
-            check_whole(world, store)
+            check_whole(world, store, was_killed=True)
             assert all(world.group(name, 1).log.extent.gone_through for name in world.names)
 
 
@@ -243,7 +235,7 @@ def test_following_goes_on_after_a_forced_recovery_that_reuses_indexes(store):
             world.send(*[0] * 12)
             catch_up(world, job)
             check_whole(world, store, breaks=["fork"])
-            assert len(ArchiveRepository(store).head().clusters) == 2
+            assert len(contents(store).origin.clusters) == 2
             for time, ends in ((moment, [5, 5, 5]), (job.stats.until // 1_000 / 1_000, [13, 1, 1])):
                 found = finish(world, queue_at(Archive(store), "q", time=time))
                 assert [each.next_offset for each in found] == ends
@@ -251,7 +243,7 @@ def test_following_goes_on_after_a_forced_recovery_that_reuses_indexes(store):
 
 def test_pruning_keeps_what_is_recent_and_empties_an_idle_group(world, store):
     work(world, 20, partitions=1)
-    with following(world, store, keep_for=20) as job:
+    with following(world, store, keep_for=20, pace=Pace()) as job:
         world.run(20 + 2 * archiver.ROUND_SECONDS)
         assert [each.entries for each in intervals(store, 1)] == [0]
         work(world, 2)
@@ -263,14 +255,17 @@ def test_pruning_keeps_what_is_recent_and_empties_an_idle_group(world, store):
             life(world, store, 0)
 
 
-def test_a_reader_survives_the_replacement_of_the_last_chunk(world, store):
+def test_a_reader_survives_the_replacement_of_drafts(world, store):
     work(world, 1, partitions=1)
     with following(world, store) as job:
-        [before] = intervals(store, 1)
         work(world, 1)
         catch_up(world, job)
-        assert before.chunks[-1].name not in store.files
-        assert len(list(ArchiveRepository(store).entries(before))) == before.entries
+        [before] = intervals(store, 1)
+        assert before.chunks[-1].inline
+        job.stopping.set()
+        world.until(lambda: not store.names("locks"), 1)
+    assert store.names("archive") == ["head"]
+    assert len(list(ArchiveRepository(store).entries(before))) == before.entries
 
 
 def test_a_stop_copies_what_is_left(world, store):

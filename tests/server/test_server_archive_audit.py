@@ -7,11 +7,12 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from archive_world import archive, finish, intervals, work
+from archive_world import archive, contents, finish, intervals, work
 from recovery_world import Disaster
 from server_world import World
 from test_server_space import SMALL
 
+from raftq.archive.format import HEAD
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.source import Archive
 from raftq.archive.writer import Sizes
@@ -20,6 +21,7 @@ from raftq.errors import AuthenticationFailed
 from raftq.past.lives import history
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.archives.audit import ArchiveAudit
+from raftq.spark.archives.expectations import Expectations
 from raftq.spark.audits.html_report import render_html
 from raftq.spark.report import AUDITS
 from raftq.spark.tasks import IN_PROCESS, no_progress
@@ -27,8 +29,16 @@ from raftq.spark.tasks import IN_PROCESS, no_progress
 TIMES = re.compile(r"gap from 2\S+Z to 2\S+Z")
 
 
-def planned(store, **options):
-    job = ArchiveAudit(ArchiveRepository(store), list(AUDITS), **options)
+def planned(store, now=2**62, **options):
+    """The simulated clocks are not the real one."""
+    expected = {name: options.pop(name) for name in Expectations._fields if name in options}
+    job = ArchiveAudit(
+        ArchiveRepository(store),
+        list(AUDITS),
+        expectations=Expectations(**expected),
+        now=now,
+        **options,
+    )
     return lambda: job.run(IN_PROCESS, no_progress, allow_partial=False)
 
 
@@ -59,21 +69,22 @@ def test_each_interval_is_read_once(world, store):
     before, read = {name for name in store.files if name.endswith(".entries")}, []
     work(world, 5)
     archive(world, store)
-    store.read = lambda name: read.append(name) or store.files[name]
+    store.read = lambda name: read.append(name) or MemoryStore.read(store, name)
     second = audit(store)
     assert before.isdisjoint(read)
     full = audit(store, is_full=True)
     assert before <= set(read)
     assert (second.archive.audited, full.archive.audited) == (1, full.archive.intervals)
     assert [each.checked for each in second.audits] == [each.checked for each in full.audits]
-    assert second.proven == [(first.proven[0][0], ArchiveRepository(store).head().until)]
+    stored = contents(store)
+    assert second.proven == [(first.proven[0][0], min(stored.until, stored.written_at))]
     assert "one copy" in second.coverage.notes[0]
 
 
 def test_saved_results_hide_no_removed_or_altered_file(store):
-    names = list(store.files)
+    names = store.files.keys() - {HEAD}
     assert audit(store).verdict == "passed"
-    for name in names:
+    for name in sorted(names):
         copy, data = deepcopy(store), store.files[name]
         copy.files[name] = data[:-9] + bytes([data[-9] ^ 1]) + data[-8:]
         assert audit(copy).verdict == "failed", name
@@ -81,9 +92,10 @@ def test_saved_results_hide_no_removed_or_altered_file(store):
         del copy.files[name]
         report = audit(copy)
         assert report.verdict == "incomplete", report.finding_lines()
-        [line] = report.coverage.missing
+        line = report.coverage.missing[0]
         assert name in line
-        assert TIMES.search(line) or name.startswith("archive/")
+        assert TIMES.search(line) or name.startswith("chain/")
+        assert ("(queues: jobs)" in line) == name.startswith("log-1/")
         copy.files[name] = data
         assert audit(copy).verdict == "passed"
 

@@ -11,10 +11,12 @@ from both_engines import on_both_engines
 from spark_compacted import Leader
 from spark_replicas import LOG_TIME, QUEUE, Author
 
-from raftq.archive.format import CATALOG, HEAD, Head, SavedCatalog
+from raftq.archive.chain import read_chain
+from raftq.archive.format import Listing, Origin
+from raftq.archive.journal import Journal, Pace
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.stats import ArchiveStats
 from raftq.archive.writer import GroupWriter, Sizes
+from raftq.env.clock import RealClock
 from raftq.env.directory_store import DirectoryStore
 from raftq.past.record import BEGINNING, ReplayableRange
 from raftq.queue import commands
@@ -31,7 +33,7 @@ class Archived:
     """A log with two messages in flight, archived and audited. `extend` adds an interval."""
 
     def __init__(self, path):
-        self.path, self.head = path, Head(["1"], [], followed=[1])
+        self.path = path
         self.leader = leader = Leader(partitions=1)
         leader.add(Command(commands.encode_open_session()))
         self.session = leader.replies[0].session
@@ -45,22 +47,25 @@ class Archived:
     def extend(self, *added):
         for each in added:
             Author.add(self.leader, each)
+        asyncio.run(self.copy())
+
+    async def copy(self):
         repository = ArchiveRepository(DirectoryStore(self.path))
-        writer = GroupWriter(
+        journal = Journal(
             repository,
-            1,
-            self,
-            QueueMachine,
-            self.head.groups.get(1),
-            sizes=Sizes(),
-            commit=AsyncMock(),
-            stats=ArchiveStats(int),
+            read_chain(repository),
+            Origin(clusters=("1",), owner="1"),
+            writer="",
+            pace=Pace(),
+            clock=RealClock(),
             warn=pytest.fail,
         )
-        asyncio.run(writer.copy(asyncio.run(self.extent()), 0))
-        self.head.groups[1], self.head.listed_at = writer.head, writer.head.until
-        repository.save(CATALOG, SavedCatalog())
-        repository.save(HEAD, self.head)
+        writer = GroupWriter(
+            repository, journal, 1, self, QueueMachine, sizes=Sizes(), commit=AsyncMock()
+        )
+        await writer.copy(await self.extent(), 0)
+        journal.contents.listing = Listing(journal.contents.logs[1].until, followed=(1,))
+        await journal.commit(is_final=True)
 
     async def extent(self):
         last = self.leader.last

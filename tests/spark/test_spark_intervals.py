@@ -22,7 +22,7 @@ from raftq.queue import commands
 from raftq.raft.entry import Command
 from raftq.spark.audits import cuts, integrity, replays, sequences
 from raftq.spark.audits.activity import Activity
-from raftq.spark.audits.intervals import Summary, audit_intervals, check_interval
+from raftq.spark.audits.intervals import LedgerCheck, Summary, audit_intervals, check_interval
 from raftq.spark.audits.lifecycle import NAMES, EventSummary
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.stored import StoredSummary
@@ -82,7 +82,9 @@ class Jobs(Leader):
 def join(parts, ledger=None):
     checked = [(each, Summary.decode(check_interval(each).encode())) for each in parts]
     ledgers = ledger and read_ledgers([ledger])
-    joined = audit_intervals(checked, IN_PROCESS, list(AUDITS), ledgers, is_complete=True)
+    joined = audit_intervals(
+        checked, IN_PROCESS, list(AUDITS), ledgers and LedgerCheck(ledgers, True)
+    )
     return {each.name: each for each in joined.audits}, joined.activity.rows({})
 
 
@@ -312,7 +314,9 @@ def test_a_missing_row_marks_its_interval(tmp_path):
     jobs.rows[1]["chain"] = "00" * 16
     ledgers = read_ledgers([write_ledger(tmp_path / "ledger", jobs.rows)])
     checked = ((each, check_interval(each)) for each in jobs.parts(5, 8))
-    assert audit_intervals(checked, IN_PROCESS, list(AUDITS), ledgers).failed == {(1, 8)}
+    assert audit_intervals(checked, IN_PROCESS, list(AUDITS), LedgerCheck(ledgers)).failed == {
+        (1, 8)
+    }
 
 
 def test_machines_are_not_replayed_from_a_distant_snapshot(tmp_path):

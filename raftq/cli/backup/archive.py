@@ -9,16 +9,22 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.archive.archiver import Archiver
+from raftq.archive.archiver import Archiver, check_keep_for
+from raftq.archive.chain import read_chain
 from raftq.archive.metrics import ArchiveCollector
+from raftq.archive.pruning import Preview, preview
+from raftq.archive.repository import ArchiveRepository
 from raftq.archive.rounds import Options
+from raftq.archive.stats import ArchiveStats
+from raftq.backup.store import Store
 from raftq.cli.backup.commands import Destination
 from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase
 from raftq.cli.framework.connect import advised
 from raftq.cli.framework.metrics_port import MetricsOption, serving_metrics
-from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions
-from raftq.cli.framework.output import iso, print_result, print_warning
+from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
+from raftq.cli.framework.output import iso, print_note, print_result, print_warning
 from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.queues.deletion import can_ask
 from raftq.env import loop
 from raftq.env.clock import RealClock
 from raftq.env.process import pid_namespace
@@ -28,6 +34,7 @@ from raftq.env.stores import open_store
 from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
 from raftq.limits import MIB, SECOND
+from raftq.parsing import parse_duration
 from raftq.past.cluster import Cluster
 
 _LAST_ROUND_SECONDS: Final = 5
@@ -38,11 +45,30 @@ def archive(
     destination: Destination,
     follow: Annotated[bool, typer.Option("--follow", help="Keep copying until stopped.")] = False,
     keep_for: Annotated[
-        float | None,
+        str | None,
         typer.Option(
-            **DURATION, help="Delete history older than this, such as 90d. Default: never."
+            metavar="DURATION", help="Delete history older than this, such as 90d. Default: never."
         ),
     ] = None,
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run", help="Only show what --keep-for would delete, and change nothing."
+        ),
+    ] = False,
+    yes: Annotated[
+        bool,
+        typer.Option(
+            "--yes", "-y", help="Do not ask before --keep-for deletes most of the archive."
+        ),
+    ] = False,
+    accept_relocation: Annotated[
+        bool,
+        typer.Option(
+            "--accept-relocation",
+            help="Continue the archive with a relocated copy of its cluster, which replaces the original.",
+        ),
+    ] = False,
     passphrase_file: PassphraseOption = None,
     users: Annotated[
         bool, typer.Option(help="Copy the metadata group's log, which has the users' credentials.")
@@ -59,26 +85,90 @@ def archive(
     ```
     raftq archive /archives/raftq --url raftq://n1:7400
     raftq archive s3://archives/raftq --follow --keep-for 90d --metrics 127.0.0.1:9401
+    raftq archive /archives/raftq --keep-for 30d --dry-run
     ```
     """
-    passphrase = new_passphrase(passphrase_file, as_json=as_json)
     try:
-        job = Archiver(
-            partial(Cluster, servers.url, timeout=servers.timeout),
-            store := open_store(destination),
-            Options(follow, keep_for, passphrase, users),
-            clock=RealClock(),
-            process=(pid_namespace(), os.getpid()),
-            warn=partial(print_warning, as_json=as_json),
-        )
+        store = open_store(destination)
+        keep_seconds = None if keep_for is None else _keep_seconds(keep_for, as_json=as_json)
     except InvalidArgument as error:
         raise typer.BadParameter(str(error)) from None
+    if keep_seconds is None:
+        if dry_run:
+            raise typer.BadParameter("--dry-run shows what --keep-for would delete; give that too")
+    elif dry_run:
+        _show_preview(store, _preview(store, keep_seconds), as_json=as_json)
+        return
+    elif not yes and can_ask():
+        _confirm(store, _preview(store, keep_seconds))
+    job = Archiver(
+        partial(Cluster, servers.url, timeout=servers.timeout),
+        store,
+        Options(
+            follow=follow,
+            keep_for=keep_seconds,
+            passphrase=new_passphrase(passphrase_file, as_json=as_json),
+            with_users=users,
+            accept_relocation=accept_relocation,
+        ),
+        clock=RealClock(),
+        process=(pid_namespace(), os.getpid()),
+        warn=partial(print_warning, as_json=as_json),
+    )
     if follow:
         survive_hangup()
         survive_broken_pipe()
     with advised():
         loop.run(_run(job, metrics, follow=follow))
-    stats = job.stats
+    _show_result(store, job.stats, as_json=as_json)
+
+
+def _keep_seconds(text: str, *, as_json: bool) -> float:
+    """Raises: InvalidArgument."""
+    seconds = parse_duration(text, "--keep-for")
+    check_keep_for(seconds)
+    number = text.strip()
+    if not number[-1].isalpha():
+        warning = f"--keep-for {number} means {number} seconds; for days, write {number}d"
+        print_warning(warning, as_json=as_json)
+    return seconds
+
+
+def _preview(store: Store, keep_seconds: float) -> Preview:
+    contents = read_chain(ArchiveRepository(store), holds_last_files=False).contents()
+    return preview(contents, RealClock().wall() - int(keep_seconds * SECOND))
+
+
+def _describe(store: Store, found: Preview) -> str:
+    text = (
+        f"--keep-for would delete {found.intervals:,} of {found.all_intervals:,} intervals "
+        f"({found.bytes / MIB:.1f} of {found.all_bytes / MIB:.1f} MiB) from {store}"
+    )
+    return text + (f", with entries up to {iso(found.until / SECOND)}" if found.until else "")
+
+
+def _show_preview(store: Store, found: Preview, *, as_json: bool) -> None:
+    print_result(
+        as_json,
+        _describe(store, found),
+        archive=str(store),
+        dry_run=True,
+        pruned=found.intervals,
+        pruned_bytes=found.bytes,
+        pruned_until=iso(found.until / SECOND) if found.until else None,
+        intervals=found.all_intervals,
+    )
+
+
+def _confirm(store: Store, found: Preview) -> None:
+    """Raises: InvalidArgument for a no."""
+    if found.is_most:
+        print_note(_describe(store, found))
+        if not typer.confirm("Delete them?", err=True):
+            raise InvalidArgument("not confirmed; nothing was archived or deleted")
+
+
+def _show_result(store: Store, stats: ArchiveStats, *, as_json: bool) -> None:
     until = iso(stats.until / SECOND) if stats.until else None
     text = f"archived {stats.entries:,} entries ({stats.bytes / MIB:.1f} MiB) of {stats.groups} groups to {store}"
     text += f", up to {until}" if until else ""

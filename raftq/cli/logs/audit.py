@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftq.cli.backup.passphrases import PassphraseOption, possible_passphrases
-from raftq.cli.framework.options import FILE, JsonOption, choice, given_source
+from raftq.cli.framework.options import DURATION, FILE, JsonOption, choice, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import BackupOption
@@ -26,6 +26,10 @@ INCOMPLETE = (
     "check only what is there"
 )
 _INCOMPLETE_COPY = "not everything could be checked; pass --allow-partial to accept that"
+_INCOMPLETE_ARCHIVE = (
+    "evidence is missing; to accept an old gap and still notice a new one, pass --since with a "
+    "time after it"
+)
 
 AllowPartialOption = Annotated[
     bool,
@@ -80,6 +84,36 @@ EngineOption = Annotated[
         help="Run as Spark tasks, or in this process without Java; auto chooses by size.",
     ),
 ]
+MasterOption = Annotated[
+    str,
+    typer.Option(help="Spark's master: local[CORES], or a cluster's URL, which implies Spark."),
+]
+HtmlOption = Annotated[Path | None, typer.Option(**FILE, help="Also write a report with plots.")]
+FullOption = Annotated[
+    bool, typer.Option("--full", help="Read all of a log archive again, ignoring saved results.")
+]
+SinceOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME",
+        help="Audit a log archive from this time, from which it must be whole: ISO 8601 (UTC), seconds since 1970, or a duration before now.",
+    ),
+]
+UntilOption = Annotated[
+    str | None,
+    typer.Option(metavar="TIME", help="Audit a log archive up to this time, which it must reach."),
+]
+MaxAgeOption = Annotated[
+    float | None,
+    typer.Option(**DURATION, help="Fail if the log archive ends longer ago than this, such as 1h."),
+]
+ExtendsOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="DIGEST",
+        help="Fail unless the log archive continues the state that had this digest in an earlier report.",
+    ),
+]
 
 
 def audit(
@@ -92,17 +126,13 @@ def audit(
     only: OnlyOption = None,
     allow_partial: AllowPartialOption = False,
     engine: EngineOption = "auto",
-    master: Annotated[
-        str,
-        typer.Option(help="Spark's master: local[CORES], or a cluster's URL, which implies Spark."),
-    ] = "local[2]",
-    html: Annotated[
-        Path | None, typer.Option(**FILE, help="Also write a report with plots.")
-    ] = None,
-    full: Annotated[
-        bool,
-        typer.Option("--full", help="Read all of a log archive again, ignoring saved results."),
-    ] = False,
+    master: MasterOption = "local[2]",
+    html: HtmlOption = None,
+    full: FullOption = False,
+    since: SinceOption = None,
+    until: UntilOption = None,
+    max_age: MaxAgeOption = None,
+    extends: ExtendsOption = None,
     passphrase_file: PassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -119,6 +149,7 @@ def audit(
     raftq audit --url raftq://127.0.0.1:7400 --ledger ledger.jsonl --html audit.html
     raftq audit raftq-data/n1 raftq-data/n2 --allow-partial --only replicas --json
     raftq audit /archives/raftq --full
+    raftq audit /archives/raftq --since 30d --max-age 1h --extends "$(cat last-digest)"
     raftq audit /backups/raftq --ledger ledger.jsonl
     ```
     """
@@ -150,6 +181,10 @@ def audit(
                 only=only or None,
                 allow_partial=allow_partial,
                 progress=progress.step,
+                since=since,
+                until=until,
+                max_age=max_age,
+                extends=extends,
             )
     except (SparkUnavailableError, SparkQueryError) as error:
         print_error(type(error).__name__, str(error))
@@ -165,9 +200,8 @@ def audit(
 
 def _exit_unless_passed(report: "AuditReport") -> None:
     if report.verdict == "incomplete":
-        print_error(
-            "AuditIncomplete", _INCOMPLETE_COPY if report.backup or report.archive else INCOMPLETE
-        )
+        for_copy = _INCOMPLETE_COPY if report.backup else _INCOMPLETE_ARCHIVE
+        print_error("AuditIncomplete", for_copy if report.backup or report.archive else INCOMPLETE)
     elif report.verdict == "failed":
         print_error("AuditFailed", f"{report.violations} violations were found")
     if report.verdict != "passed":
@@ -211,6 +245,6 @@ def _show(report: "AuditReport") -> None:
         if more := len(report.activity) - len(newest):
             print_text(f"and {more} more rows: see --json or --html")
         print_text("")
-    timeline = report.archive.lines() if report.archive else []
+    timeline = [*report.archive.lines(), *report.archive.identity_lines()] if report.archive else []
     for line in (*timeline, *report.finding_lines(), *report.proven_lines(), report.summary_line()):
         print_text(line)

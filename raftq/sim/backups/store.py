@@ -1,7 +1,7 @@
 """A `raftq.backup.store.Store` in memory."""
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from zlib import crc32
 
 
@@ -16,6 +16,9 @@ class MemoryStore:
 
     def __str__(self) -> str:
         return "the store"
+
+    def walk(self) -> Iterator[tuple[str, int]]:
+        return iter([(name, len(data)) for name, data in self.files.items()])
 
     def sizes(self, folder: str) -> dict[str, int]:
         return {name: len(self.files[f"{folder}/{name}"]) for name in self.names(folder)}

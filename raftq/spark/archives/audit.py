@@ -1,42 +1,45 @@
-"""Audits a log archive: checks the intervals that have no saved result, and joins all results."""
+"""Audits a log archive: verifies its records, joins the results of its intervals, and makes the report."""
 
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from dataclasses import replace
 from typing import Final
 
-from msgspec.structs import replace
-
-from raftq.archive.format import Head, Interval, SavedCatalog
+from raftq.archive.chain import later_prunes, verify_chain
+from raftq.archive.format import Interval, folder
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.writer import describe_break
+from raftq.archive.strays import describe_strays, find_strays
+from raftq.env.clock import RealClock
 from raftq.errors import Corrupted
-from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import MIB
 from raftq.past.coverage import Coverage
-from raftq.past.record import utc
-from raftq.spark.archives.cache import ResultCache, Saved
-from raftq.spark.archives.parts import Outcome, Part, check_part, parts_of
-from raftq.spark.audits.intervals import Summary, audit_intervals
+from raftq.spark.archives.cache import ResultCache
+from raftq.spark.archives.evidence import Checked, Evidence
+from raftq.spark.archives.expectations import Expectations
+from raftq.spark.archives.layout import lay_out
+from raftq.spark.archives.parts import Part, PartKey, parts_of
+from raftq.spark.archives.results import Results
+from raftq.spark.audits.acknowledged import LogEnd
+from raftq.spark.audits.intervals import Joined, LedgerCheck, Summary, audit_intervals
 from raftq.spark.ledger import Ledgers
-from raftq.spark.report import AuditReport
+from raftq.spark.report import AuditReport, AuditSummary
 from raftq.spark.tasks import Tasks
-from raftq.spark.timeline import Span, Timeline, merged
 
 SMALL_BYTES: Final = 8 * MIB
 """Below this size, this process is done about as soon as Spark would be."""
 
-_THREADS: Final = 16
 _ONE_COPY: Final = (
     "a log archive is one copy of each log: it cannot show that the replicas agree, or that the "
     "nodes still store every unsettled message; `raftq audit --url` checks that"
 )
+_NO_EXPECTATIONS: Final = Expectations()
+
+_Progress = Callable[[str, int, int], None]
 
 
 class ArchiveAudit:
-    """Reads the archive's records, which needs no Spark.
+    """Reads the archive's records, which needs no Spark. `now` replaces the clock.
 
     Raises: AuthenticationFailed, UnsupportedVersion, and what the store raises.
     """
@@ -50,217 +53,197 @@ class ArchiveAudit:
         is_complete: bool = False,
         is_full: bool = False,
         passphrases: Sequence[str] = (),
+        expectations: Expectations = _NO_EXPECTATIONS,
+        now: int | None = None,
     ) -> None:
         self._begun = time.monotonic()
         self._repository = repository
         self._chosen = chosen
         self._ledgers = ledgers
         self._is_complete = is_complete
-        self._coverage = Coverage(notes=(_ONE_COPY,))
-        self._head, self._catalog = Head([], []), SavedCatalog()
-        try:
-            self._head = repository.head()
-            self._catalog = repository.catalog()
-        except Corrupted as error:
-            self._report_damage("", Outcome.of(error))
-        if self._head.salt and passphrases:
-            repository.unlock(self._head, passphrases)
-        self._cache = ResultCache(repository.store, self._head.groups)
-        self._outcomes: dict[tuple[int, int], Outcome] = {}
-        self._parts: dict[tuple[int, int], Part] = {}
-        self._untils: dict[tuple[int, int], int] = {}
-        """The last log time of each interval that has a summary."""
-        self._failed: set[tuple[int, int]] = set()
-        self._load = (lambda _: Saved()) if is_full else self._cache.load
-        self._audited = 0
-        with ThreadPoolExecutor(_THREADS) as pool:
-            for group, saved in sorted(self._head.groups.items()):
-                numbers = range(saved.first, saved.current.number + 1)
-                intervals = filter(None, pool.map(partial(self._interval, group), numbers))
-                self._parts |= {_key(each): each for each in parts_of(repository, intervals)}
-            parts = self._parts.values()
-            current = pool.map(lambda part: self._load(part).is_current, parts)
-            self._pending = {
-                _key(p): p for p, is_it in zip(parts, current, strict=True) if not is_it
-            }
+        self._is_full = is_full
+        self._expectations = expectations
+        self._chain = verify_chain(repository, expectations.extends)
+        # Taken after the records and before the long part, so that the audit's own duration is no age.
+        self._now = RealClock().wall() if now is None else now
+        self._contents = self._chain.contents()
+        if self._contents.origin.salt and passphrases:
+            repository.unlock(self._contents.origin, passphrases)
+        anchored = self._chain.anchor.intervals() if self._chain.anchor else ()
+        self._anchored_files = {PartKey(each.group, each.number): each.files for each in anchored}
+        versions = self._list_files()
+        self._strays = find_strays(versions, self._contents)
+        self._cache = ResultCache(repository.store, versions, self._trusts_saved_result)
+        self._results = self._plan()
+        self._checked: dict[PartKey, Checked] = {}
+        self._lost_findings: list[str] = []
 
-    def _interval(self, group: GroupId, number: int) -> Interval | None:
-        try:
-            return self._repository.interval(self._head, group, number)
-        except Corrupted as error:
-            self._outcomes[group, number] = Outcome.of(error)
-            return None
+    def _list_files(self) -> dict[str, str]:
+        store = self._repository.store
+        return {
+            f"{each}/{name}": version
+            for each in map(folder, self._contents.logs)
+            for name, version in store.versions(each).items()
+        }
+
+    def _trusts_saved_result(self, interval: Interval) -> bool:
+        """Whoever can add an interval can also save a false result for it."""
+        if self._is_full:
+            return False
+        anchored = self._anchored_files.get(PartKey(interval.group, interval.number))
+        return self._expectations.extends is None or anchored == interval.files
+
+    def _plan(self) -> Results:
+        chosen: list[Part] = []
+        for _, log in sorted(self._contents.logs.items()):
+            parts = parts_of(self._repository, log.intervals)
+            for part, window in zip(parts, lay_out(log).windows, strict=True):
+                is_chosen = self._expectations.overlaps(window.since, window.until)
+                if is_chosen and not part.interval.is_placeholder:
+                    chosen.append(part)
+        return Results(chosen, self._cache)
 
     def is_small(self) -> bool:
         """Only the intervals that `run` may read count."""
         if self._ledgers is not None and not self._ledgers.is_small:
             return False
-        parts = (self._parts if self._ledgers else self._pending).values()
+        parts = self._results.parts if self._ledgers else self._results.pending.values()
         return sum(file.size for each in parts for file in each.interval.files) < SMALL_BYTES
 
-    def run(
-        self,
-        tasks: Tasks,
-        progress: Callable[[str, int, int], None],
-        *,
-        allow_partial: bool = False,
-    ) -> AuditReport:
-        chosen, ledgers = self._chosen, self._ledgers
-        steps = len(self._pending) + 1
-        summaries = self._summaries(tasks, lambda step, done: progress(step, done, steps))
-        joined = audit_intervals(summaries, tasks, chosen, ledgers, is_complete=self._is_complete)
-        surviving = [each for each in self._parts.values() if not each.is_lost]
-        for place in joined.failed:
-            at = bisect_left(surviving, place, key=lambda each: (each.group, each.last))
-            self._failed.add(_key(surviving[at]))
-        timeline = self._timeline()
-        self._report_limits()
-        if ledgers is not None:
-            ids = tuple(int(each, 16) for each in reversed(self._head.clusters))
-            self._coverage = self._coverage.plus(ledgers.coverage(ids, "the archive"))
-        progress("done", steps, steps)
+    def run(self, tasks: Tasks, progress: _Progress, *, allow_partial: bool = False) -> AuditReport:
+        joined = self._join_despite_changes(tasks, progress)
+        if any(each.outcome.is_missing for each in self._checked.values()):
+            self._drop_pruned()
+        self._cache.keep_only(self._contents.intervals())
+        evidence = Evidence(self._chain, self._contents, self._expectations, self._now)
+        timeline = evidence.timeline(self._checked, self._results.audited)
+        audits = tuple(map(_for_one_copy, joined.audits))
+        coverage = Coverage(notes=(_ONE_COPY,)).plus(evidence.coverage).plus(self._limits(audits))
+        if self._ledgers is not None:
+            coverage = coverage.plus(self._ledger_coverage(self._ledgers, audits))
+        names = self._contents.names
+        progress("done", 1, 1)
         return AuditReport(
             directories=(str(self._repository.store),),
             nodes=(),
-            groups=len({group for group, _ in self._untils}),
+            groups=len(
+                {key.group for key, each in self._checked.items() if each.until is not None}
+            ),
             messages=joined.messages,
             copies=joined.messages,
             seconds=time.monotonic() - self._begun,
-            audits=joined.audits,
-            coverage=self._coverage,
-            activity=joined.activity.rows(self._catalog.names),
+            audits=audits,
+            coverage=coverage,
+            activity=joined.activity.rows(names),
             archive=timeline,
             allow_partial=allow_partial,
+            queue_names=names,
         )
 
-    def _task(self, part: Part) -> Callable[[], Outcome]:
-        saved = self._load(part).summary
-        self._audited += saved is None
-        return partial(check_part, part, saved)
+    def _join_despite_changes(self, tasks: Tasks, progress: _Progress) -> Joined:
+        """Some checks read an interval a second time. By then it can be pruned, or turn out to be damaged."""
+        has_read_all = False
+        while True:
+            try:
+                return self._join(tasks, progress)
+            except Corrupted:
+                if not self._drop_pruned():
+                    if has_read_all:
+                        raise
+                    self._is_full = has_read_all = True
+                    self._cache.forget_own()
+            self._results = self._plan()
+            if self._ledgers is not None:
+                self._ledgers.rewind()
 
-    def _results(
-        self, tasks: Tasks, progress: Callable[[str, int], None]
-    ) -> Iterator[tuple[Part, Outcome]]:
-        """Of all intervals, in order. Only a window of new results and one of saved ones are held."""
-        new, done = tasks.stream(map(self._task, self._pending.values())), 0
-        with ThreadPoolExecutor(_THREADS) as pool:
-            others = (part for key, part in self._parts.items() if key not in self._pending)
-            saved = (each for own in tasks.windows(others) for each in pool.map(self._load, own))
-            for key, part in self._parts.items():
-                if key in self._pending:
-                    progress("reading intervals", done)
-                    outcome, done = next(new), done + 1
-                    self._cache.save(part, outcome)
-                elif (result := next(saved)).is_current:
-                    outcome = Outcome(result.summary or b"")
-                else:  # Another audit has replaced it meanwhile.
-                    (outcome,) = tasks.run([self._task(part)])
-                yield part, outcome
-        progress("joining intervals", done)
+    def _join(self, tasks: Tasks, progress: _Progress) -> Joined:
+        self._checked, self._lost_findings = {}, []
+        lost: list[Part] = []
+        against = None
+        if self._ledgers is not None:
+            currents = (log.current for log in self._contents.logs.values())
+            ends = {int(each.group): LogEnd(each.end.index, each.term) for each in currents}
+            against = LedgerCheck(self._ledgers, self._is_complete, ends, lost)
+        summaries = self._summaries(tasks, progress, lost)
+        joined = audit_intervals(summaries, tasks, self._chosen, against)
+        surviving = [each for each in self._results.parts if not each.is_lost]
+        for place in joined.failed:
+            position = bisect_left(surviving, place, key=lambda each: (each.group, each.last))
+            self._mark_violation(surviving[position])
+        return joined
 
     def _summaries(
-        self, tasks: Tasks, progress: Callable[[str, int], None]
+        self, tasks: Tasks, progress: _Progress, lost: list[Part]
     ) -> Iterator[tuple[Part, Summary]]:
-        """Those to be joined. A lost interval is judged by itself."""
-        for part, outcome in self._results(tasks, progress):
-            self._outcomes[_key(part)] = outcome._replace(summary=b"")
-            if (summary := Summary.decode(outcome.summary)) is None:
+        """Those to be joined. A lost interval is judged by itself, and lost entries are added to `lost`."""
+        steps = len(self._results.pending) + 1
+        outcomes = self._results.stream(tasks, lambda step, done: progress(step, done, steps))
+        for part, outcome in outcomes:
+            summary = Summary.decode(outcome.summary)
+            until = None if summary is None else summary.until
+            self._checked[part.key] = Checked(part, outcome._replace(summary=b""), until)
+            if summary is None:
                 continue
-            self._untils[_key(part)] = summary.until
-            if not part.is_lost:
+            if lost_entries := part.lost_entries():
+                lost.append(lost_entries)
+            if part.is_lost:
+                self._judge_alone(part, summary, tasks)
+            else:
                 yield part, summary
-            elif (alone := audit_intervals([(part, summary)], tasks, self._chosen)).failed:
-                self._failed.add(_key(part))
-                found = (f for one in alone.audits for f in one.findings if not f.is_note)
-                self._add(conflicts=tuple(f"({each.audit}) {each}" for each in found))
-        if self._parts:
-            self._cache.keep_only(self._parts.values())
-        if any(each.is_missing for each in self._outcomes.values()):
-            self._drop_pruned()
 
-    def _drop_pruned(self) -> None:
-        """A running archiver may have pruned intervals meanwhile."""
-        for group, now in self._repository.head().groups.items():
-            if (before := self._head.groups.get(group)) and before.first < now.first:
-                for number in range(before.first, now.first):
-                    self._outcomes.pop((group, number), None)
-                self._head.groups[group] = replace(before, first=now.first, since=now.since)
+    def _judge_alone(self, part: Part, summary: Summary, tasks: Tasks) -> None:
+        alone = audit_intervals([(part, summary)], tasks, self._chosen)
+        if alone.failed:
+            self._mark_violation(part)
+            names = self._contents.names
+            found = (f for audit in alone.audits for f in audit.findings if not f.is_note)
+            self._lost_findings += (f"({each.audit}) {each.describe(names)}" for each in found)
 
-    def _timeline(self) -> Timeline:
-        """Also reports the gaps and the damage, with their times."""
-        spans, truncated = list[Span](), list[int]()
-        for group, saved in sorted(self._head.groups.items()):
-            numbers, reached = (
-                range(saved.first, saved.current.number + 1),
-                int(saved.since or saved.until),
+    def _mark_violation(self, part: Part) -> None:
+        self._checked[part.key] = self._checked[part.key]._replace(has_violation=True)
+
+    def _drop_pruned(self) -> bool:
+        """Returns whether intervals were pruned after the records were read."""
+        contents = self._contents
+        firsts = later_prunes(self._repository.store, contents, self._list_files())
+        contents.prune(firsts)
+        return bool(firsts)
+
+    def _limits(self, audits: Sequence[AuditSummary]) -> Coverage:
+        missing, notes = [], []
+        if all(each.skipped for each in audits):
+            missing.append("none of the chosen audits can run on a log archive")
+        if self._strays:
+            notes.append(f"{describe_strays(self._strays)}; they were not audited")
+        if any(each.part.is_locked and each.until is None for each in self._checked.values()):
+            notes.append(
+                "the metadata group's log is encrypted; without the passphrase, only its checksums "
+                "are verified"
             )
-            for number in numbers:
-                part, outcome = self._parts.get((group, number)), self._outcomes[group, number]
-                later = (self._parts.get((group, n)) for n in range(number + 1, numbers.stop))
-                following = next(filter(None, later), None)
-                until = saved.until if following is None else _preceded_at(following.interval)
-                if part and (after := part.interval.after):
-                    self._add(missing=(describe_break(part.interval, after),))
-                    if after.log_time < part.interval.since:
-                        spans.append(Span(group, "gap", after.log_time, part.interval.since))
-                    reached = max(reached, part.interval.since)
-                elif part and number == saved.first and part.start.index:
-                    truncated.append(saved.since)
-                if part and following and following.interval.number > number + 1:
-                    until = part.interval.end.log_time
-                span = Span(group, "audited", reached, max(until, reached))
-                spans += self._spans(span, part, outcome)
-                reached = span.until
-        since = max(truncated, default=min((each.since for each in spans), default=0))
-        return Timeline(
-            merged(spans),
-            since,
-            self._head.until,
-            len(self._outcomes),
-            self._audited,
-            bool(truncated),
-        )
-
-    def _spans(self, span: Span, part: Part | None, outcome: Outcome) -> list[Span]:
-        if part is None or outcome.problem:
-            self._report_damage(
-                f"group {span.group}: gap from {utc(span.since)} to {utc(span.until)}: ", outcome
-            )
-            return [span._replace(state="gap" if outcome.is_missing else "failed")]
-        if _key(part) in self._failed:
-            return [span._replace(state="failed")]
-        if part.is_lost or part.last < part.interval.end.index:
-            cut = span.since if part.is_lost else max(self._untils.get(_key(part), 0), span.since)
-            lost = span._replace(state="lost", since=cut)
-            return [span._replace(until=cut), lost] if cut > span.since else [lost]
-        return [span]
-
-    def _report_limits(self) -> None:
-        head = self._head
-        self._add(missing=tuple(f"group {each} is not archived yet" for each in head.pending))
-        if head.clusters and not head.groups:
-            self._add(missing=("the log archive is empty",))
-        elif head.groups and METADATA_GROUP not in head.followed:
-            self._add(notes=("the metadata group's log is left out (--no-users)",))
-        if any(part.is_locked and key not in self._untils for key, part in self._parts.items()):
-            note = "the metadata group's log is encrypted; without the passphrase, only its checksums are verified"
-            self._add(notes=(note,))
         if problem := self._cache.problem:
-            self._add(
-                notes=(f"results were not saved, so the next audit repeats this work: {problem}",)
-            )
+            notes.append(f"results were not saved, so the next audit repeats this work: {problem}")
+        return Coverage(tuple(missing), tuple(self._lost_findings), tuple(notes))
 
-    def _report_damage(self, where: str, outcome: Outcome) -> None:
-        self._add(**{"missing" if outcome.is_missing else "conflicts": (where + outcome.problem,)})
+    def _ledger_coverage(self, ledgers: Ledgers, audits: Sequence[AuditSummary]) -> Coverage:
+        origin = self._contents.origin
+        ids = tuple(int(each, 16) for each in (origin.owner, *origin.clusters) if each)
+        coverage = ledgers.coverage(ids, "the archive")
+        for audit in audits:
+            if audit.name != "acknowledged":
+                continue
+            unchecked = audit.figures.get("unchecked", 0)
+            beyond_end = audit.figures.get("beyond_end", 0)
+            if beyond_end and (self._is_complete or not audit.checked):
+                text = f"{beyond_end:,} messages in the ledger are newer than the archive's end"
+                return coverage.plus(Coverage(missing=(text,)))
+            if unchecked and not audit.checked:
+                text = f"none of the {unchecked:,} messages in the ledger is in the audited span"
+                return coverage.plus(Coverage(missing=(text,)))
+        return coverage
 
-    def _add(self, **lines: tuple[str, ...]) -> None:
-        self._coverage = self._coverage.plus(Coverage(**lines))
 
-
-def _key(part: Part) -> tuple[int, int]:
-    return part.group, part.interval.number
-
-
-def _preceded_at(interval: Interval) -> int:
-    """The time that the archive had reached before this interval."""
-    return interval.after.log_time if interval.after else interval.since
+def _for_one_copy(audit: AuditSummary) -> AuditSummary:
+    """`machine` can find a snapshot that differs from the replay here, but it cannot compare replicas."""
+    if audit.name == "machine" and audit.passed:
+        return replace(audit, skipped="needs the nodes' logs")
+    return audit

@@ -4,11 +4,18 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from raftq.archive.format import Interval
-from raftq.archive.repository import ArchiveRepository, is_missing
+from raftq.archive.repository import ArchiveRepository, check_recorded, is_missing
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.past.record import Start
 from raftq.spark.audits.intervals import check_interval
 from raftq.storage.reader import Entry
+
+
+class PartKey(NamedTuple):
+    """Names an interval."""
+
+    group: int
+    number: int
 
 
 class Part(NamedTuple):
@@ -18,6 +25,12 @@ class Part(NamedTuple):
     interval: Interval
     last: int
     is_lost: bool = False
+    first: int = 0
+    """Earlier entries are left out."""
+
+    @property
+    def key(self) -> PartKey:
+        return PartKey(self.interval.group, self.interval.number)
 
     @property
     def group(self) -> int:
@@ -35,7 +48,15 @@ class Part(NamedTuple):
         return self.repository.snapshot(self.interval)
 
     def entries(self) -> Iterator[Entry]:
-        return (each for each in self.repository.entries(self.interval) if each.index <= self.last)
+        entries = self.repository.entries(self.interval)
+        return (each for each in entries if self.first <= each.index <= self.last)
+
+    def lost_entries(self) -> "Part | None":
+        """The part of the interval that the cluster went on without."""
+        end = self.interval.end.index
+        if not self.is_lost and self.last == end:
+            return None
+        return self._replace(first=0 if self.is_lost else self.last + 1, last=end)
 
 
 def parts_of(repository: ArchiveRepository, intervals: Iterable[Interval]) -> list[Part]:
@@ -73,9 +94,10 @@ def check_part(part: Part, saved: bytes | None) -> Outcome:
     """With a `saved` summary, only the files' checksums are verified."""
     repository, interval = part.repository, part.interval
     try:
+        check_recorded(interval)
         if saved is not None or part.is_locked:
             for file in interval.files:
-                repository.stored(interval, file)
+                repository.stored(file)
             return Outcome(saved or b"")
         if interval.snapshot and not part.group:  # The metadata is not replayed.
             part.snapshot()

@@ -8,7 +8,8 @@ The log is compared with the clients' ledgers. There are five outcomes:
     unchecked  No log has the entry, and none has to: it was truncated, or lies outside an archive. The
                offsets may have gone to other messages after a loss, so this does not count as checked.
     missing    The message is absent, is in another entry, has another body, or has an offset that was
-               also acknowledged to another sender. This is a violation.
+               also acknowledged to another sender. This is a violation. So is a message that an archive shows
+               to have been lost, as in a restore.
     phantom    The message is in the log and not in the ledger, although its producer is. If the ledger
                names no producers for a queue, every message of that queue counts.
 
@@ -30,7 +31,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits.buckets import BatchRecord
@@ -58,6 +59,13 @@ _UNCHECKED: Final = (
 )
 
 
+class LogEnd(NamedTuple):
+    """The last entry that an archive has of a group. A `term` of 0 is unknown."""
+
+    index: int  # type: ignore[assignment]  # Shadows tuple.index.
+    term: int
+
+
 @dataclass(frozen=True)
 class LogExtent:
     """Which entries the logs hold, and which may rightly be absent."""
@@ -72,6 +80,8 @@ class LogExtent:
     """The offsets that are needed and have no copy."""
     lasts: Mapping[int, Sequence[int]] = field(default_factory=dict)
     """For a timeline: the last index of each interval, by group."""
+    ends: Mapping[int, LogEnd] | None = None
+    """For an archive: where it ends, by group."""
 
     @classmethod
     def of(
@@ -106,6 +116,19 @@ class LogExtent:
             and not self.holds(group, row.index)
             for group, index, end in self.bounds.get(row[:2], ())
         )
+
+    def ends_before(self, row: Row) -> bool:
+        """Whether the row's entry is newer than the archive."""
+        if self.ends is None:
+            return False
+        bounds = self.bounds.get((row.queue, row.partition), ())
+        groups = [row.group] if row.group >= 0 else [group for group, _, _ in bounds]
+        return all(row.index > self.ends[each].index for each in groups if each in self.ends)
+
+    def has_overtaken(self, row: Row) -> bool:
+        """Terms never fall in a log. So an entry of an older term cannot follow its end, and is lost."""
+        end = self.ends.get(row.group) if self.ends else None
+        return end is not None and row.index > end.index and 0 < row.term < end.term
 
     def has_lost(self, row: Row) -> bool:
         lost = self.unkept.get(row[:2])
@@ -187,7 +210,9 @@ class _Bucket:
         self, offsets: range, stored: Iterable[BatchRecord], extent: LogExtent, tally: Tally
     ) -> None:
         self._offsets, self._extent, self._tally = offsets, extent, tally
-        self._batches = _distinct(stored, extent)
+        stored = list(stored)
+        self._lost_entries = {(each.index, each.chain) for each in stored if each.is_lost}
+        self._batches = _distinct((each for each in stored if not each.is_lost), extent)
         self._chosen = {each.offset: each for each in self._batches if each.is_chosen}
         self._originals = {each.offset: each for each in self._batches if not each.is_imported}
         self._widest: dict[int, int] = {}
@@ -258,6 +283,9 @@ class _Bucket:
         is_excused = self._extent.excuses(row) or self._names_a_move(row)
         return is_excused and (has_copy or not self._extent.has_lost(row))
 
+    def _was_lost(self, row: Row) -> bool:
+        return (row.index, row.chain) in self._lost_entries or self._extent.has_overtaken(row)
+
     def _judge(self, row: Row, sent: set[int | None], batches: list[BatchRecord]) -> None:
         count, copy = row.count, self._copy_digest(row)
         anywhere, known, present, is_marked, digests = _found(row, batches)
@@ -266,6 +294,8 @@ class _Bucket:
             problem = "the bodies are not those that were sent"
         elif copy is not None and sent - {copy}:
             problem = "the imported bodies are not those that were sent"
+        elif known < count and self._was_lost(row):
+            problem = "the cluster went on without that entry, as after a restore"
         elif known < count and not self._may_be_absent(row, has_copy=copy is not None):
             other = "the entry has another chain value than was acknowledged"
             problem = other if anywhere >= count else f"{known} are there"
@@ -289,6 +319,8 @@ class _Bucket:
             unmarked=0 if is_marked else count,
             bodies_compared=count if sent and (digests or copy is not None) else 0,
         )
+        if known < count and self._extent.ends_before(row):
+            self._tally.count(NAME, 0, beyond_end=count - known)
 
     def _missing(self, row: Row, group: int | None, text: str) -> None:
         self._tally.add(Finding(NAME, False, None, group, *row[:3], f"missing: {text}"))

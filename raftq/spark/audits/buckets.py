@@ -31,6 +31,8 @@ class BatchRecord(NamedTuple):
     digest: int | None
     run: tuple[int, int, int] | None
     """The offset, count and digest of its entry's consecutive batches, if there are several."""
+    is_lost: bool = False
+    """An archive has it, but the cluster went on without it."""
 
 
 def send_batches(
@@ -41,6 +43,7 @@ def send_batches(
     choice: Choice,
     *,
     is_marked: bool,
+    is_lost: bool = False,
 ) -> None:
     """A row may cover a whole run, so a batch also goes to the buckets of those before it."""
     chain = None if read.entry is None else read.entry.chain
@@ -55,6 +58,7 @@ def send_batches(
                 header and signed(header.producer),
                 header and signed(xxh3_64_intdigest(bodies_of(data, header))),
                 whole,
+                is_lost,
             )
             for bucket in buckets_of(first, offset + count):
                 output.add((queue, partition, bucket), (False, record))

@@ -25,7 +25,7 @@ body { font: 15px/1.5 system-ui, sans-serif; color: #1f2328; max-width: 70em; ma
 table { border-collapse: collapse; width: 100% }
 th, td { text-align: left; padding: .3em .7em; border-bottom: 1px solid #d1d9e0; vertical-align: top }
 .number { text-align: right; white-space: nowrap }
-img { max-width: 100% } li { overflow-wrap: anywhere }
+img { max-width: 100% } li, p { overflow-wrap: anywhere }
 .timeline { display: grid; grid-template-columns: auto 1fr; gap: .3em 1em }
 .track { position: relative; background: #f6f8fa } .track i { position: absolute; height: 100%; min-width: 3px }
 .axis { display: flex; flex-wrap: wrap; justify-content: space-between }
@@ -80,8 +80,9 @@ def _timeline(report: AuditReport) -> list[str]:
     legend = " ".join(
         f'<b style="color:{color}">&#9632;</b> {state}' for state, color in _COLORS.items()
     )
+    facts = [*(report.proven_lines() or ["Nothing is proven."]), *report.archive.identity_lines()]
     return [
-        f"<h2>Timeline</h2><p>{'<br>'.join(report.proven_lines()) or 'Nothing is proven.'}</p>",
+        f"<h2>Timeline</h2><p>{'<br>'.join(map(escape, facts))}</p>",
         '<div class="timeline">',
         *rows,
         f'<div></div><div class="axis"><span>{first}</span><span>{legend}</span><span>{last}</span></div></div>',

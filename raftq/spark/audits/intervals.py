@@ -5,7 +5,7 @@ same checks as the audit of replicas.
 """
 
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -23,7 +23,7 @@ from raftq.past.replay import Replay
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import union
 from raftq.spark.audits import integrity, moves, offsets, sequences
-from raftq.spark.audits.acknowledged import LogExtent, acknowledged
+from raftq.spark.audits.acknowledged import LogEnd, LogExtent, acknowledged
 from raftq.spark.audits.activity import Activity
 from raftq.spark.audits.buckets import send_batches
 from raftq.spark.audits.history import CompactionBound
@@ -175,13 +175,22 @@ class Joined(NamedTuple):
     """As in `Tally`."""
 
 
+class LedgerCheck(NamedTuple):
+    """The ledgers, and what they are compared with apart from the intervals that are joined."""
+
+    ledgers: Ledgers
+    is_complete: bool = False
+    ends: Mapping[int, LogEnd] | None = None
+    """As in `LogExtent`."""
+    lost: Sequence[Interval] = ()
+    """Entries that the cluster went on without."""
+
+
 def audit_intervals(
     checked: Iterable[tuple[Interval, Summary]],
     tasks: Tasks,
     chosen: Sequence[str],
-    ledgers: Ledgers | None = None,
-    *,
-    is_complete: bool = False,
+    against: LedgerCheck | None = None,
 ) -> Joined:
     """Join intervals as they arrive, by group and index. The caller reports the gaps between them.
 
@@ -190,24 +199,26 @@ def audit_intervals(
     """
     begun, join, wanted = time.monotonic(), _Join(tasks, chosen), []
     reasons = dict.fromkeys(_NEED_NODES, "needs the nodes' logs")
-    if ledgers is None or "acknowledged" not in chosen:
-        ledgers, reasons["acknowledged"] = None, "no ledger was given"
+    if against is None or "acknowledged" not in chosen:
+        against, reasons["acknowledged"] = None, "no ledger was given"
 
     def noted() -> Iterator[tuple[Interval, Summary]]:
         for interval, summary in checked:
-            if ledgers and _concerns(ledgers.survey, summary.stored, is_complete=is_complete):
+            if against and _concerns(against, summary.stored):
                 wanted.append(partial(_send, interval))
             yield interval, summary
 
     with closing(Shuffle(tasks)) as shuffle:
-        send_ledgers(shuffle, ledgers)
+        send_ledgers(shuffle, against.ledgers if against else None)
         for group, parts in groupby(noted(), key=lambda each: each[0].group):
             join.add_group(group, parts)
         tally, logs = join.tally, join.logs
-        if ledgers:
+        if against:
+            wanted += (partial(_send, each, is_lost=True) for each in against.lost)
             list(shuffle.stream(wanted))
-            extent = join.extent(ledgers.survey)
-            tally.merge(acknowledged(shuffle, extent, ledgers.survey, is_complete=is_complete))
+            survey = against.ledgers.survey
+            extent = replace(join.extent(survey), ends=against.ends)
+            tally.merge(acknowledged(shuffle, extent, survey, is_complete=against.is_complete))
     tally.count(offsets.NAME, 0, partitions=len({key for each in logs for key in each.ends}))
     if moves.NAME in chosen:
         tally.merge(join.moves.check(tasks))
@@ -264,18 +275,21 @@ class _Join:
         return replace(LogExtent.of(self.logs, bounds, {}), lasts=self._lasts)
 
 
-def _concerns(ledger: Survey, stored: StoredSummary, *, is_complete: bool) -> bool:
+def _concerns(against: LedgerCheck, stored: StoredSummary) -> bool:
+    ledger = against.ledgers.survey
     for (queue, partition, *_), (_, first, _) in stored.spans.items():
         start, stop = ledger.offsets.get((queue, partition), (0, 0))
         lowest = 0 if stored.tally.violations[offsets.NAME] else first
         if lowest < stop and start < stored.ends[queue, partition]:
             return True
     senders = [(key[0], key[3]) for key in stored.numbers] + [(key[0], 0) for key in stored.ends]
-    return is_complete and any(ledger.speaks_for(*each) for each in senders)
+    return against.is_complete and any(ledger.speaks_for(*each) for each in senders)
 
 
-def _send(interval: Interval, output: Output) -> None:
+def _send(interval: Interval, output: Output, *, is_lost: bool = False) -> None:
     reported = Tally()
     for read in _read(interval):
         batches = integrity.decode(interval.group, read, reported)
-        send_batches(output, interval.group, read, batches, _ORIGINALS, is_marked=True)
+        send_batches(
+            output, interval.group, read, batches, _ORIGINALS, is_marked=True, is_lost=is_lost
+        )

@@ -84,6 +84,7 @@ class LogAudit:
             history=tuple(found.to_map() for found in runner.history.beginnings),
             coverage=coverage,
             activity=runner.activity.rows(logs.evidence.catalog.names),
+            queue_names=logs.evidence.catalog.names,
         )
 
 
