@@ -30,6 +30,7 @@ MAX_ITEMS: Final = 200_000
 _UNSIGNED, _NEGATIVE, _BYTES, _TEXT, _LIST, _MAP = 0, 1, 2, 3, 4, 5
 _DOUBLE: Final = 0xFB
 _SIMPLE: Final[dict[int, bool | None]] = {0xF4: False, 0xF5: True, 0xF6: None}
+_CONTAINERS: Final = (dict, list, tuple)
 _DOUBLE_STRUCT: Final = Struct(">d")
 
 
@@ -48,15 +49,14 @@ def encode(values: Mapping[str, object], *, max_bytes: int = MAX_CBOR_BYTES) -> 
     return encoded
 
 
-def _check_numbers(value: Any) -> None:
+def _check_numbers(values: Any) -> None:
     """Raises: InvalidArgument for an integer that needs a CBOR tag, which `decode` refuses."""
-    if isinstance(value, dict):
-        value = list(value.values())
-    if isinstance(value, list | tuple):
-        for each in value:
+    for each in values.values() if isinstance(values, dict) else values:
+        if isinstance(each, int):
+            if not -(1 << 64) <= each < 1 << 64:
+                raise InvalidArgument("a number takes more than 64 bits")
+        elif isinstance(each, _CONTAINERS):
             _check_numbers(each)
-    elif isinstance(value, int) and not -(1 << 64) <= value < 1 << 64:
-        raise InvalidArgument("a number takes more than 64 bits")
 
 
 def decode(
@@ -99,8 +99,11 @@ class _Decoder:
             return _SIMPLE[first]
         if first == _DOUBLE:
             return self._double()
-        major = first >> 5
-        number = self._number(first & 31)
+        major, number = first >> 5, first & 31
+        if number < 24:
+            self.position += 1
+        else:
+            number = self._long_number(number)
         if major == _UNSIGNED:
             return number
         if major == _NEGATIVE:
@@ -110,7 +113,7 @@ class _Decoder:
         left = len(data) - self.position
         if number > left:
             raise ProtocolError(f"an item claims {number} bytes or items; {left} bytes are left")
-        if major in {_BYTES, _TEXT}:
+        if major <= _TEXT:
             begin = self.position
             self.position = begin + number
             chunk = data[begin : self.position]
@@ -132,12 +135,9 @@ class _Decoder:
             values[key] = self.item(depth - 1)
         return values
 
-    def _number(self, number: int) -> int:
-        """Read the argument in an item's head, and advance past the head."""
+    def _long_number(self, number: int) -> int:
+        """Read the argument that follows an item's first byte, and advance past it."""
         begin = self.position + 1
-        if number < 24:
-            self.position = begin
-            return number
         if number > 27:
             raise ProtocolError("a map holds an item of indefinite or reserved length")
         end = begin + (1 << number - 24)

@@ -42,6 +42,7 @@ In `values`, CBOR tag 29,297 holds the number of the structure that belongs ther
 """
 
 from collections.abc import Generator, Iterator
+from functools import lru_cache
 from struct import Struct
 from typing import Any, Final
 
@@ -110,7 +111,7 @@ class Captured:
     def _values(self) -> bytes:
         pieces = [self._between[0]]
         for number, after in enumerate(self._between[1:]):
-            pieces += cbor2.dumps(cbor2.CBORTag(_TAG, number)), after
+            pieces += _reference(number), after
         return b"".join(pieces)
 
     def _chunked(self) -> Iterator[bytes]:
@@ -122,6 +123,12 @@ class Captured:
                 yield _frame(_CHUNK, part)
                 if not part:
                     yield b""  # It stands for a step of preparation.
+
+
+@lru_cache(maxsize=1_024)
+def _reference(number: int) -> bytes:
+    """What stands for a structure among the values."""
+    return cbor2.dumps(cbor2.CBORTag(_TAG, number))
 
 
 def _split(values: list[Any]) -> tuple[list[bytes], list[Chunks]]:

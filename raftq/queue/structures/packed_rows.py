@@ -27,7 +27,7 @@ from typing import Any, Final, Self
 import cbor2
 from xxhash import xxh3_64_intdigest
 
-from raftq.queue.structures.chunks import Chunks, Steps, array_head, encode_rows
+from raftq.queue.structures.chunks import Chunks, Steps, array_head, as_array, encode_rows
 from raftq.queue.structures.deferred import Deferred
 
 Row = tuple[bytes, bytes]
@@ -177,6 +177,10 @@ def _with(chunk: RowChunk, rows: tuple[Row, ...]) -> RowChunk:
         at = bisect_left(added, rows[0])
         return size + 1, packed, added[:at] + rows + added[at:], removed
     return size + len(rows), packed, tuple(sorted(added + rows, key=_NUMBERS)), removed
+
+
+_NO_ROWS: Final = Chunks((), as_array(0), lambda _: (cbor2.dumps((0, 0)),))
+"""An empty set, as `encoded` would build it. Most sets in a snapshot are empty."""
 
 
 class PackedRows:
@@ -444,6 +448,9 @@ class PackedRows:
 
     def encoded(self, values: Callable[[Self], Iterable[Any]]) -> Chunks:
         """The set as it is now. Below feature level 3 it is stored as `values(copy)`, one for each row."""
+        self._flush()
+        if not self._length:
+            return _NO_ROWS
         frozen, key_bytes = self.copy(), self._key_bytes
 
         def inline(_: Sequence[bytes]) -> Iterator[bytes]:
@@ -457,11 +464,8 @@ class PackedRows:
 
         head = cbor2.dumps((self._length, self.digest))
         bounded = [b"", *self._bounds], self._chunks.copy()
-        parts = Deferred(
-            1 + len(self._chunks) if self._length else 0,
-            lambda: chain((head,), map(stored, *bounded)),
-        )
-        return Chunks(parts or (), inline, lambda _: (head,))
+        parts = Deferred(1 + len(self._chunks), lambda: chain((head,), map(stored, *bounded)))
+        return Chunks(parts, inline, lambda _: (head,))
 
     def restore(self, stored: Chunks) -> Steps:
         """Load the chunks of a level 3 snapshot into an empty set, without decompressing them."""

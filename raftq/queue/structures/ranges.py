@@ -30,6 +30,10 @@ def _members(edges: Sequence[int]) -> int:
     return sum(edges[1::2]) - sum(edges[::2])
 
 
+_NO_EDGES: Final = Chunks(())
+"""Most sets in a snapshot are empty."""
+
+
 class RangeSet:
     """Half-open ranges [start, stop), ascending."""
 
@@ -73,12 +77,14 @@ class RangeSet:
 
     def chunks(self) -> tuple[Chunks, Chunks]:
         """The starts and the stops."""
+        if not self:
+            return _NO_EDGES, _NO_EDGES
         if self._firsts:
             blocks, self._unshared = self._blocks.copy(), set()
         else:
             blocks = [self._blocks[0][:]]
         step = chunks.CHUNK_BYTES // (_BLOCK_EDGES * _EDGE_BYTES) or 1
-        groups, length = range(0, len(blocks) if self else 0, step), len(self) * _EDGE_BYTES
+        groups, length = range(0, len(blocks), step), len(self) * _EDGE_BYTES
 
         def every_second(first: int) -> Chunks:
             def produce() -> Iterator[bytes]:
