@@ -79,7 +79,9 @@ def _show(result: ops.Abandoned) -> None:
         for each in group["partitions"]
     ]
     if rows:
-        print_text("The messages, dead letters and cursors of these partitions are lost:")
+        print_text(
+            "The messages, dead letters, cursors and key versions of these partitions are lost:"
+        )
         print_table(("group", "queue", "partition", "next offset"), rows)
     for group in result["groups"]:
         if not group["partitions"]:
