@@ -14,12 +14,16 @@ from raftq.cli.framework.output import print_error, print_json, print_note, prin
 from raftq.cli.framework.parent import exit_with_pool
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
+from raftq.queue_options import OPTIONS
 
 if TYPE_CHECKING:
+    from raftq.sim.checks.coverage import Coverage
     from raftq.sim.progress.conditions import Conditions
     from raftq.sim.run import Result
 
 FAILED = 1
+CAMPAIGN_SEEDS = 200
+"""This many ordinary seeds must judge every pair. They reach even the rarest one several times."""
 
 KindsOption = Annotated[
     list[str] | None,
@@ -47,7 +51,9 @@ FixedConditionsOption = Annotated[
 ]
 BackupsOption = Annotated[
     bool,
-    typer.Option("--backups", help="Draw backups, restores and promotions of a standby."),
+    typer.Option(
+        "--backups", help="Give every run a pipeline, and a restored, promoted or recovered copy."
+    ),
 ]
 FleetOption = Annotated[
     bool,
@@ -63,7 +69,7 @@ AgeingOption = Annotated[
 ]
 AppendsOption = Annotated[
     bool,
-    typer.Option("--appends", help="Check that appends and key reads are linearizable."),
+    typer.Option("--appends", help="Give every run conditional appends and key reads."),
 ]
 BugOption = Annotated[
     str | None,
@@ -98,13 +104,19 @@ class _Campaign(NamedTuple):
         if self.fleet and (flags := flags + ["--backups"] * self.backups):
             raise typer.BadParameter(f"--fleet takes --progress, but not {flags[0]}")
 
+    def must_cross_all(self, seeds: int) -> bool:
+        """Any flag that changes what a seed draws may rule out some pairs."""
+        modes = (self.bug, self.backups, self.progress, self.fleet, self.failover, self.ageing)
+        is_restricted = any(modes) or self.appends or _flags(self.options)
+        return seeds >= CAMPAIGN_SEEDS and not is_restricted
+
     def run(self, seed: int) -> "Result":
         from raftq.sim.ageing.run import run_ageing  # noqa: PLC0415
-        from raftq.sim.appends.run import run_appends  # noqa: PLC0415
-        from raftq.sim.backups.run import conditions_of, run_backups  # noqa: PLC0415
         from raftq.sim.bugs import run_bug  # noqa: PLC0415
+        from raftq.sim.checks.coverage import APPENDS, PIPELINE  # noqa: PLC0415
         from raftq.sim.failover import run_failover  # noqa: PLC0415
         from raftq.sim.fleet.run import run_fleet, with_fleet  # noqa: PLC0415
+        from raftq.sim.progress.backups import run_backups  # noqa: PLC0415
         from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
         from raftq.sim.progress.run import run_progress  # noqa: PLC0415
         from raftq.sim.run import simulate as run_with_faults  # noqa: PLC0415
@@ -112,16 +124,18 @@ class _Campaign(NamedTuple):
         if self.bug is not None:
             return run_bug(self.bug, seed)
         table = self.options["table"]
-        if self.ageing or self.appends:
-            return (run_ageing if self.ageing else run_appends)(seed, table=table)
+        if self.ageing:
+            return run_ageing(seed, table=table)
         if self.progress:
             run = run_backups if self.backups else run_progress
             result = run(seed, self.conditions or draw_conditions(seed), table=table)
             return with_fleet(result, table=table) if self.fleet else result
         if self.fleet or self.failover:
             return (run_fleet if self.fleet else run_failover)(seed, table=table)
-        if self.backups:
-            return run_backups(seed, conditions_of(seed), table=table)
+        if self.backups or self.appends:
+            return run_with_faults(
+                seed, table=table, workload=PIPELINE if self.backups else APPENDS
+            )
         return run_with_faults(seed, **self.options)
 
     def command(self, seed: int) -> str:
@@ -175,6 +189,10 @@ def simulate(
     reordered messages, two leaders in a term, and diverging logs. Exits with status 1 on a
     violation.
 
+    At the end, a table shows how many seeds have judged each queue option after each action, such
+    as a move or a restore. With 200 seeds or more and no flag that changes their runs, the command
+    also fails if a pair was never judged, unless raftq refuses that pair.
+
     ```
     raftq simulate --seeds 100 --jobs 2
     raftq simulate --for 1h --jobs 8
@@ -213,12 +231,42 @@ def simulate(
     if lasting is not None:
         _soak(lasting, first, jobs, campaign, as_json=as_json)
         return
-    failed = []
-    for result in _results(range(first, first + seeds), jobs, campaign):
+    _run_seeds(range(first, first + seeds), jobs, campaign, as_json=as_json)
+
+
+def _run_seeds(seeds: range, jobs: int, campaign: _Campaign, *, as_json: bool) -> None:
+    """Print each result. Programs expect only those in JSON, so the last one carries the table."""
+    from raftq.sim.checks.coverage import Coverage  # noqa: PLC0415
+
+    failed, coverage = [], Coverage()
+    for result in _results(seeds, jobs, campaign):
         if not result.is_clean:
             failed.append(result.seed)
-        _show(result, bug, as_json=as_json)
-    _conclude(failed, seeds, campaign, as_json=as_json)
+        coverage.seeds.update(result.pairs)
+        crossings = _crossings(coverage, len(seeds), campaign) if result.seed == seeds[-1] else {}
+        if as_json:
+            print_json(_as_map(result, campaign.bug) | crossings)
+        else:
+            _show(result, campaign.bug)
+    _conclude(failed, len(seeds), campaign, coverage, as_json=as_json)
+
+
+def _crossings(coverage: "Coverage", seeds: int, campaign: _Campaign) -> dict[str, Any]:
+    """Complete the table with the pairs that raftq refuses, and return it as a key of JSON."""
+    from raftq.sim.refusals import refused_among  # noqa: PLC0415
+
+    if not coverage.seeds:
+        return {}
+    coverage.refused = refused_among(coverage.unjudged())
+    return {"crossings": coverage.as_map() | {"required": campaign.must_cross_all(seeds)}}
+
+
+def _print_crossings(coverage: "Coverage") -> None:
+    from raftq.sim.checks.coverage import ACTIONS, WORKLOADS  # noqa: PLC0415
+
+    for title, subjects in (("option", OPTIONS), ("workload", WORKLOADS)):
+        rows = [(subject, *cells.values()) for subject, cells in coverage.rows(subjects)]
+        print_table((title, *ACTIONS), rows)
 
 
 def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...], str | None]:
@@ -259,12 +307,20 @@ def _flags(options: dict[str, Any]) -> list[str]:
     return flags + [f"--{name}" for name in ("moves", "limits") if options[name]]
 
 
-def _conclude(failed: Collection[int], seeds: int, campaign: _Campaign, *, as_json: bool) -> None:
+def _conclude(
+    failed: Collection[int], seeds: int, campaign: _Campaign, coverage: "Coverage", *, as_json: bool
+) -> None:
+    if coverage.seeds and not as_json:
+        _print_crossings(coverage)
     if failed:
         again = campaign.command(min(failed))
         print_error(
             "Violation", f"{len(failed)} of {seeds} seeds are not clean; to reproduce: {again}"
         )
+        raise typer.Exit(FAILED)
+    if campaign.must_cross_all(seeds) and (unjudged := coverage.unjudged()):
+        pairs = ", ".join(f"{each.subject} after {each.action}" for each in unjudged)
+        print_error("Violation", f"{seeds} seeds are clean, but none has judged: {pairs}")
         raise typer.Exit(FAILED)
     if not as_json:
         print_text(f"{seeds} seeds are clean")
@@ -308,15 +364,16 @@ def _soak(seconds: float, first: int, jobs: int, campaign: _Campaign, *, as_json
             if campaign.bug is not None:
                 print_note(_describe_search(campaign.bug, result))
     totals = summary.as_map(time.monotonic() - begun)
+    crossings = _crossings(summary.coverage, summary.seeds, campaign)
     if as_json:
-        print_json(totals)
+        print_json(totals | crossings)
     else:
         faults: Iterable[tuple[str, int]] = totals.pop("faults").items()
         del totals["failed_seeds"]
         rows = [(name.replace("_", " "), value) for name, value in totals.items()]
         print_table(("", "total"), rows)
         print_table(("fault", "times"), faults)
-    _conclude(summary.failed, summary.seeds, campaign, as_json=as_json)
+    _conclude(summary.failed, summary.seeds, campaign, summary.coverage, as_json=as_json)
 
 
 def _is_found(bug: str, result: "Result") -> bool:
@@ -332,21 +389,20 @@ def _describe_search(bug: str, result: "Result") -> str:
     return f"  {bug} is not found: it is expected to cause another violation"
 
 
-def _show(result: "Result", bug: str | None, *, as_json: bool) -> None:
-    if as_json:
-        print_json(
-            {
-                "seed": result.seed,
-                "nodes": result.nodes,
-                "clean": result.is_clean,
-                "violations": list(result.violations),
-                **({} if bug is None else {"bug_found": _is_found(bug, result)}),
-                "trace_hash": result.trace_hash,
-                "counters": result.counters,
-                "events": [event._asdict() for event in result.events],
-            }
-        )
-        return
+def _as_map(result: "Result", bug: str | None) -> dict[str, Any]:
+    return {
+        "seed": result.seed,
+        "nodes": result.nodes,
+        "clean": result.is_clean,
+        "violations": list(result.violations),
+        **({} if bug is None else {"bug_found": _is_found(bug, result)}),
+        "trace_hash": result.trace_hash,
+        "counters": result.counters,
+        "events": [event._asdict() for event in result.events],
+    }
+
+
+def _show(result: "Result", bug: str | None) -> None:
     if result.events:
         from raftq.sim.environment.trace import table  # noqa: PLC0415
 

@@ -8,16 +8,18 @@ The layers, highest first:
 
     bugs.py       known bugs, and the scenario that exposes each
     ageing/       steady churn, under which files and objects must level off
-    appends/      conditional appends, key reads and trims, which must be linearizable
-    backups/      a run of backups, restores, a standby and promotions
+    append_scenario.py    competing appends, and a key that changes beside a cut-off leader
     failover.py   one fault after another, during which every call must end in time
     fleet/        fleets of real workers, and the scheduling rules
     delivery_scenario.py  used-up delivery limits and requeued messages
     kept_scenario.py    power losses and lost files, while releases pass old messages
     quiet_scenario.py   failovers of quiet groups, and their time limits
     summary.py    totals over many runs
+    refusals.py   asks a cluster whether it refuses a pair of an option and an action
     progress/     the progress mode: slow hardware, on which every call must end in time
     run.py        one run: cluster, workload, faults and result
+    crossing.py   what a full-length run adds: further workloads, a copy, and their judgement
+    backups/      the copies: by backup and restore, promotion and forced recovery
     final.py      the checks after all faults are healed and the queues are drained
     scenario.py   the driver for scripted fault scenarios
     operators/    simulated operators: scaling, mistakes and recovery runbooks

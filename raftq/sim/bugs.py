@@ -19,8 +19,11 @@ from raftq.host.tuning import Tuning
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import KIB
 from raftq.sim.ageing.run import AgeingPlan, run_ageing
-from raftq.sim.appends.run import AppendPlan, run_appends
-from raftq.sim.backups.run import run_backups
+from raftq.sim.append_scenario import key_changes_beside_old_leader, writers_compete
+from raftq.sim.backups.judging import DRILL, ROLL_BACK
+from raftq.sim.backups.operations import KILL_RESTORE, MORE_BACKUPS
+from raftq.sim.checks.coverage import APPENDS, PIPELINE, PROMOTION, RESTORE
+from raftq.sim.crossing import Crossing
 from raftq.sim.delivery_scenario import (
     key_has_more_than_its_limit,
     leader_changes_with_empty_bucket,
@@ -31,6 +34,7 @@ from raftq.sim.faults.mutations import planted
 from raftq.sim.fleet.plan import FleetPlan, Restart, Work, WorkerPlan
 from raftq.sim.fleet.run import run_fleet
 from raftq.sim.kept_scenario import incomplete_replica_is_asked_to_lead, power_fails_after_copy
+from raftq.sim.progress.backups import run_backups
 from raftq.sim.progress.conditions import Conditions
 from raftq.sim.progress.run import run_progress
 from raftq.sim.quiet_scenario import quiet_leader_fails
@@ -44,12 +48,10 @@ SHORT_AGEING = AgeingPlan(("jobs",), rounds=16, rounds_max=16)
 QUEUE_CHURN = SHORT_AGEING._replace(kinds=("queues",), has_old_messages=False)
 
 
-class BackupPlan(NamedTuple):
-    """The operations of a run of backups in which nothing fails."""
+class BusyBackups(NamedTuple):
+    """A progress run of backups, in which a cut outlasts the queues that come and go."""
 
-    operations: tuple[str, ...]
-    is_busy: bool = False
-    """See `run_backups`."""
+    conditions: Conditions = Conditions(client_round_trip=0.04)
 
 
 class FailoverPlan(NamedTuple):
@@ -59,7 +61,7 @@ class FailoverPlan(NamedTuple):
     scenario: Scenario | None = None
 
 
-Run = Plan | Conditions | BackupPlan | FleetPlan | FailoverPlan | AgeingPlan | AppendPlan
+Run = Plan | Conditions | BusyBackups | FleetPlan | FailoverPlan | AgeingPlan
 
 _UNRELATED: Final = (
     "at 1.000000 s: a callback raised: KeyError(1) (raftq/host/group.py:1)",
@@ -374,6 +376,14 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
 
 
 _plan = partial(Plan, nodes=3, seconds=20, operations=600)
+_light = partial(_plan, operations=50)
+"""For a bug that needs little of the usual workload."""
+
+
+def _copying(workload: str, action: str, *mishaps: str) -> Plan:
+    """A short run without faults, which has this crossing."""
+    return _light(seconds=12, faults=0, crossing=Crossing(workload, action, mishaps))
+
 
 # The violations that several bugs are expected to cause.
 _REPLICA: Final = r"group \d+: \w+ as replica \d+"
@@ -501,21 +511,21 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     ),
     "fixed-attempt-limit": Bug(Conditions.parse("groups=1 client_mbit=4 message=4MB"), _LATE_CALL),
     "last-copy-pruned": Bug(
-        BackupPlan(("back_up", "back_up", "promote")), "prune has deleted the last complete copy"
+        _copying(PIPELINE, RESTORE, ROLL_BACK), "prune has deleted the last complete copy"
     ),
-    "prune-needs-space": Bug(BackupPlan(("back_up",) * 3), "prune cannot free space"),
-    "churn-fails-backup": Bug(
-        BackupPlan(("back_up",) * 4, is_busy=True), "a backup has lost a cut"
-    ),
-    "churn-stalls-standby": Bug(
-        BackupPlan(("back_up",) * 4, is_busy=True), "the mirror has lost a cut"
-    ),
+    "prune-needs-space": Bug(_copying(PIPELINE, RESTORE, MORE_BACKUPS), "prune cannot free space"),
+    "churn-fails-backup": Bug(BusyBackups(), "a backup has lost a cut"),
+    "churn-stalls-standby": Bug(BusyBackups(), "the mirror has lost a cut"),
     "copy-shares-dead-letters": Bug(
-        BackupPlan(("back_up", "drill") * 2), r"[\w -]+ has .* in .*'dead': \d+.*: it "
+        _copying(PIPELINE, RESTORE, DRILL), r"[\w -]+ has .* in .*'dead': \d+.*: it "
     ),
     "restore-takes-sends": Bug(
-        BackupPlan(("back_up", *("restore",) * 4)),
+        _copying(PIPELINE, RESTORE, KILL_RESTORE),
         "during restore: QueueNotEmpty: a client has sent to queue",
+    ),
+    "skipped-batches-visible": Bug(
+        _copying(APPENDS, PROMOTION),
+        r"the copy by promotion: in \S+, (a reader|read_key of .*) has .*, which is not in the prefix",
     ),
     "transfer-without-evidence": Bug(
         Conditions.parse("groups=1 sync=500ms onset=1"), r"group \d+ had \d+ transfers"
@@ -584,10 +594,12 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         ),
         r"rule 5 \(queue\)",
     ),
-    "lost-update": Bug(AppendPlan(), "lost update: "),
-    "false-conflict": Bug(AppendPlan(seconds=20), "false conflict at offset"),
-    "conflict-not-confirmed": Bug(AppendPlan(), "false conflict at offset"),
-    "key-read-not-confirmed": Bug(AppendPlan(), "wrong read: "),
+    "lost-update": Bug(_light(scenario=writers_compete), "lost update: "),
+    "false-conflict": Bug(_light(scenario=writers_compete), "false conflict at offset"),
+    "conflict-not-confirmed": Bug(
+        _light(scenario=key_changes_beside_old_leader), "false conflict at offset"
+    ),
+    "key-read-not-confirmed": Bug(_light(scenario=key_changes_beside_old_leader), "wrong read: "),
     "release-stops-at-oldest": Bug(SHORT_AGEING, _GROWING + "group-1/segment"),
     "columns-not-folded": Bug(SHORT_AGEING, _GROWING + r"Column\._values"),
     "client-keeps-queues": Bug(QUEUE_CHURN, _GROWING + r"AsyncClient\._producers"),
@@ -619,12 +631,8 @@ def run_bug(name: str, seed: int, *, inject: bool = True, table: bool = False) -
             return run_failover(seed, run.kinds, table=table)
         if isinstance(run, AgeingPlan):
             return run_ageing(seed, run, table=table)
-        if isinstance(run, AppendPlan):
-            return run_appends(seed, run, table=table)
         if isinstance(run, FleetPlan):
             return run_fleet(seed, run, table=table)
-        if isinstance(run, BackupPlan):
-            return run_backups(
-                seed, operations=run.operations, is_busy=run.is_busy, faults=0, table=table
-            )
+        if isinstance(run, BusyBackups):
+            return run_backups(seed, run.conditions, is_busy=True, table=table)
         return run_plan(seed, run, table=table)

@@ -2,15 +2,18 @@
 
     start -> create queues -> inject faults under load -> heal -> stop load -> drain -> compare
 
+A full-length run also crosses queue options with actions (`crossing.py`).
+
 A run is *clean* if no checker saw a violation and no exception went unhandled. The seed and the
 arguments determine the whole run; identical runs have the same `trace_hash`.
 """
 
 import contextlib
 import logging
+import random
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, Self
 from unittest.mock import patch
 
@@ -19,9 +22,12 @@ from raftq.client.client import AsyncClient
 from raftq.env import Environment
 from raftq.host.tuning import Tuning
 from raftq.ids import Micros, QueueId
+from raftq.sim.checks import coverage
 from raftq.sim.checks.ledger import Availability
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.crossing import Crossing, Crossings, draw_crossing
 from raftq.sim.deployment.cluster import SimCluster, has_small_budgets, tuning_of
+from raftq.sim.deployment.encryption import seeded_nonces
 from raftq.sim.deployment.setup import OPEN, Setup, draw_setup
 from raftq.sim.deployment.users import seeded_logins
 from raftq.sim.environment.entropy import generator
@@ -43,9 +49,12 @@ from raftq.sim.operators.mistake_run import MistakeRun, is_mistake_run
 from raftq.sim.operators.moving import PartitionShuffler
 from raftq.sim.operators.scaling import CRASHES_PER_CHANGE, Scaler
 from raftq.sim.scenario import Scenario, ScenarioDriver
+from raftq.sim.workloads import old_messages
 from raftq.sim.workloads.hosts import CRASHING, HOSTS, WITH_LIMITS
 from raftq.sim.workloads.old_messages import OldMessages
 from raftq.sim.workloads.probes import Probes
+from raftq.sim.workloads.queues import THROTTLES
+from raftq.sim.workloads.side_load import watched
 from raftq.sim.workloads.workload import Workload
 from raftq.tasks import together
 
@@ -58,6 +67,9 @@ UNAVAILABLE_SECONDS_MAX = 5
 FINISH_SECONDS_MAX = 60
 """The limit for each step after the faults: remaining operations, scaling, and draining."""
 
+COPY_SECONDS_MAX = 120
+"""The limit for the copy after the drain. It may have to wait for the leases of killed commands."""
+
 CONVERGE_SECONDS_MAX = 10
 SCENARIO_SECONDS_MAX = 60
 TERMS_MIN = 2
@@ -68,9 +80,16 @@ TERMS_PER_SCENARIO = 20
 TERMS_PER_CRASH_SECOND = 3
 """Terms that a run may use: the first and a split vote, then one as each fault begins and ends."""
 
+CROSSING_PACE = 1.4
+"""The workers' shares add up to more than all operations. Beside further workloads, they do no more than asked."""
+
 PROBE_SECONDS = 1.0
 MESSAGE_BYTES = 200
 SMALL_CACHE_BYTES = 16_384
+INDEX_ROWS = (4, 16, 64)
+PAGE_MESSAGES = (4, 16, 500)
+"""Small, so that key indexes are written and merged, and reads take several pages."""
+
 TIMER_SLACK = Micros(200)
 CLIENT_CRASHES_MAX = 3
 SCALING_ONE_IN = 5
@@ -93,6 +112,8 @@ class Result:
     violations: tuple[str, ...]
     counters: dict[str, int]
     events: list[TraceEvent] = field(default_factory=list, repr=False)
+    pairs: frozenset[coverage.Pair] = field(default=frozenset(), repr=False)
+    """The pairs of an option or a workload and an action that the run has judged."""
 
     @classmethod
     def of(
@@ -117,7 +138,8 @@ class Plan:
     `moves` makes sure that partitions are moved for most of `seconds`. With `limits`, queues are
     fair, limited and paused in turn. The seed draws the `setup`, except that a scenario's is `OPEN`.
     `old_messages` makes sure that releases pass some, as they do in most runs with drawn faults.
-    With `groups` 0 the seed chooses the number of groups for queues.
+    With `groups` 0 the seed chooses the number of groups for queues. A `crossing` adds further workloads
+    and a copy.
     """
 
     nodes: int = 0
@@ -135,6 +157,7 @@ class Plan:
     setup: Setup | None = None
     old_messages: bool = False
     groups: int = 0
+    crossing: Crossing | None = None
 
 
 def simulate(
@@ -148,22 +171,37 @@ def simulate(
     moves: bool = False,
     limits: bool = False,
     table: bool = False,
+    workload: str | None = None,
 ) -> Result:
-    """Run one seed with random faults. With `table`, the result includes the events."""
+    """Run one seed with random faults. With `table`, the result includes the events.
+
+    A run of full length has a crossing. So has one with a `workload`, which replaces the seed's own.
+    """
     plan = Plan(nodes or 0, seconds, operations, faults, tuple(kinds), moves=moves, limits=limits)
+    if workload is not None or seconds >= SECONDS:
+        crossing = draw_crossing(seed)
+        crossing = crossing._replace(workload=workload or crossing.workload)
+        if workload == coverage.PIPELINE:  # It exists to be copied.
+            crossing = crossing._replace(action=crossing.action or coverage.RESTORE)
+        has_limits = limits or crossing.workload == coverage.LIMITS
+        plan = replace(plan, crossing=crossing, limits=has_limits)
     return run_plan(seed, plan, table=table)
 
 
 def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
     with simulation(seed, table=table, small_cache=_has_old_messages(seed, plan)) as loop:
-        run: _Run | MistakeRun
         if is_mistake_run(plan.kinds):
-            run = MistakeRun(loop, seed, nodes=plan.nodes, count=plan.faults, kinds=plan.kinds)
-            violations = violations_of(loop, run.execute)
-        else:
-            run = _Run(loop, seed, plan)
+            mistakes = MistakeRun(loop, seed, nodes=plan.nodes, count=plan.faults, kinds=plan.kinds)
+            violations = violations_of(loop, mistakes.execute)
+            return Result.of(loop, seed, mistakes.initial_nodes, violations, mistakes.counters())
+        run, choose = _Run(loop, seed, plan), generator(seed, "key index")
+        with (
+            patch("raftq.storage.keys.index.TAIL_ROWS", choose.choice(INDEX_ROWS)),
+            patch("raftq.server.keys.read.PAGE_MESSAGES", choose.choice(PAGE_MESSAGES)),
+        ):
             violations = violations_of(loop, run.execute, run.cluster.monitor.violations)
-        return Result.of(loop, seed, run.initial_nodes, violations, run.counters())
+        result = Result.of(loop, seed, run.initial_nodes, violations, run.counters())
+        return replace(result, pairs=frozenset(run.crossings.judge.pairs if run.crossings else ()))
 
 
 def _has_old_messages(seed: int, plan: Plan) -> bool:
@@ -218,15 +256,20 @@ class _Run:
         drawn = draw_setup(seed, levels.FAIR_QUEUES if plan.limits else levels.BASE)
         is_old = _has_old_messages(seed, plan)
         nodes = plan.nodes or choose.choice((3, 3, 3, 5))
+        if not plan.nodes and plan.crossing and plan.crossing.action == coverage.RECOVERY:
+            nodes = 3  # Of five nodes, hardly any has every group.
         drawn_groups = choose.choice((1, 1, 2)) + bool(self._has_moves)
         groups = plan.groups or drawn_groups
+        tuning = plan.tuning or tuning_of(
+            seed, small_budgets=is_old, is_long=plan.seconds >= SECONDS
+        )
         self.cluster = SimCluster(
             loop,
             seed,
             nodes=nodes,
             clients=len(HOSTS) + has_probes,
             groups=groups,
-            tuning=plan.tuning or tuning_of(seed, small_budgets=is_old),
+            tuning=tuning,
             setup=plan.setup or (OPEN if plan.scenario else drawn),
         )
         self.initial_nodes = len(self.cluster.nodes)
@@ -240,6 +283,7 @@ class _Run:
             availability=self.availability,
             features=plan.features,
             limits=plan.limits,
+            pace=CROSSING_PACE if plan.crossing else 1.0,
         )
         self.nemesis = Nemesis(loop, self.cluster, generator(seed, "nemesis"))
         self.scaler = Scaler(self.cluster, generator(seed, "scaling"), self.nemesis.crash)
@@ -252,6 +296,20 @@ class _Run:
         self.probes = None
         if has_probes:
             self.probes = Probes(self.cluster, generator(seed, "probes"), pause=PROBE_SECONDS)
+        self.crossings = None
+        if plan.crossing is not None:
+            self.crossings = Crossings(
+                self.cluster, seed, plan.crossing, tuning=tuning, workloads=self._workloads()
+            )
+
+    def _workloads(self) -> dict[str, list[str]]:
+        """By queue, the workloads that use it."""
+        found = {
+            each.name: [coverage.MESSAGING] + [coverage.LIMITS] * (THROTTLES in each.features)
+            for each in self.workload.queues
+        }
+        old = (old_messages.LOG, old_messages.JOBS) if self.old_messages else ()
+        return found | {name: [coverage.OLD_MESSAGES] for name in old}
 
     def execute(self) -> None:
         """Run all phases. Raises: ViolationError, SimulationError."""
@@ -265,9 +323,11 @@ class _Run:
             self._start_client(host)
         if cluster.setup.needs_upgrade:
             after = generator(self.seed, "upgrade").randrange(self.duration - self.quiet)
-            loop.call_after(after, cluster.upgrade)
+            loop.call_after(after, self._upgrade)
         if self._has_moves:
             self.shuffler.begin((self.duration - self.quiet) / MICROS)
+        if self.crossings:
+            self.crossings.begin_copy((self.duration - self.quiet) / MICROS)
         if self.plan.scenario is not None:
             self._play(self.plan.scenario)
         else:
@@ -279,6 +339,8 @@ class _Run:
             self.probes.stop()
         if self.old_messages:
             self.old_messages.stop()
+        if self.crossings:
+            self.crossings.stop_loads()
         self._check_terms()
         self._wait("enough operations", FINISH_SECONDS_MAX, lambda: workload.is_enough)
         self._wait("joins and removals", FINISH_SECONDS_MAX, lambda: self.scaler.is_done)
@@ -289,6 +351,8 @@ class _Run:
         workload.names.check()
         for host in HOSTS:
             cluster.machine(host).kill()
+        if self.crossings:
+            self._finish("the copy and the last calls", COPY_SECONDS_MAX, self.crossings.finish())
         if cluster.monitor.kept.corrupted:
             scrub(cluster)
             self._wait(
@@ -298,11 +362,19 @@ class _Run:
         self._wait("equal replicas", CONVERGE_SECONDS_MAX, lambda: has_converged(cluster))
         self.scaler.check()
         compare(cluster, workload.ledger, [plan.name for plan in workload.queues])
+        if self.crossings:
+            judging = self.crossings.judge.judge_primary()
+            self._finish("the check of the primary", FINISH_SECONDS_MAX, judging)
+
+    def _upgrade(self) -> None:
+        if self.crossings:
+            self.crossings.history.note_everywhere(coverage.UPGRADE)
+        self.cluster.upgrade()
 
     def _inject_faults(self) -> None:
         plan, choose = self.plan, generator(self.seed, "plan")
         faults = draw_plan(choose, self.duration, faults=plan.faults, kinds=plan.kinds)
-        if faults and not plan.kinds and not choose.randrange(SCALING_ONE_IN):
+        if faults and not plan.kinds and self._scales(choose):
             faults[0] = faults[0]._replace(kind=choose.choice(list(SCALING_KINDS)))
         if faults and not plan.kinds and not choose.randrange(JUMP_ALL_ONE_IN):
             at = choose.randrange(len(faults))
@@ -314,6 +386,10 @@ class _Run:
         self.loop.run_for(Micros(self.duration - self.quiet))
         self.nemesis.heal()
         self.cluster.end_stalls()
+
+    def _scales(self, choose: random.Random) -> bool:
+        crossing = self.plan.crossing
+        return crossing.scales if crossing else not choose.randrange(SCALING_ONE_IN)
 
     def _play(self, scenario: Scenario) -> None:
         driver = ScenarioDriver(self.cluster, generator(self.seed, "stage"))
@@ -334,6 +410,9 @@ class _Run:
     def _wait(self, what: str, seconds: int, predicate: Callable[[], bool]) -> None:
         wait_until(self.loop, what, seconds, predicate)
 
+    def _finish(self, what: str, seconds: int, work: Coroutine[Any, Any, None]) -> None:
+        self._wait(what, seconds, watched(self.loop.create_task(work)).done)
+
     def counters(self) -> dict[str, int]:
         ledger, monitor = self.workload.ledger, self.cluster.monitor
         return {
@@ -352,15 +431,16 @@ class _Run:
             **dict(sorted(self.scaler.counters.items())),
             **dict(sorted(self.shuffler.counters.items())),
             **dict(sorted(self.workload.outcomes.items())),
+            **dict(sorted(self.crossings.counters.items() if self.crossings else ())),
         }
 
     # --- Clients -------------------------------------------------------------------------------
 
     async def _prepare(self) -> None:
         probes, machine = self.probes, self.cluster.machine("c1")
-        await self.cluster.create_users(
-            {**self.workload.grants, **(probes.grants if probes else {})}
-        )
+        grants = {**self.workload.grants, **(probes.grants if probes else {})}
+        grants.update(self.crossings.grants if self.crossings else {})
+        await self.cluster.create_users(grants)
         process, environment = machine.start()
         await process.spawn(self._create_queues(environment))
         machine.kill()
@@ -368,6 +448,8 @@ class _Run:
             await self.old_messages.start()
         if probes:
             await probes.start()
+        if self.crossings:
+            await self.crossings.start()
 
     async def _create_queues(self, environment: Environment) -> None:
         client = AsyncClient(self.cluster.url_for("c1"), outside=environment)
@@ -475,5 +557,5 @@ def simulation(seed: int, *, table: bool, small_cache: bool = False) -> Iterator
         if small_cache
         else contextlib.nullcontext()
     )
-    with cache, loop, _logs_into(loop), seeded_logins(seed):
+    with cache, loop, _logs_into(loop), seeded_logins(seed), seeded_nonces(seed):
         yield loop

@@ -4,6 +4,7 @@ import collections
 from typing import Any
 
 from raftq.sim.checks import kept
+from raftq.sim.checks.coverage import Coverage
 from raftq.sim.run import Result
 
 SECONDS_PER_HOUR = 3_600
@@ -19,6 +20,7 @@ class Summary:
         """The first violation of each failed seed."""
         self.faults: collections.Counter[str] = collections.Counter()
         self.compaction = dict.fromkeys(kept.COUNTERS, 0)
+        self.coverage = Coverage()
         self.milliseconds = 0
         self.operations = 0
         self.acknowledged = 0
@@ -28,6 +30,7 @@ class Summary:
     def add(self, result: Result) -> None:
         counters = result.counters
         self.seeds += 1
+        self.coverage.seeds.update(result.pairs)
         if result.violations:
             self.failed[result.seed] = result.violations[0]
         self.milliseconds += counters.get("milliseconds", 0)

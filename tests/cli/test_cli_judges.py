@@ -9,8 +9,11 @@ from dataclasses import replace
 import pytest
 
 from raftq.past.coverage import Coverage
+from raftq.queue_options import OPTIONS
 from raftq.sim import reexec
 from raftq.sim import run as sim_run
+from raftq.sim.checks import coverage
+from raftq.sim.checks.coverage import ACTIONS, Pair
 from raftq.sim.run import Result
 from raftq.spark import run as spark_run
 from raftq.spark.java import SparkUnavailableError
@@ -88,6 +91,39 @@ def test_runs_for_a_time_are_summed_up(simulated, run):
     assert total["violations"] == total["seeds"] // 5
     assert total["failed_seeds"]["5"] == "two leaders"
     assert "seed 5: two leaders" in result.stderr
+
+
+@pytest.fixture
+def judged(simulated, monkeypatch):
+    """The pairs that every seed reports: all that raftq does not refuse."""
+    pairs = set(coverage.Coverage().unjudged()) - {Pair("dedicated", "move")}
+
+    def simulate(seed, **_options):
+        return Result(seed, 3, "ab", (), {}, pairs=frozenset(pairs))
+
+    monkeypatch.setattr(sim_run, "simulate", simulate)
+    return pairs
+
+
+def test_a_campaign_prints_its_table_and_may_lack_only_refused_pairs(judged, run, objects):
+    assert "refused" in run("simulate", "-n", 2).stdout
+    found = objects("simulate", "-n", 200)
+    assert [each["seed"] for each in found if "crossings" in each] == [200]
+    table = found[-1]["crossings"]
+    assert list(table["options"]) == list(OPTIONS)
+    assert (table["unjudged"], table["required"]) == ([], True)
+    assert table["options"]["dedicated"] == dict.fromkeys(ACTIONS, 200) | {"move": "refused"}
+
+
+@pytest.mark.parametrize(
+    ("flags", "status"),
+    [("-n 200", 1), ("-n 199", 0), ("-n 200 --kind kill", 0), ("-n 200 --appends", 0)],
+)
+def test_an_unjudged_pair_fails_only_a_whole_campaign(judged, run, flags, status):
+    judged.remove(Pair("compression", "restore"))
+    result = run("simulate", *flags.split())
+    assert result.exit_code == status
+    assert ("compression after restore" in result.stderr) == bool(status)
 
 
 def test_an_unknown_fault_is_a_usage_error(simulated, run):

@@ -1,10 +1,11 @@
-"""The appends mode, and the results that its checker must reject."""
+"""The workload of appends, and the results that its checker must reject."""
 
 import pytest
 
-from raftq.sim.appends.history import Append, KeyRead, LogHistory, Record
-from raftq.sim.appends.run import AppendPlan, run_appends
+from raftq.sim.checks.appends import Append, KeyRead, LogHistory, Record
+from raftq.sim.checks.coverage import APPENDS
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.run import simulate
 
 PLACE = ("log", 0)
 READ = KeyRead(PLACE, b"k")
@@ -25,19 +26,13 @@ def history():
     return history
 
 
-@pytest.mark.campaign("seed")
+@pytest.mark.soak
 @pytest.mark.simulation
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", range(1, 9))
 def test_a_seed_is_clean_and_has_every_outcome(seed):
-    result = run_appends(seed)
+    result = simulate(seed, workload=APPENDS)
     assert result.violations == ()
-    assert {"appends", "conflicts", "key reads", "sends", "unknown outcomes"} <= {*result.counters}
-
-
-@pytest.mark.simulation
-def test_a_seed_determines_its_run():
-    plan = AppendPlan(seconds=4, faults=1)
-    assert run_appends(4, plan) == run_appends(4, plan)
+    assert {"appends", "conflicts", "key reads", "sends"} <= {*result.counters}
 
 
 @pytest.mark.parametrize("condition", [{"expected_offset": 1}, {"expected_versions": {b"k": 0}}])

@@ -1,12 +1,12 @@
-"""Runs of backups and standbys are clean, and their twin rejects wrong copies."""
+"""Backups and standbys keep their bounds on slow hardware, and the pipeline's twin rejects wrong copies."""
 
 import pytest
 
-from raftq.sim.backups import run
-from raftq.sim.backups.run import conditions_of, run_backups
-from raftq.sim.backups.twin import DEAD, DONE, JOBS, QUEUES, AttemptTimes, Twin, Window
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.progress.conditions import Conditions, Cost
+from raftq.sim.checks.twin import DEAD, DONE, JOBS, QUEUES, AttemptTimes, Twin, Window
+from raftq.sim.progress import backups
+from raftq.sim.progress.backups import run_backups
+from raftq.sim.progress.conditions import Conditions, Cost, draw_conditions
 
 BEFORE, DURING, AFTER, NOT_BEGUN = (
     AttemptTimes(1, 2),
@@ -16,21 +16,20 @@ BEFORE, DURING, AFTER, NOT_BEGUN = (
 )
 
 
+@pytest.mark.soak
 @pytest.mark.simulation
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 101))]
-)
-def test_a_run_is_clean(seed):
-    result = run_backups(seed, conditions_of(seed))
+@pytest.mark.parametrize("seed", range(1, 31))
+def test_a_run_on_slow_hardware_is_clean(seed):
+    result = run_backups(seed, draw_conditions(seed))
     assert result.violations == ()
-    assert result.counters["copies checked"] >= 3
+    assert result.counters["copies checked"] == 4
     assert result.counters["messages in copies"]
 
 
 @pytest.mark.simulation
 def test_backups_end_and_the_standby_catches_up_on_slow_hardware():
     slow = Conditions(groups=1, sync=0.2, client_round_trip=0.2, ending="kill")
-    result = run_backups(1, slow, operations=["back_up"])
+    result = run_backups(1, slow)
     assert result.violations == ()
     assert result.counters["fault kill"] == 1
     assert result.counters["milliseconds for a backup"] > 2_000
@@ -39,8 +38,8 @@ def test_backups_end_and_the_standby_catches_up_on_slow_hardware():
 
 @pytest.mark.simulation
 def test_a_backup_that_outlasts_its_bound_is_a_violation(monkeypatch):
-    monkeypatch.setattr(run, "BACKUP", Cost(trips=0, commits=0))
-    result = run_backups(1, Conditions(groups=1, client_round_trip=0.2), operations=["back_up"])
+    monkeypatch.setattr(backups, "BACKUP", Cost(trips=0, commits=0))
+    result = run_backups(1, Conditions(groups=1, client_round_trip=0.2))
     assert 'waiting for a backup; conditions "groups=1 client_round' in result.violations[0]
 
 

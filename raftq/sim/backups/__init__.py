@@ -1,9 +1,9 @@
-"""Runs in which an operator backs up, restores, mirrors and promotes, beside everything else.
+"""The copies of a primary: by backup and restore, by promotion of a standby, and by forced recovery.
 
-run.py         one run: its phases, with faults or on slow hardware, and its result
-operations.py  what the operator does, and what must hold afterwards
-load.py        the clients: a pipeline, short-lived queues, moves and changing limits
-sites.py       the primary, the standby site and the mirror between them
-twin.py        the model of the pipeline, which says what a copy may hold
+operations.py  what the operator does to get a copy
+judging.py     what is done with every copy: a check, a write, a backup, and a check of that
+survivors.py   the copy of a disk from which a cluster is recovered
+backing_up.py  the commands that make, prune and restore backups
+sites.py       the clusters that hold the copies, and the processes that use them
 store.py       a store in memory
 """

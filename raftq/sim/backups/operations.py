@@ -1,276 +1,203 @@
-"""What the operator does, and what must hold afterwards. Every method may raise ViolationError.
-
-Each command is a process of its own, so that it can be killed. Reading a copy also deletes it.
-"""
+"""What the operator does to get a copy of the primary. Every method may raise ViolationError."""
 
 import asyncio
-import itertools
 import random
 from collections import Counter
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Collection
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final
 
-from raftq.backup.create import create
 from raftq.backup.manifest import Manifest
-from raftq.backup.prune import prune
-from raftq.backup.repository import Repository, check_present
-from raftq.backup.restore import restore
 from raftq.client.client import AsyncClient
-from raftq.errors import QueueNotFound
-from raftq.sim.backups.load import ARCHIVE, LIMITS
-from raftq.sim.backups.sites import OPERATOR, WEST, Sites, Work, repeated
-from raftq.sim.backups.store import MemoryStore
-from raftq.sim.backups.twin import DEAD, JOBS, QUEUES, Twin, Window
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.workloads.workload import EXPECTED
+from raftq.queue.machine import QueueMachine
+from raftq.sim.backups.backing_up import Backups
+from raftq.sim.backups.judging import DRILL, ROLL_BACK, Copy, Judge
+from raftq.sim.backups.sites import MIRROR, OPERATOR, Command, Sites, during, repeated
+from raftq.sim.backups.survivors import recover, survivor_of
+from raftq.sim.checks.coverage import PROMOTION, RECOVERY, RESTORE
+from raftq.sim.checks.twin import Window
+from raftq.sim.environment.loop import MICROS
+from raftq.sim.operators.site import Site
+from raftq.sim.workloads.side_load import watched
+from raftq.standby.mirror import StandbyMirror
 
-OPERATIONS: Final = {
-    "back_up": 4,
-    "restore": 3,
-    "drill": 2,
-    "promote": 2,
-    "back_up_standby": 1,
-    "kill_mirror": 1,
-    "crash_standby": 1,
-    "kill_backup": 0.1,
+MORE_BACKUPS: Final = "more backups"
+KILL_BACKUP: Final = "kill backup"
+KILL_RESTORE: Final = "kill restore"
+KILL_MIRROR: Final = "kill mirror"
+CRASH_SITE: Final = "crash site"
+MISHAPS: Final = {
+    MORE_BACKUPS: 0.3,
+    KILL_BACKUP: 0.05,
+    KILL_RESTORE: 0.3,
+    KILL_MIRROR: 0.3,
+    CRASH_SITE: 0.3,
+    ROLL_BACK: 0.15,
+    DRILL: 0.3,
 }
-"""The methods of `BackupOperator` that are drawn, and their weights."""
+"""What may happen beside an action, and its chance. A killed backup delays the next by its lease."""
 
 _POLL_SECONDS: Final = 0.05
-_READ_SECONDS: Final = 600.0
-"""One receive may bring all the bytes of a run over a slow link."""
-_STRAY: Final = b"stray"
-
-
-class QueueContents(NamedTuple):
-    """All that clients can see of a queue. `messages` are by partition and offset."""
-
-    options: dict[str, Any]
-    ends: list[int]
-    messages: dict[tuple[int, int], tuple[bytes | None, bytes]]
-
-    @property
-    def bodies(self) -> list[bytes]:
-        return [body for _, body in self.messages.values() if body != _STRAY]
-
-
-Copy = dict[str, QueueContents]
-"""By the names of the originals."""
+_INSTANT_SECONDS: Final = 0.002
+"""For waits on a state that lasts about one commit."""
+_SURVIVOR_SECONDS: Final = 20
+_BEYOND_CUT_SECONDS: Final = 2
+_DRIFT_MICROS: Final = 20_000
 
 
 class BackupOperator:
-    """It has a store for each site."""
+    """Gets copies, and passes each to the judge."""
 
-    def __init__(self, sites: Sites, twin: Twin, choose: random.Random) -> None:
+    def __init__(self, sites: Sites, judge: Judge, choose: random.Random) -> None:
         self.counters: Counter[str] = Counter()
-        self._sites = sites
-        self._twin = twin
+        self.mirror: StandbyMirror | None = None
+        self._sites, self._primary, self._loop = sites, sites.primary, sites.loop
+        self._judge = judge
         self._choose = choose
-        self._east, self._west = Repository(MemoryStore()), Repository(MemoryStore())
-        self._windows: dict[str, Window] = {}
-        """By the id of each backup of the primary."""
-        self._copies = itertools.count(1)
+        self._backups = Backups(choose)
+        self._newest: tuple[Manifest, dict[str, Window]] | None = None
+        """The last backup, and the queues that it should have."""
 
-    async def perform(self, operation: str) -> None:
-        self._sites.loop.record(operation)
-        self.counters[f"operation {operation}"] += 1
-        await getattr(self, operation)()
+    async def perform(self, action: str, mishaps: Collection[str]) -> None:
+        """Get one copy, and judge it. Without a node to recover from, a restore replaces a recovery."""
+        self._loop.record(f"copy by {action}")
+        with during(action):
+            copy = await self._recover() if action == RECOVERY else None
+            if action == PROMOTION:
+                copy = await self._fail_over(mishaps)
+            if copy is None:
+                copy = await self._back_up_and_restore(mishaps)
+        self.counters[f"copies by {copy.action}"] += 1
+        if CRASH_SITE in mishaps:
+            await self._crash(copy.site)
+        await self._judge.judge_copy(copy, mishaps)
 
-    async def _killed(self, work: Work[object], is_time: Callable[[], bool]) -> None:
-        """Run a command until it ends, or until it is time to kill it."""
-        task = self._sites.spawn(OPERATOR, work)
-        while not task.done() and not is_time():
-            await asyncio.wait([task], timeout=0.003)
-        if task.done():
-            with suppress(*EXPECTED):
-                task.result()
-        self._sites.kill(OPERATOR)
+    async def _crash(self, site: Site) -> None:
+        [node] = site.nodes
+        self._choose.choice((site.kill, site.power_loss))(node)
+        await asyncio.sleep(self._choose.random() / 2)
+        site.start(node)
 
-    def _soon(self) -> Callable[[], bool]:
-        loop = self._sites.loop
-        until = loop.now + self._choose.randrange(self._choose.choice((30_000, 1_000_000)))
-        return lambda: loop.now >= until
+    # --- Backup and restore --------------------------------------------------------------------
 
-    # --- Backups -------------------------------------------------------------------------------
+    async def _back_up_and_restore(self, mishaps: Collection[str]) -> Copy:
+        if KILL_BACKUP in mishaps:
+            until = self._loop.now + self._choose.randrange(MICROS // 10)
+            command = Command(OPERATOR, self._primary)
+            await command.interrupt(self._backups.create, lambda: self._loop.now >= until)
+        for _ in range(2 if MORE_BACKUPS in mishaps else 0):
+            await repeated(self.back_up)
+            await asyncio.sleep(self._choose.random())
+        while not await repeated(self.back_up):
+            self.counters["partial backups"] += 1
+        return await self.restore(is_killed=KILL_RESTORE in mishaps)
 
-    async def _create(self, east: AsyncClient, _west: AsyncClient) -> None:
-        began, phases = self._sites.loop.now, list[str]()
+    async def back_up(self) -> bool:
+        """Returns whether the backup has all queues to judge. Raises: RaftqError."""
+        began, queues, phases = self._loop.now, self._judge.queues, list[str]()
 
         def count_cuts(phase: str, done: int, _total: int) -> None:
             is_start = not done and "copying" in phase
             self.counters["cuts repeated"] += is_start and any(phases)
             phases.append(phase if done else "")
 
-        manifest = await create(east, self._east, needs="one", progress=count_cuts)
-        self._windows[manifest.name] = Window(began, self._sites.loop.now)
+        create = partial(self._backups.create, progress=count_cuts)
+        manifest = await Command(OPERATOR, self._primary).run(create)
+        self._newest = manifest, dict.fromkeys(queues, Window(began, self._loop.now))
         self.counters["backups"] += 1
-        self._prune(east, self._east, keep=self._choose.randint(1, 3))
+        return not set(queues).intersection(manifest.incomplete)
 
-    async def back_up(self) -> None:
-        """Faults may fail it."""
-        with suppress(*EXPECTED):
-            await self.must_back_up()
-
-    async def must_back_up(self) -> None:
-        await self._sites.spawn(OPERATOR, self._create)
-
-    async def kill_backup(self) -> None:
-        await self._killed(self._create, self._soon())
-
-    async def back_up_standby(self) -> None:
-        await self._sites.spawn(OPERATOR, lambda _, west: self._nightly(west))
-
-    async def _nightly(self, west: AsyncClient) -> None:
-        """The job that goes on at a site, whatever its role. It fails while there are only standbys."""
-        with suppress(*EXPECTED, QueueNotFound):
-            manifest = await create(west, self._west, needs=self._choose.choice(("none", "one")))
-            self.counters["partial backups"] += bool(manifest.incomplete)
-            self._prune(west, self._west, keep=1)
-
-    def _prune(self, client: AsyncClient, repository: Repository, *, keep: int) -> None:
-        """Sometimes in a full store. As the error advises, it deletes the locks of killed commands."""
-        store, before = repository.store, _whole_queues(repository)
-        assert isinstance(store, MemoryStore)
-        store.delete_all([f"locks/{name}" for name in store.names("locks")])
-        store.files_max = self._choose.choice((None, len(store.files) - 2))
-        try:
-            prune(repository, keep, client._outside)  # noqa: SLF001
-        except OSError as error:
-            raise ViolationError(f"prune cannot free space: {error}") from None
-        store.files_max = None
-        for name in before.intersection(repository.manifest().incomplete) - _whole_queues(
-            repository
-        ):
-            raise ViolationError(f"prune has deleted the last complete copy of {name}")
-
-    # --- Restores ------------------------------------------------------------------------------
-
-    def _choose_backup(self) -> Manifest | None:
-        found = [
-            self._east.manifest(name) for name in self._east.backups() if name in self._windows
-        ]
-        found = [each for each in found if not set(QUEUES).intersection(each.incomplete)]
-        return self._choose.choice(found) if found else None
-
-    async def restore(self) -> None:
-        """Restore the pipeline under new names into either site. The command may be killed first."""
-        if manifest := self._choose_backup():
-            is_east, is_killed = self._choose.random() < 0.4, self._choose.random() < 0.5
-            await self._restore(manifest, QUEUES, is_east=is_east, is_killed=is_killed)
-
-    async def drill(self) -> None:
-        """Restore `jobs` beside itself. Its messages must not reach the live `dead` when it is deleted."""
-        if manifest := self._choose_backup():
-            await self._restore(manifest, (JOBS,), is_east=True, is_killed=False)
-
-    async def restore_newest(self) -> Copy:
-        manifest = self._east.manifest()
-        return await self._restore(manifest, (*QUEUES, ARCHIVE), is_east=False, is_killed=False)
-
-    async def _restore(
-        self, manifest: Manifest, queues: tuple[str, ...], *, is_east: bool, is_killed: bool
-    ) -> Copy:
-        number, site = next(self._copies), self._sites.east if is_east else self._sites.west
-        names = {name: f"{name}-copy{number}" for name in queues}
-
-        async def attempt(east: AsyncClient, west: AsyncClient) -> None:
-            client = east if is_east else west
-            await restore(client, self._east, manifest, names=names, skip_existing=True)
-
-        async def finish(east: AsyncClient, west: AsyncClient) -> Copy:
-            client = east if is_east else west
-            if is_killed:
-                hasty = AsyncClient(site.url, timeout=0.5, outside=client._outside)  # noqa: SLF001
-                with suppress(*EXPECTED, QueueNotFound):
-                    async with hasty:
-                        await hasty.send(names[DEAD], _STRAY)
-            await repeated(partial(attempt, east, west))
-            return await take(client, names)
-
+    async def restore(self, *, is_killed: bool = False) -> Copy:
+        """Restore the last backup into a new site."""
+        assert self._newest is not None, "a backup was made"
+        (manifest, windows), site = self._newest, self._sites.start()
         if is_killed:
-            await self._killed(
-                attempt, self._choose.choice((self._soon(), _has(site, names[DEAD])))
-            )
-        copy = await self._sites.spawn(OPERATOR, finish)
-        self.check(f"a restore of backup {manifest.name}", copy, self._windows[manifest.name])
-        return copy
-
-    def check(self, what: str, copy: Copy, window: Window) -> None:
-        bodies = {name: copy[name].bodies for name in QUEUES if name in copy}
-        self._twin.check(what, bodies, window)
-        self.counters["copies checked"] += 1
-        self.counters["messages in copies"] += sum(map(len, bodies.values()))
+            await self._backups.begin_restore(site, manifest, self._judge.subjects.spare)
+        await self._backups.restore(site, manifest)
+        return Copy(RESTORE, site, windows)
 
     # --- The standby ---------------------------------------------------------------------------
 
-    async def kill_mirror(self) -> None:
-        self._sites.start_mirror()
+    async def _fail_over(self, mishaps: Collection[str]) -> Copy:
+        """If it can, the mirror stops when the standby has batches that its last cut does not include."""
+        await repeated(partial(Command(OPERATOR, self._primary).run, _list_standbys))
+        site, queues = self._sites.start(beside_primary=True), self._judge.queues
+        self.start_mirror(site, ",".join(queues))
+        if KILL_MIRROR in mishaps:
+            await asyncio.sleep(self._choose.random() / 2)
+            self.start_mirror(site, ",".join(queues))
+        if CRASH_SITE in mishaps:
+            await asyncio.sleep(self._choose.random() / 2)
+            await self._crash(site)
+        while not self.standby_time(site, queues):  # noqa: ASYNC110 - no event announces that.
+            await asyncio.sleep(_POLL_SECONDS)
+        await asyncio.sleep(self._choose.random() / 2)
+        until = self._loop.now + _BEYOND_CUT_SECONDS * MICROS
+        while self._loop.now < until and not _is_beyond_cut(site):  # noqa: ASYNC110
+            await asyncio.sleep(_INSTANT_SECONDS)
+        return await self.promote(site, queues)
 
-    async def crash_standby(self) -> None:
-        west = self._sites.west
-        self._choose.choice((west.kill, west.power_loss))(WEST)
-        await asyncio.sleep(self._choose.random() * 0.5)
-        west.start(WEST)
+    def start_mirror(self, site: Site, patterns: str) -> None:
+        """A service manager restarts it if a cluster is unavailable. Any other exit fails the run."""
 
-    async def promote(self, queues: tuple[str, ...] = QUEUES) -> Copy | None:
-        """Once the promoted queues are deleted, a running mirror copies them again."""
-        if not self._sites.standby_time():
-            return None
+        async def follow(primary: AsyncClient, standby: AsyncClient) -> None:
+            self.mirror = StandbyMirror(primary, standby, patterns)
+            with during("mirroring"):
+                await repeated(self.mirror.run)
 
-        async def work(_: AsyncClient, west: AsyncClient) -> Copy:
-            rows = await repeated(lambda: west.cluster.promote(queues))
-            if len(times := {row["cut_at"] for row in rows}) != 1:
-                raise ViolationError(f"the promoted queues are of different cuts: {sorted(times)}")
-            window = Window(self._sites.virtual_time(min(times)), self._sites.loop.now)
-            await self._nightly(west)
-            copy = await take(west, {name: name for name in queues})
-            self.check("the promoted standby", copy, window)
-            return copy
+        watched(Command(MIRROR, self._primary, site).spawn(follow))
 
-        return await self._sites.spawn(OPERATOR, work)
+    def standby_time(self, site: Site, queues: Collection[str]) -> int:
+        """The virtual time at which the primary was as the oldest of these standbys is; 0 if one has no copy."""
+        server = site.servers.get(site.nodes[0])
+        if server is None or (metadata := server.metadata.machine) is None:
+            return 0
+        found = map(metadata.queue_by_name, queues)
+        rows = [metadata.standbys.get(each.queue) if each else None for each in found]
+        cut_at = min(row.cut_at if row and row.generation else 0 for row in rows)
+        return cut_at and self._virtual_time(site, cut_at)
 
+    def _virtual_time(self, site: Site, wall: int) -> int:
+        """Just before the site's clock showed that time."""
+        return self._loop.now - (site.machine(site.nodes[0]).clock.wall() - wall) - _DRIFT_MICROS
 
-def _has(site: Any, name: str) -> Callable[[], bool]:
-    """Whether a node of the site knows the queue."""
+    async def promote(self, site: Site, queues: list[str]) -> Copy:
+        """Kill the mirror, as a disaster would, and promote these queues."""
+        Command(MIRROR, self._primary).kill()
+        killed_at, command = self._loop.now, Command(OPERATOR, site)
+        rows = await repeated(partial(command.run, lambda client: client.cluster.promote(queues)))
+        firsts = {row["cut_at"]: self._virtual_time(site, row["cut_at"]) for row in rows}
+        windows = {row["name"]: Window(firsts[row["cut_at"]], killed_at) for row in rows}
+        return Copy(PROMOTION, site, windows, {row["name"]: row["ends"] for row in rows})
 
-    def knows() -> bool:
-        machines = (each.metadata.machine for each in site.servers.values())
-        return any(each and each.queue_by_name(name) for each in machines)
+    # --- Forced recovery -----------------------------------------------------------------------
 
-    return knows
-
-
-def _whole_queues(repository: Repository) -> set[str]:
-    """The queues that some backup has in full. Raises: Corrupted if one lacks a file."""
-    found, sizes = set[str](), repository.sizes()
-    for manifest in map(repository.manifest, repository.backups()):
-        check_present(manifest, sizes)
-        found |= {each.name for each in manifest.queues}.difference(manifest.incomplete)
-    return found
-
-
-async def take(client: AsyncClient, names: Mapping[str, str]) -> Copy:
-    """Read the queues, and delete them with their messages. `jobs` comes first, as it fills `dead`."""
-    copy = {name: await repeated(partial(read, client, own)) for name, own in names.items()}
-    for own in names.values():
-        with suppress(QueueNotFound):
-            await repeated(partial(client.delete_queue, own, force=True))
-    return copy
+    async def _recover(self) -> Copy | None:
+        until = self._loop.now + _SURVIVOR_SECONDS * MICROS
+        while (node := survivor_of(self._primary)) is None:
+            if self._loop.now > until:
+                return None
+            await asyncio.sleep(self._choose.random() * _POLL_SECONDS)
+        now, site = self._loop.now, self._sites.new()
+        windows = dict.fromkeys(self._judge.queues, Window(now, now))
+        await recover(self._primary, node, site)
+        return Copy(RECOVERY, site, windows)
 
 
-async def read(client: AsyncClient, name: str) -> QueueContents:
-    """Waits for its dead letters to be forwarded, and lifts its limits. It acknowledges nothing."""
-    client.timeout = _READ_SECONDS
-    options = dict((await client.describe_queue(name)).options)
-    while options.get("dead_letter_queue") and await client.dead_letters(name):  # noqa: ASYNC110
-        await asyncio.sleep(_POLL_SECONDS)
-    if limits := {each: LIMITS[each][0] for each in LIMITS if options.get(each)}:
-        await client.update_queue(name, **limits)
-    queue = await client.describe_queue(name)
-    messages: dict[tuple[int, int], tuple[bytes | None, bytes]] = {}
-    while len(messages) < queue.depth:
-        for each in await client.receive(name, max_messages=1_000, wait=1):
-            messages[each.partition, each.offset] = (each.key, each.body)
-    return QueueContents(options, [each.next_offset for each in queue.partitions], messages)
+async def _list_standbys(client: AsyncClient) -> None:
+    """Raises: UnsupportedVersion until the cluster can be followed."""
+    await client.cluster.standbys()
+
+
+def _is_beyond_cut(site: Site) -> bool:
+    """Whether a standby partition has batches that none of its saved states includes."""
+    machines = [
+        each.machine for node in site.servers.values() for each in node.host.groups.values()
+    ]
+    return any(
+        transit.copied > transit.standby.saved[-1].partition.next_offset
+        for machine in machines
+        if isinstance(machine, QueueMachine)
+        for transit in machine.transits.values()
+        if transit.standby and transit.standby.saved
+    )

@@ -1,90 +1,114 @@
-"""The primary, the standby site, and the mirror between them. Each client host runs one process."""
+"""The clusters that hold a primary's copies, and the commands that use them. Each command is a process."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from raftq.client.client import AsyncClient
+from raftq.errors import RaftqError, UnsupportedVersion
 from raftq.host.tuning import Tuning
-from raftq.metadata.records import Standby
-from raftq.sim.backups.twin import QUEUES
+from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.encryption import KEYS
 from raftq.sim.deployment.setup import Setup
-from raftq.sim.deployment.users import ADMIN
+from raftq.sim.environment.hardware import Hardware
 from raftq.sim.operators.site import Site
 from raftq.sim.workloads.workload import EXPECTED
-from raftq.standby.mirror import StandbyMirror
 
 Result = TypeVar("Result")
-Work = Callable[[AsyncClient, AsyncClient], Coroutine[Any, Any, Result]]
-"""Takes a client of the primary and one of the standby site."""
+Cluster = SimCluster | Site
 
-LOAD, OPERATOR, MIRROR = HOSTS = ("c1", "c2", "c3")
-WEST: Final = "w1"
+OPERATOR: Final = "backup-operator"
+MIRROR: Final = "mirror"
+JUDGE: Final = "judge"
 RETRY_SECONDS: Final = 0.2
-_DRIFT_MICROS: Final = 20_000
+_POLL_SECONDS: Final = 0.003
+_SEED_STEP: Final = 1 << 32
 
 
 class Sites:
-    """`east` is the primary. `west` has one node."""
+    """Each site has one node, and no checker watches it."""
 
-    def __init__(self, east: SimCluster, seed: int, tuning: Tuning) -> None:
-        self.east, self.loop = east, east.loop
-        east.monitor.has_queue_models = False  # They do not know imports.
-        self.west = Site(east.loop, seed, tuning, Setup(east.setup.has_users))
-        self.west.fabric = east.fabric
-        self.west.bootstrap([WEST], groups=2)
-        self.mirror: StandbyMirror | None = None
-        self.mirroring: asyncio.Future[None] | None = None
+    def __init__(self, primary: SimCluster, seed: int, tuning: Tuning) -> None:
+        self.primary, self.loop = primary, primary.loop
+        self._seed = seed
+        self._tuning = tuning
+        self._sites = 0
+        for host in (OPERATOR, MIRROR, JUDGE):
+            primary.add_machine(host)
 
-    def spawn(self, host: str, work: Work[Result]) -> "asyncio.Future[Result]":
-        """Start a process on the host, which kills the one before it."""
-        self.kill(host)
-        process, outside = self.east.machine(host).start()
+    def new(self, tuning: Tuning | None = None) -> Site:
+        """A site without nodes, on a network of its own. By default it has the primary's tuning."""
+        self._sites += 1
+        # With the primary's seed, a recovered node would draw the ids of its former self again.
+        seed = self._seed + self._sites * _SEED_STEP
+        return Site(self.loop, seed, tuning or self._tuning, Setup(self.primary.setup.has_users))
+
+    def start(self, tuning: Tuning | None = None, *, beside_primary: bool = False) -> Site:
+        """An empty cluster, which may be on the primary's network."""
+        site = self.new(tuning)
+        if beside_primary:
+            site.fabric = self.primary.fabric
+        site.bootstrap([f"w{self._sites}"], groups=2)
+        site.start(*site.nodes)
+        return site
+
+
+class Command:
+    """A process on a host of the first cluster. `work` gets an administrator's client of each cluster."""
+
+    def __init__(self, host: str, *clusters: Cluster, **client_options: Any) -> None:
+        self._machine: Hardware = clusters[0].machine(host)
+        self._urls = [each.url for each in clusters]
+        self._client_options = client_options
+
+    def spawn(self, work: Callable[..., Coroutine[Any, Any, Result]]) -> "asyncio.Task[Result]":
+        """Start it, and kill the host's previous process. The clients end with the process."""
+        self.kill()
+        process, outside = self._machine.start()
+        options = {"outside": outside, "encryption_keys": KEYS, **self._client_options}
 
         async def main() -> Result:
-            # The clients end with their process.
-            urls = self.east.url_for(LOAD if host == LOAD else ADMIN), self.west.url
-            east, west = (AsyncClient(url, outside=outside) for url in urls)
-            return await work(east, west)
+            return await work(*(AsyncClient(url, **options) for url in self._urls))
 
         return process.spawn(main())
 
-    def kill(self, host: str) -> None:
-        if self.east.machine(host).is_up:
-            self.east.machine(host).kill()
+    def kill(self) -> None:
+        if self._machine.is_up:
+            self._machine.kill()
 
-    def start_mirror(self) -> None:
-        """A service manager restarts it if a cluster is unavailable. Any other exit fails the run."""
+    async def run(self, work: Callable[..., Coroutine[Any, Any, Result]]) -> Result:
+        task = self.spawn(work)
+        await asyncio.wait([task])
+        self.kill()
+        return task.result()
 
-        async def follow(east: AsyncClient, west: AsyncClient) -> None:
-            self.mirror = StandbyMirror(east, west, "*")
-            await repeated(self.mirror.run)
-
-        self.mirroring = self.spawn(MIRROR, follow)
-
-    def standby_time(self) -> int:
-        """The virtual time at which the primary was as the pipeline's standbys are; 0 if one has no copy."""
-        server = self.west.servers.get(WEST)
-        metadata = server.metadata.machine if server else None
-        rows: list[Standby | None] = [
-            metadata.standbys.get(queue.queue)
-            if metadata and (queue := metadata.queue_by_name(name))
-            else None
-            for name in QUEUES
-        ]
-        times = [row.cut_at if row and row.generation and not row.move else 0 for row in rows]
-        return min(times) and self.virtual_time(min(times))
-
-    def virtual_time(self, wall: int) -> int:
-        """Just before the standby site's clock showed that time."""
-        return self.loop.now - (self.west.machine(WEST).clock.wall() - wall) - _DRIFT_MICROS
+    async def interrupt(
+        self, work: Callable[..., Coroutine[Any, Any, object]], is_time: Callable[[], object]
+    ) -> None:
+        """Run it until it ends, or until it is time to kill it. Faults may fail it."""
+        task = self.spawn(work)
+        while not task.done() and not is_time():
+            await asyncio.wait([task], timeout=_POLL_SECONDS)
+        self.kill()
+        if task.done():
+            with suppress(*EXPECTED, UnsupportedVersion):
+                task.result()
 
 
 async def repeated(work: Callable[[], Awaitable[Result]]) -> Result:
-    """Repeat the work after the errors that faults can cause."""
+    """Repeat the work after the errors that faults or a pending upgrade can cause."""
     while True:
-        with suppress(*EXPECTED):
+        with suppress(*EXPECTED, UnsupportedVersion):
             return await work()
         await asyncio.sleep(RETRY_SECONDS)
+
+
+@contextmanager
+def during(what: str) -> Iterator[None]:
+    """An error of raftq in the block is a violation."""
+    try:
+        yield
+    except RaftqError as error:
+        raise ViolationError(f"during {what}: {type(error).__name__}: {error}") from error

@@ -25,7 +25,7 @@ PartitionKey = tuple[QueueId, Partition]
 class MessageState:
     """A message's state in one subscription, from its first delivery on."""
 
-    __slots__ = ("count", "delivery", "due", "ended", "is_unacked", "prefetched")
+    __slots__ = ("count", "delivery", "due", "ended", "ended_at", "is_unacked", "prefetched")
 
     def __init__(self, due: int) -> None:
         self.due = due
@@ -34,6 +34,8 @@ class MessageState:
         """The latest delivery of the message."""
         self.is_unacked = False
         self.ended = ""
+        self.ended_at = 0
+        """The virtual time of its last ack or nack."""
         self.prefetched: set[int] = set()
         """Deliveries that only prefetched it, and so cannot count against the delivery limit."""
 
@@ -89,6 +91,10 @@ class PartitionModel:
         """The offset of each lease that may be live."""
         self.purges: set[int] = set()
         """The request of each purge that has started."""
+        self.was_swept = False
+        """Whether a purge or a redrive has begun, which may remove dead letters."""
+        self.trimmed = 0
+        """The highest offset below which retention or a trim has removed messages."""
         self.next_offset = 0
         self.keys: list[int] = []
         self.dues: dict[int, int] = {}

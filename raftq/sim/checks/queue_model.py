@@ -36,6 +36,7 @@ from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.lead import SetLead
 from raftq.queue.commands.offsets import Cancel, SetCursor
 from raftq.queue.commands.reader import decode
+from raftq.queue.commands.retention import Expire
 from raftq.queue.config import BY_KEY, REJECT
 from raftq.queue.consuming.leases import ACKED_LATE, OK
 from raftq.queue.machine import QueueMachine
@@ -72,6 +73,8 @@ class QueueModel:
     def __init__(self, homes: Homes | None = None) -> None:
         self.partitions: dict[PartitionKey, PartitionModel] = {}
         """Those in service."""
+        self.now = 0
+        """The virtual time at which the next commands are first applied."""
         self._homes = homes or Homes()
         self._shifts: dict[tuple[int, int], int] = {}
         """By partition, the difference of log times that its verified import uses."""
@@ -105,6 +108,7 @@ class QueueModel:
             Cancel: self._cancel,
             SetCursor: self._set_cursor,
             SetLead: self._set_lead,
+            Expire: self._expire,
             ActivateLevel: self._activate,
             move.Move: self._move,
             move.OpenGuest: self._open_guest,
@@ -247,7 +251,7 @@ class QueueModel:
                     self._end_delivery(partition, subscription, change.offset)
                 message.due = 0
                 if change.action == leases.ACK:
-                    message.ended = "settled"
+                    message.ended, message.ended_at = "settled", self.now
                     subscription.settled += result == OK
 
     def _hide(
@@ -362,7 +366,8 @@ class QueueModel:
     def _ack(self, _: Meta, command: commands.Ack, reply: Any) -> None:
         for partition, subscription, _state, offsets in self._affected(command.items, reply):
             for offset in offsets:
-                self._end_delivery(partition, subscription, offset).ended = "settled"
+                message = self._end_delivery(partition, subscription, offset)
+                message.ended, message.ended_at = "settled", self.now
             subscription.settled += len(offsets)
 
     def _commit(self, meta: Meta, command: Commit, _reply: object) -> None:
@@ -381,6 +386,7 @@ class QueueModel:
                 if command.counts:
                     message.prefetched.discard(message.delivery)
                 message.ended = "rejected" if command.reject else ""
+                message.ended_at = self.now
                 if due:
                     self._lateness.add(due, state.where[0], offset)
             if subscription.order is None or command.reject:
@@ -427,7 +433,8 @@ class QueueModel:
             )
 
     def _sweep(self, meta: Meta, command: sweep.Sweep, reply: Any) -> None:
-        purges = self.partitions[command.queue, command.partition].purges
+        partition = self.partitions[command.queue, command.partition]
+        purges, partition.was_swept = partition.purges, True
         if (
             command.phase in sweep.STARTS
             and command.action == sweep.PURGE
@@ -456,7 +463,7 @@ class QueueModel:
 
     def _purge(self, _: Meta, command: commands.Purge | sweep.Sweep, _reply: object) -> None:
         partition = self.partitions[command.queue, command.partition]
-        config = partition.config
+        config, partition.was_swept = partition.config, True
         if config.is_sqs and config.ordering == BY_KEY and len(partition.subscriptions) == 1:
             partition.forget_dedup_ids()
 
@@ -478,6 +485,11 @@ class QueueModel:
         if uncertain and reply.count > len(waiting):
             partition.maybe_cancelled.add(uncertain, reply.count - len(waiting) - before)
         partition.undeliverable |= dict.fromkeys(waiting, "cancelled")
+
+    def _expire(self, _: Meta, command: Expire, _reply: object) -> None:
+        for queue, number, offset in command.bounds:
+            if (partition := self.partitions.get((queue, number))) is not None:
+                partition.trimmed = max(partition.trimmed, offset)
 
     def _set_cursor(self, _: Meta, command: SetCursor, _reply: object) -> None:
         self._moved[command.queue, command.partition] = True

@@ -59,6 +59,8 @@ RETENTION_MICROS = (300_000, 2_000_000, 10_000_000)
 CHECKPOINT_ENTRIES = (40, 400)
 REBALANCE_DELAY_MICROS = (500_000, 2_000_000, 10_000_000)
 FEW_SNAPSHOT_ENTRIES = (20, 40)
+FEW_SNAPSHOT_ENTRIES_IF_LONG = (20, 40, 80, 160)
+"""A run of full length takes many snapshots even with the largest of these."""
 LIVE_BATCHES = (0, 5, 30)
 LOG_ENTRIES = (1, 50, 200)
 DEFAULT_BUDGETS_ONE_IN = 4
@@ -90,7 +92,7 @@ def has_small_budgets(seed: int) -> bool:
     return generator(seed, "has budgets").randrange(DEFAULT_BUDGETS_ONE_IN) > 0
 
 
-def tuning_of(seed: int, *, small_budgets: bool) -> Tuning:
+def tuning_of(seed: int, *, small_budgets: bool, is_long: bool = False) -> Tuning:
     """With `small_budgets`, most snapshots lead to a release that passes live messages."""
     tuning, choose = draw_tuning(generator(seed, "tuning")), generator(seed, "budgets")
     if not small_budgets:
@@ -100,7 +102,9 @@ def tuning_of(seed: int, *, small_budgets: bool) -> Tuning:
         tuning,
         live_batches=choose.choice(LIVE_BATCHES),
         log_entries=choose.choice(LOG_ENTRIES),
-        snapshot_entries=choose.choice(FEW_SNAPSHOT_ENTRIES),
+        snapshot_entries=choose.choice(
+            FEW_SNAPSHOT_ENTRIES_IF_LONG if is_long else FEW_SNAPSHOT_ENTRIES
+        ),
         sizes=replace(
             tuning.sizes, segment_bytes_first=SEGMENT_BYTES[0], segment_bytes_max=largest
         ),
@@ -131,6 +135,8 @@ class SimCluster:
         self.servers: dict[str, Node] = {}
         """The running nodes by name, including paused ones."""
         self.had_full_disk = False
+        self.is_copied = False
+        """Whether a backup or a mirror may have begun."""
         self.held_level = 1
         self.held_back: set[str] = set()
         """Nodes that start with support for `held_level` only."""

@@ -13,6 +13,8 @@ from raftq.sim.environment.loop import MICROS
 
 MEMORY_SECONDS: Final = 30
 """A node counts as slow for this long after its disk or the network was. A freeze does not count."""
+HOLD_SECONDS: Final = 0.1
+"""A cut that holds a group for longer has met a fault. Acks then wait for it, whatever majority exists."""
 
 
 class Health:
@@ -24,6 +26,7 @@ class Health:
         self._slow_until: dict[str, float] = {}
         self._stalled: dict[str, int] = {}
         self._starts: dict[str, int] = {}
+        self._unheld_at = 0.0
 
     def sample(self) -> Situation:
         cluster, client = self._cluster, self._client
@@ -31,12 +34,20 @@ class Health:
         pairs = itertools.combinations((*nodes, client), 2)
         faults = {Hosts(pair) for pair in pairs if not cluster.fabric.is_open_both_ways(*pair)}
         faults |= {Hosts([node]) for node in nodes if not self._is_healthy(node)}
-        if not self._runs(client):
+        if self._is_held() or not self._runs(client):
             faults.add(Hosts([client]))
         situation = Situation(Hosts(nodes), client, self._voters(), frozenset(faults))
         if situation.has_partial_cut and not self._has_tunnels():
             return situation._replace(faults=situation.faults | {Hosts([each]) for each in nodes})
         return situation
+
+    def _is_held(self) -> bool:
+        cluster, now = self._cluster, self._cluster.loop.time()
+        nodes = cluster.serving() if cluster.is_copied else ()
+        replicas = (each for node in nodes for each in cluster.servers[node].host.groups.values())
+        if not any(each.leading and each.held.owners for each in replicas):
+            self._unheld_at = now
+        return now - self._unheld_at > HOLD_SECONDS
 
     def _has_tunnels(self) -> bool:
         servers = self._cluster.servers.values()

@@ -14,8 +14,9 @@ from collections.abc import Callable, Sequence
 
 from raftq.client.message import BaseMessage
 from raftq.host import Group
-from raftq.ids import METADATA_GROUP, GroupId, Index, Partition, QueueId, ReplicaId, Term
+from raftq.ids import GroupId, Index, Partition, QueueId, ReplicaId, Term
 from raftq.machine import Meta
+from raftq.metadata import MetadataMachine
 from raftq.queue.machine import QueueMachine
 from raftq.raft import Entry, Message, Ready, Role, Write
 from raftq.raft.entry import COMMANDS, MEMBERSHIP, commands
@@ -62,8 +63,12 @@ class Monitor:
         """The consumers that are being checked, by their owners."""
         self.observers: list[Callable[[GroupId, QueueMachine, Sequence[object]], None]] = []
         """They get the replies to each entry that a queue model has checked."""
-        self.on_commit: Callable[[Entry, Sequence[object]], None] | None = None
-        """Gets each entry of commands in a queue group, and its replies, when it is first applied."""
+        self.on_commit: list[Callable[[Entry, Sequence[object]], None]] = []
+        """They get each entry of commands in a queue group, and its replies, when it is first applied."""
+        self.on_metadata: list[Callable[[MetadataMachine], None]] = []
+        """They get the metadata after each of its entries is first applied."""
+        self.applied_index: dict[GroupId, Index] = {}
+        """The last index that any replica of each group has applied."""
         self.violations: list[str] = []
         self.entries_applied = 0
         self.highest_term: dict[GroupId, Term] = {}
@@ -71,8 +76,6 @@ class Monitor:
         """The terms whose leaders told a successor to campaign."""
         self._loop = loop
         self._recorder = _ViolationRecorder(self)
-        self._checked_index: dict[GroupId, Index] = {}
-        """The last index that any replica of each queue group has applied."""
         self._led: dict[tuple[str, GroupId], Term] = {}
         self._replicas: dict[GroupId, dict[ReplicaId, Group]] = {}
         """The latest instance of each replica, even if its process has ended."""
@@ -127,12 +130,19 @@ class Monitor:
                 self.completeness.committed(number, entry.index, entry.chain, group.raft.term)
             if entry.index % DIGEST_EVERY == 0:
                 self.agreement.digest(node, number, entry.index, group.machine.digest())
-            if number != METADATA_GROUP and entry.index > self._checked_index.get(number, 0):
-                self._checked_index[number] = entry.index
-                if self.has_queue_models:
-                    self._check_entry(group, entry, replies)
-                if self.on_commit and entry.kind == COMMANDS:
-                    self.on_commit(entry, replies)
+            if entry.index > self.applied_index.get(number, 0):
+                self.applied_index[number] = entry.index
+                self._first_applied(group, entry, replies)
+
+    def _first_applied(self, group: Group, entry: Entry, replies: Sequence[object]) -> None:
+        if isinstance(group.machine, MetadataMachine):
+            for note_metadata in self.on_metadata:
+                note_metadata(group.machine)
+            return
+        if self.has_queue_models:
+            self._check_entry(group, entry, replies)
+        for note_commit in self.on_commit if entry.kind == COMMANDS else ():
+            note_commit(entry, replies)
 
     def _check_entry(self, group: Group, entry: Entry, replies: Sequence[object]) -> None:
         """Pass an entry to the queue model. Only the first replica to apply it does so."""
@@ -142,6 +152,7 @@ class Monitor:
             model = self.models[group.group] = QueueModel(self.homes)
         if entry.kind == COMMANDS:
             meta = Meta(entry.index, entry.term, entry.log_time, 0)
+            model.now = self._loop.now
             for (header, body), reply in zip(commands(entry), replies, strict=True):
                 model.command(meta, header, body, reply)
             model.after_entry(machine, meta, EPOCH + self._loop.now)

@@ -32,10 +32,16 @@ class SimClock:
         self._base = offset
         self._base_now = loop.now
         self.rate = rate
+        self._read_at, self._reading = loop.now, offset
+        """The last reading. A node reads its clock many times in one instant."""
         self._wall_offset = EPOCH + wall_offset - offset
 
     def monotonic(self) -> Micros:
-        return Micros(self._base + (self._loop.now - self._base_now) * self.rate // RATE_ONE)
+        now = self._loop.now
+        if now != self._read_at:
+            self._read_at = now
+            self._reading = Micros(self._base + (now - self._base_now) * self.rate // RATE_ONE)
+        return self._reading
 
     def wall(self) -> Micros:
         return Micros(self.monotonic() + self._wall_offset)

@@ -213,12 +213,12 @@ class SimLoop(asyncio.AbstractEventLoop):
     def run_until(self, deadline: Micros) -> None:
         """Run all callbacks up to and including the time `deadline`."""
         assert deadline >= self.now, "time does not go back"
-        self._run(deadline, lambda: False)
+        self._run(deadline)
         if self.now < deadline and not self._stopping:
             self.now = deadline
             if deadline >= self._collect_at:
                 self._collect()
-                self._run(deadline, lambda: False)
+                self._run(deadline)
 
     def run_for(self, duration: Micros) -> None:
         self.run_until(Micros(self.now + duration))
@@ -243,9 +243,9 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def run_forever(self) -> None:
         """Run until `stop`, or until no callback or timer is left."""
-        self._run(None, lambda: False)
+        self._run(None)
 
-    def _run(self, deadline: Micros | None, predicate: Callable[[], bool]) -> bool:
+    def _run(self, deadline: Micros | None, predicate: Callable[[], bool] | None = None) -> bool:
         """Run until the predicate holds (True), or time would pass `deadline` (False)."""
         assert not self._running, "the loop is already running"
         assert not self._closed, "the loop is closed"
@@ -256,7 +256,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                 if self.now != instant:
                     instant, began = self.now, self.callbacks
                 self._run_ready(CALLBACKS_PER_INSTANT_MAX - (self.callbacks - began))
-                if predicate():
+                if predicate is not None and predicate():
                     return True
                 if self._stopping or not self._advance(deadline):
                     return False

@@ -48,6 +48,7 @@ from raftq.queue.ordering.traits import Traits
 from raftq.queue.producing.admit import QueueAdmission
 from raftq.queue.producing.conditions import Conditions
 from raftq.queue.state.group import State
+from raftq.queue.structures.ranges import RangeSet
 from raftq.raft import Message, Raft, changes, commit, election, follower, replication
 from raftq.raft.membership import Membership
 from raftq.raft.messages import Append, AppendReply, Heartbeat
@@ -59,6 +60,7 @@ from raftq.server.handlers import transaction
 from raftq.server.handlers.read import ReadHandler
 from raftq.server.listener import ClientConnection
 from raftq.server.metadata_view import MetadataView
+from raftq.server.standby.skipped import SkippedOffsets
 from raftq.server.subscriptions import plan
 from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.storage import recovery
@@ -499,6 +501,8 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "key_read_not_confirmed": [
         Wrap(Group, "read_with_early_acks", lambda _, __, done: done(None, None))
     ],
+    # Readers and `read_key` get the batches that a promotion has skipped.
+    "skipped_batches_visible": [Wrap(SkippedOffsets, "of", lambda *_: RangeSet())],
     # No release passes a message that is still needed.
     "release_stops_at_oldest": [Wrap(passing, "choose", _returns(0))],
     # A segment is deleted before the copy of its messages is synced.

@@ -38,6 +38,8 @@ class PartitionShuffler:
         self._until = 0
         self._is_busy = False
         self._stages: dict[str, object] = {}
+        self._applied = 0
+        """The entries that all replicas had applied at the last poll. Only an entry changes a stage."""
 
     @property
     def is_done(self) -> bool:
@@ -88,7 +90,10 @@ class PartitionShuffler:
 
     def _poll_steps(self) -> None:
         """Occasionally crash a node right after it has applied a step of a move."""
-        for name, server in list(self._cluster.servers.items()):
+        applied = self._cluster.monitor.entries_applied
+        servers = self._cluster.servers if applied != self._applied else {}
+        self._applied = applied
+        for name, server in list(servers.items()):
             before, self._stages[name] = self._stages.get(name), _stages(server)
             is_step = before is not None and before != self._stages[name]
             is_drawn = (

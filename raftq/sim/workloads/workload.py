@@ -86,7 +86,9 @@ class Workload:
         availability: Availability,
         features: tuple[str, ...] | None = None,
         limits: bool = False,
+        pace: float = 1.0,
     ) -> None:
+        """`pace` stretches the workers' pauses, except while the run is behind schedule."""
         self.cluster = cluster
         self.loop = cluster.loop
         self.queues = draw_queues(generator(seed, "queues"), features)
@@ -111,6 +113,7 @@ class Workload:
         """The maximum padding after a body's payload name."""
         self._seed = seed
         self._wanted = operations
+        self._pace = pace
         self._begun = cluster.loop.now
         self._duration = duration
         self._runs: collections.Counter[tuple[str, str]] = collections.Counter()
@@ -132,7 +135,7 @@ class Workload:
     def pause_seconds(self, choose: random.Random, done: int, share: float) -> float:
         """Draw the pause of a worker that just did `done` operations and has this `share` of all."""
         expected = self._wanted * (self.loop.now - self._begun) / self._duration
-        factor = CATCH_UP_FACTOR if self.is_ending or self.operations < expected else 1.0
+        factor = CATCH_UP_FACTOR if self.is_ending or self.operations < expected else self._pace
         part = done / (share * self._wanted)
         return factor * part * choose.random() * 2 * self._duration / MICROS
 

@@ -1,6 +1,6 @@
 """The twin of a pipeline: where each message can be at any time, by what its clients did.
 
-    jobs --finish--> gone      jobs --forward, transact--> done      jobs --reject--> dead
+    inbox --finish--> gone      inbox --forward, transact--> outbox      inbox --reject--> dead
 
 A copy is right if the pipeline can have been in that state within the copy's window of time.
 
@@ -8,7 +8,7 @@ Rules
 
 1. A step that was confirmed before the window is in the copy. One that began after it is not.
 2. A message whose send was confirmed, or that a copy has anywhere, is in one queue. Only one that is
-   being forwarded, which is a send and then an ack, can be in two, or several times in `done`.
+   being forwarded, which is a send and then an ack, can be in two, or several times in `outbox`.
 """
 
 from collections import Counter
@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from raftq.sim.checks.partition_model import NEVER
 from raftq.sim.checks.replication import ViolationError
 
-JOBS, DONE, DEAD = QUEUES = ("jobs", "done", "dead")
+JOBS, DONE, DEAD = QUEUES = ("inbox", "outbox", "dead")
 """Each message passes from the first to one of the others."""
 
 FATES: Final = {"finish": None, "retry": None, "forward": DONE, "transact": DONE, "reject": DEAD}
@@ -47,7 +47,7 @@ class AttemptTimes:
 
 @dataclass
 class TrackedJob:
-    """One message: its send, its departure from `jobs`, and its forwarding to `done`."""
+    """One message: its send, its departure from `inbox`, and its forwarding to `outbox`."""
 
     fate: str
     sent: AttemptTimes = field(default_factory=AttemptTimes)
@@ -75,18 +75,18 @@ class Twin:
         step.confirmed = min(step.confirmed, self._now())
 
     def check(self, what: str, copy: Mapping[str, Sequence[bytes]], window: Window) -> None:
-        """`copy` has the bodies in all `QUEUES`, or in `jobs` alone. Raises: ViolationError."""
+        """`copy` has the bodies in all `QUEUES`. Raises: ViolationError."""
         counts = {name: Counter(bodies) for name, bodies in copy.items()}
         for name, found in counts.items():
             for body in found.keys() - self.jobs.keys():
                 raise ViolationError(f"{what} has {body!r} in {name}, which nobody sent")
         for body, job in self.jobs.items():
             places = {name: found[body] for name, found in counts.items() if found[body]}
-            if problem := _problem(job, places, window, is_whole=len(copy) > 1):
+            if problem := _problem(job, places, window):
                 raise ViolationError(f"{what} has {body!r} in {places or 'no queue'}: {problem}")
 
 
-def _problem(job: TrackedJob, places: Mapping[str, int], window: Window, *, is_whole: bool) -> str:
+def _problem(job: TrackedJob, places: Mapping[str, int], window: Window) -> str:
     target, is_forwarded = FATES[job.fate], job.fate == "forward"
     waiting, arrived = places.get(JOBS, 0), places.get(target or "", 0)
     if places.keys() - {JOBS, target}:
@@ -99,8 +99,8 @@ def _problem(job: TrackedJob, places: Mapping[str, int], window: Window, *, is_w
         return "it was sent after the cut"
     if not job.left.allows(not waiting, window):
         return "it had left before the cut" if waiting else "it was still waiting at the cut"
-    if is_whole and target and not places:
+    if target and not places:
         return "it is lost"
-    if is_whole and is_forwarded and not job.forwarded.allows(bool(arrived), window):
+    if is_forwarded and not job.forwarded.allows(bool(arrived), window):
         return f"it was forwarded {'after' if arrived else 'before'} the cut"
     return ""

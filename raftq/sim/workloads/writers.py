@@ -17,15 +17,15 @@ from raftq.errors import (
     TransactionAborted,
 )
 from raftq.placement.partitioner import partition_for
-from raftq.sim.appends.history import Append, KeyRead, LogHistory, Place, Record, Write
+from raftq.sim.checks.appends import Append, KeyRead, LogHistory, Place, Record, Write
 from raftq.tasks import together
 
-ORDERS: Final = "orders"
+BOOKINGS: Final = "bookings"
 ACCOUNTS: Final = "accounts"
 JOURNAL: Final = "journal"
-"""The log without `index_keys`. It is colocated with `ORDERS` and `JOBS`."""
-JOBS: Final = "jobs"
-PARTITIONS: Final = {ORDERS: 1, ACCOUNTS: 2, JOURNAL: 1}
+"""The log without `index_keys`. It is colocated with `BOOKINGS` and `JOBS`."""
+JOBS: Final = "tasks"
+PARTITIONS: Final = {BOOKINGS: 1, ACCOUNTS: 2, JOURNAL: 1}
 
 HOT_KEYS: Final = (b"a", b"b", b"c")
 KEYS: Final = (*HOT_KEYS, *(b"cold %d" % number for number in range(6)))
@@ -51,7 +51,7 @@ class Writers:
     async def call(self, client: AsyncClient) -> None:
         """Make one random call."""
         choose = self._choose
-        log = choose.choice((ORDERS, ORDERS, ACCOUNTS))
+        log = choose.choice((BOOKINGS, BOOKINGS, ACCOUNTS))
         key = choose.choice(choose.choice((HOT_KEYS, HOT_KEYS, KEYS)))
         weights = {
             "append": 12,
@@ -62,7 +62,7 @@ class Writers:
             "read": 10,
             "trim": 1,
         }
-        self.counters["operations"] += 1
+        self.counters["calls to logs"] += 1
         with suppress(SessionExpired):
             match choose.choices(list(weights), list(weights.values()))[0]:
                 case "append":
@@ -71,7 +71,7 @@ class Writers:
                     appends = [self._draw_append(log, each) for each in choose.choices(KEYS, k=4)]
                     await together(self.append(client, each) for each in appends)
                 case "journal":
-                    await self.append(client, self._draw_append(JOURNAL, key))
+                    await self.append_to_journal(client)
                 case "transact":
                     await client.send(JOBS, job := next(self._bodies))
                     self.jobs.add(job)
@@ -82,6 +82,10 @@ class Writers:
                     await self.read(client, self._draw_read(log, key))
                 case "trim":
                     await self._trim(client, place_of(log, key))
+
+    async def append_to_journal(self, client: AsyncClient) -> None:
+        """This needs no `index_keys`, so it works at every feature level."""
+        await self.append(client, self._draw_append(JOURNAL, self._choose.choice(KEYS)))
 
     def update(self, log: str, key: bytes) -> Append:
         """An append that expects the key's current version."""
@@ -137,7 +141,7 @@ class Writers:
                 self.counters["unknown outcomes"] += 1
             raise
         else:
-            self.counters.update((kind, "acknowledged"))
+            self.counters[kind] += 1
 
     async def append(self, client: AsyncClient, append: Append) -> None:
         with self._outcome("appends", write := self._history.begin(append)):
@@ -147,7 +151,7 @@ class Writers:
     async def transact(self, client: AsyncClient, key: bytes) -> None:
         """Append to two logs, or to one on a condition about the other, and acknowledge a job."""
         jobs = await client.receive(JOBS, max_messages=1, wait=0)
-        appends = self._draw_append(ORDERS, key), self._draw_append(JOURNAL, key, at_least=0)
+        appends = self._draw_append(BOOKINGS, key), self._draw_append(JOURNAL, key, at_least=0)
         write = self._history.begin(*appends, job=jobs[0].body if jobs else None)
         aborts = suppress(TransactionAborted, CrossGroupTransaction)
         with aborts, self._outcome("transactions", write):

@@ -1,0 +1,96 @@
+"""The backups of one cluster, and what must hold while they are pruned and restored."""
+
+import random
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from raftq.backup.cluster import Progress, no_progress
+from raftq.backup.create import create
+from raftq.backup.manifest import Manifest
+from raftq.backup.prune import prune
+from raftq.backup.repository import Repository, check_present
+from raftq.backup.restore import restore
+from raftq.client.client import AsyncClient
+from raftq.errors import QueueNotFound
+from raftq.sim.backups.sites import OPERATOR, Command, during, repeated
+from raftq.sim.backups.store import MemoryStore
+from raftq.sim.checks.replication import ViolationError
+from raftq.sim.operators.site import Site
+from raftq.sim.workloads.workload import EXPECTED
+
+STRAY: Final = b"stray"
+"""What a client sends to a queue whose restore has not finished."""
+_HASTY_SECONDS: Final = 0.5
+_ROOM_ONE_IN: Final = 4
+
+
+class Backups:
+    """One store. Every method may raise ViolationError."""
+
+    def __init__(self, choose: random.Random) -> None:
+        self._choose = choose
+        self._store = MemoryStore()
+        self._repository = Repository(self._store)
+
+    async def create(self, client: AsyncClient, progress: Progress = no_progress) -> Manifest:
+        """Make a backup, and prune the older ones. Raises: RaftqError."""
+        manifest = await create(client, self._repository, progress=progress)
+        self._prune(client)
+        return manifest
+
+    def _prune(self, client: AsyncClient) -> None:
+        """Mostly in a full store. As the error advises, it deletes the locks of killed commands."""
+        store, repository, before = self._store, self._repository, self._whole_queues()
+        store.delete_all([f"locks/{name}" for name in store.names("locks")])
+        store.files_max = len(store.files) - 2 if self._choose.randrange(_ROOM_ONE_IN) else None
+        try:
+            prune(repository, 1, client._outside)  # noqa: SLF001
+        except OSError as error:
+            raise ViolationError(f"prune cannot free space: {error}") from None
+        store.files_max = None
+        lost = before.intersection(repository.manifest().incomplete) - self._whole_queues()
+        if lost:
+            raise ViolationError(f"prune has deleted the last complete copy of {min(lost)}")
+
+    def _whole_queues(self) -> set[str]:
+        """The queues that some backup has in full. Raises: Corrupted if one lacks a file."""
+        found, repository = set[str](), self._repository
+        sizes = repository.sizes()
+        for manifest in map(repository.manifest, repository.backups()):
+            check_present(manifest, sizes)
+            found |= {each.name for each in manifest.queues}.difference(manifest.incomplete)
+        return found
+
+    async def restore(
+        self, site: Site, manifest: Manifest, names: Mapping[str, str] | None = None
+    ) -> None:
+        """Restore these queues under their new names; by default all, and the users."""
+        attempt = partial(self._restore, manifest, names)
+        with during("restore"):
+            await repeated(partial(Command(OPERATOR, site).run, attempt))
+
+    async def begin_restore(
+        self, site: Site, manifest: Manifest, queue: str, names: Mapping[str, str] | None = None
+    ) -> None:
+        """Kill a restore as soon as the site knows the queue, and try to send to that."""
+
+        def is_known() -> bool:
+            machines = (each.metadata.machine for each in site.servers.values())
+            return any(each and each.queue_by_name(queue) for each in machines)
+
+        async def send(client: AsyncClient) -> None:
+            with suppress(*EXPECTED, QueueNotFound):
+                await client.send(queue, STRAY)
+
+        with during("restore"):
+            await Command(OPERATOR, site).interrupt(
+                partial(self._restore, manifest, names), is_known
+            )
+            await Command(OPERATOR, site, timeout=_HASTY_SECONDS).run(send)
+
+    async def _restore(
+        self, manifest: Manifest, names: Mapping[str, str] | None, client: AsyncClient
+    ) -> None:
+        await restore(client, self._repository, manifest, names=names, skip_existing=True)

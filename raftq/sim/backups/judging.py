@@ -1,0 +1,235 @@
+"""What is done with every copy: it is checked, written to and backed up, and its backup is checked again."""
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftq.client.client import AsyncClient
+from raftq.host.tuning import DEFAULT_TUNING
+from raftq.queue.machine import QueueMachine
+from raftq.sim.backups.backing_up import STRAY, Backups
+from raftq.sim.backups.sites import JUDGE, OPERATOR, Cluster, Command, Sites, during, repeated
+from raftq.sim.checks import twin as twins
+from raftq.sim.checks.copies import CopyCheck
+from raftq.sim.checks.coverage import COMPACTION, PROMOTION, Pair, pairs_of
+from raftq.sim.checks.history import CommittedHistory, Event, Original
+from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.twin import Twin, Window
+from raftq.sim.operators.site import Site
+from raftq.tasks import together
+
+Result = TypeVar("Result")
+Work = Callable[[AsyncClient], Coroutine[Any, Any, Result]]
+
+ROLL_BACK: Final = "roll back"
+"""A queue of the copy is deleted and restored. The nightly backup runs while that is interrupted."""
+DRILL: Final = "drill"
+"""The pipeline's first queue is restored beside itself, and that copy is deleted with its messages."""
+
+_WRITTEN: Final = b"written"
+_CALL_SECONDS: Final = 600.0
+"""One receive may bring all the bytes of a run from slow disks."""
+_POLL_SECONDS: Final = 0.05
+
+
+class Copy(NamedTuple):
+    """A site that an action has filled."""
+
+    action: str
+    site: Site
+    windows: Mapping[str, Window]
+    """When each of the queues to judge was cut."""
+    ends: Mapping[str, Sequence[int]] = {}
+    """The ends that a promotion has reported."""
+
+
+class Subjects(NamedTuple):
+    """The queues to judge."""
+
+    workloads: Mapping[str, Sequence[str]]
+    """By queue, the workloads that use it."""
+    spare: str
+    """A queue without consumers. A stray message does no harm there, and it can be replaced."""
+    twin: Twin | None
+
+
+class Judge:
+    """Every method may raise ViolationError."""
+
+    def __init__(
+        self, sites: Sites, history: CommittedHistory, subjects: Subjects, choose: random.Random
+    ) -> None:
+        self.subjects = subjects
+        self.pairs: set[Pair] = set()
+        self.counters: Counter[str] = Counter()
+        self._sites = sites
+        self._history = history
+        self._choose = choose
+
+    @property
+    def queues(self) -> list[str]:
+        """Those that exist by now."""
+        return [name for name in self.subjects.workloads if name in self._history.queues]
+
+    async def judge_copy(self, copy: Copy, mishaps: Collection[str] = ()) -> None:
+        """Apply the whole procedure, and stop the copy's site."""
+        what, backups = f"the copy by {copy.action}", Backups(self._choose)
+        originals = {name: self._original(name, cut) for name, cut in copy.windows.items()}
+        checks = await self._on(copy.site, what, partial(_check_and_write, originals, copy.ends))
+        for name, check in checks.items():
+            if any(each.body != _WRITTEN for each in check.judged):
+                self.pairs |= pairs_of(copy.action, check.config, self.subjects.workloads[name])
+        self._count(checks)
+        originals = {name: Original(each.history, each.expected) for name, each in checks.items()}
+        if ROLL_BACK in mishaps:
+            await self._roll_back(copy.site, backups)
+            originals = {name: self._without_colocation(each) for name, each in originals.items()}
+        if DRILL in mishaps and twins.JOBS in originals:
+            await self._drill(copy.site, backups, originals[twins.JOBS])
+        with during(f"a backup of {what}"):
+            manifest = await repeated(partial(Command(OPERATOR, copy.site).run, backups.create))
+        copy.site.kill(*copy.site.nodes)
+        second = self._sites.start(DEFAULT_TUNING)
+        await backups.restore(second, manifest)
+        if copy.action != PROMOTION:  # A mirror copies no users.
+            await self._on(second, what, self._check_users)
+        await self._consume(second, f"the backup of {what}", originals, copy.windows)
+        second.kill(*second.nodes)
+
+    async def judge_primary(self) -> None:
+        """Call it once nothing else uses the primary. It consumes the queues."""
+        now = self._sites.loop.now
+        windows = dict.fromkeys(self.queues, Window(now, now))
+        originals = {name: self._original(name, window) for name, window in windows.items()}
+        compactions = {name: self._compactions(name) for name in windows}
+        checks = await self._consume(self._sites.primary, "the primary", originals, windows)
+        for name, check in checks.items():
+            firsts: dict[int, int] = {}
+            for record in sorted(check.judged):
+                firsts.setdefault(record.partition, record.offset)
+            for event in self._history.events[self._history.queues[name].queue] + compactions[name]:
+                if firsts.get(event.partition, event.end) < event.end:
+                    self.pairs |= pairs_of(
+                        event.action, event.config, self.subjects.workloads[name]
+                    )
+
+    def _compactions(self, name: str) -> list[Event]:
+        """How far releases have taken each partition's messages out of its group's log."""
+        queue = self._history.queues[name]
+        return [
+            Event(COMPACTION, partition.number, partition.passed, queue.config)
+            for group in dict.fromkeys(queue.groups)
+            for replica in self._sites.primary.replicas(group).values()
+            if replica.leading and isinstance(replica.machine, QueueMachine)
+            for partition in replica.machine.partitions_of(queue.queue)
+        ]
+
+    def _original(self, name: str, window: Window) -> Original:
+        records, expected = self._history.original(name, window)
+        if name == self.subjects.spare or expected.arrivals:
+            arrivals = expected.arrivals | {STRAY, _WRITTEN}
+            expected = replace(expected, arrivals=arrivals, most_ends={})
+        return Original(records, expected)
+
+    async def _on(self, cluster: Cluster, what: str, work: Work[Result]) -> Result:
+        try:
+            with during("a check"):
+                return await Command(JUDGE, cluster, timeout=_CALL_SECONDS).run(work)
+        except ViolationError as violation:
+            raise ViolationError(f"{what}: {violation}") from violation
+
+    async def _consume(
+        self,
+        cluster: Cluster,
+        what: str,
+        originals: Mapping[str, Original],
+        windows: Mapping[str, Window],
+    ) -> dict[str, CopyCheck]:
+        checks = await self._on(cluster, what, partial(_check_and_consume, originals))
+        self._count(checks)
+        if self.subjects.twin and twins.JOBS in checks:
+            if len({windows[name] for name in twins.QUEUES}) > 1:
+                raise ViolationError(f"{what} has queues of different cuts: {windows}")
+            own = {STRAY, _WRITTEN}
+            bodies = {
+                name: [each.body for each in checks[name].delivered if each.body not in own]
+                for name in twins.QUEUES
+            }
+            self.subjects.twin.check(what, bodies, windows[twins.JOBS])
+        return checks
+
+    def _count(self, checks: Mapping[str, CopyCheck]) -> None:
+        self.counters["copies checked"] += 1
+        self.counters["messages in copies"] += sum(len(each.judged) for each in checks.values())
+
+    async def _check_users(self, client: AsyncClient) -> None:
+        if self._history.users:
+            found = {each.name for each in await client.list_users()}
+            if found != self._history.users:
+                raise ViolationError(f"it has the users {sorted(map(str, found))}")
+
+    async def _roll_back(self, site: Site, backups: Backups) -> None:
+        command, spare = Command(OPERATOR, site), self.subjects.spare
+        with during(ROLL_BACK):
+            manifest = await repeated(partial(command.run, backups.create))
+            await command.run(lambda client: client.delete_queue(spare, force=True))
+            await backups.begin_restore(site, manifest, spare, {spare: spare})
+            await repeated(partial(command.run, backups.create))
+        await backups.restore(site, manifest, {spare: spare})
+
+    def _without_colocation(self, original: Original) -> Original:
+        """A queue is no longer colocated with one that was replaced, so its next restore may drop the option."""
+        [config] = original.expected.configs
+        if config.get("colocate_with") != self.subjects.spare:
+            return original
+        apart = {name: value for name, value in config.items() if name != "colocate_with"}
+        return original._replace(expected=replace(original.expected, configs=[config, apart]))
+
+    async def _drill(self, site: Site, backups: Backups, original: Original) -> None:
+        """If the messages reach the live dead-letter queue, the twin finds them there in the end."""
+        name = f"{twins.JOBS}-drill"
+
+        async def check_and_delete(client: AsyncClient) -> None:
+            expected = replace(original.expected, configs=())  # It has lost its links.
+            await CopyCheck(client, name, original.records, expected=expected).check()
+            await client.delete_queue(name, force=True)
+
+        with during(DRILL):
+            manifest = await repeated(partial(Command(OPERATOR, site).run, backups.create))
+        await backups.restore(site, manifest, {twins.JOBS: name})
+        await self._on(site, "the copy beside its original", check_and_delete)
+
+
+async def _check_and_write(
+    originals: Mapping[str, Original], ends: Mapping[str, Sequence[int]], client: AsyncClient
+) -> dict[str, CopyCheck]:
+    async def check_and_write(check: CopyCheck) -> None:
+        await check.check()
+        await check.write(_WRITTEN)
+
+    checks = {
+        name: CopyCheck(client, name, records, ends=ends.get(name), expected=expected)
+        for name, (records, expected) in originals.items()
+    }
+    await together(map(check_and_write, checks.values()))
+    return checks
+
+
+async def _check_and_consume(
+    originals: Mapping[str, Original], client: AsyncClient
+) -> dict[str, CopyCheck]:
+    checks = {
+        name: CopyCheck(client, name, records, expected=expected)
+        for name, (records, expected) in originals.items()
+    }
+    # The twin needs every message of the pipeline, in the queue in which it ends up.
+    while twins.JOBS in checks and await client.dead_letters(twins.JOBS):  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_SECONDS)
+    await together(
+        check.check(consumes=True, waits=name in twins.QUEUES) for name, check in checks.items()
+    )
+    return checks

@@ -1,0 +1,73 @@
+"""The table of queue options and workloads against actions, which shows what a campaign has judged.
+
+A pair counts only if `CopyCheck` has seen a message that was in such a queue before the action.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from raftq.queue_options import OPTIONS, STORED
+
+MOVE: Final = "move"
+SCALING: Final = "scaling"
+UPGRADE: Final = "upgrade"
+COMPACTION: Final = "compaction"
+RESTORE: Final = "restore"
+PROMOTION: Final = "promotion"
+RECOVERY: Final = "recovery"
+ON_A_COPY: Final = (RESTORE, PROMOTION, RECOVERY)
+"""These lose history, so the primary goes on without them."""
+ACTIONS: Final = (MOVE, SCALING, UPGRADE, COMPACTION, *ON_A_COPY)
+
+MESSAGING: Final = "messaging"
+OLD_MESSAGES: Final = "old messages"
+SAMPLES: Final = "samples"
+APPENDS: Final = "appends"
+PIPELINE: Final = "pipeline"
+LIMITS: Final = "limits"
+WORKLOADS: Final = (MESSAGING, OLD_MESSAGES, SAMPLES, APPENDS, PIPELINE, LIMITS)
+
+REFUSED: Final = "refused"
+
+
+class Pair(NamedTuple):
+    """A cell of the table. Its subject is an option or a workload."""
+
+    subject: str
+    action: str
+
+
+def pairs_of(action: str, config: Mapping[str, Any], workloads: Iterable[str]) -> set[Pair]:
+    """The pairs that a queue with this stored configuration covers. It stores no default."""
+    options = [STORED[name].name for name in config if name in STORED]
+    return {Pair(subject, action) for subject in (*options, *workloads)}
+
+
+class Coverage:
+    """Counts the seeds that have judged each pair."""
+
+    def __init__(self) -> None:
+        self.seeds: Counter[Pair] = Counter()
+        self.refused: set[Pair] = set()
+        """The pairs that raftq was seen to refuse up front."""
+
+    def unjudged(self) -> list[Pair]:
+        """The pairs that are neither judged nor refused."""
+        pairs = (Pair(subject, action) for subject in (*OPTIONS, *WORKLOADS) for action in ACTIONS)
+        return [each for each in pairs if not self.seeds[each] and each not in self.refused]
+
+    def rows(self, subjects: Iterable[str]) -> Iterator[tuple[str, dict[str, int | str]]]:
+        for subject in subjects:
+            pairs = [Pair(subject, action) for action in ACTIONS]
+            yield subject, {each.action: self._cell(each) for each in pairs}
+
+    def _cell(self, pair: Pair) -> int | str:
+        return REFUSED if pair in self.refused else self.seeds[pair]
+
+    def as_map(self) -> dict[str, Any]:
+        return {
+            "options": dict(self.rows(OPTIONS)),
+            "workloads": dict(self.rows(WORKLOADS)),
+            "unjudged": [list(each) for each in self.unjudged()],
+        }

@@ -1,0 +1,221 @@
+"""All that a primary has committed, and when. It says what a copy from a given time may and must hold.
+
+Times are virtual. An entry counts from when the first replica has applied it: a cut that begins later
+includes it, and one that has ended earlier does not.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftq.batch import IMPORTED, PUBLISH, Batch, read_stamp
+from raftq.ids import GroupId, Partition
+from raftq.limits import SECOND
+from raftq.metadata import MetadataMachine, Queue
+from raftq.queue.config import QueueConfig
+from raftq.queue.replies import Published
+from raftq.raft.entry import Entry, commands
+from raftq.sim.checks.copies import Expected, Record, ends_messages
+from raftq.sim.checks.coverage import MOVE, SCALING
+from raftq.sim.checks.homes import Homes
+from raftq.sim.checks.partition_model import PartitionModel
+from raftq.sim.checks.twin import Window
+
+_DISTANT_MICROS: Final = 30 * 86_400 * SECOND
+"""No run and no jump of all clocks advances log time this far."""
+
+
+class Publish(NamedTuple):
+    """A committed batch."""
+
+    queue: int
+    partition: int
+    offsets: range
+    data: bytes
+    duplicates: Sequence[int]
+    """The positions of the messages that deduplication has dropped."""
+
+
+def publishes(entry: Entry, replies: Sequence[object]) -> Iterator[Publish]:
+    """The batches that clients and forwarders have sent. A move's import repeats earlier ones."""
+    for (header, body), reply in zip(commands(entry), replies, strict=True):
+        if header[0] != PUBLISH or (stamp := read_stamp(header)).flags & IMPORTED:
+            continue
+        assert isinstance(reply, Published), reply
+        offsets = range(stamp.base_offset, stamp.base_offset + stamp.count)
+        duplicates = [position for position, _ in reply.repeated]
+        yield Publish(stamp.queue, stamp.partition, offsets, bytes(body), duplicates)
+
+
+class Original(NamedTuple):
+    """The arguments of a `CopyCheck`."""
+
+    records: list[Record]
+    expected: Expected
+
+
+class Event(NamedTuple):
+    """An action that has happened to a partition in place, when it had these options and this next offset."""
+
+    action: str
+    partition: int
+    end: int
+    config: Mapping[str, Any]
+
+
+class CommittedHistory:
+    """Listens to a cluster's monitor. `homes` has its queue models, and `decrypt` opens a sealed body."""
+
+    def __init__(
+        self, now: Callable[[], int], homes: Homes, decrypt: Callable[[bytes], bytes]
+    ) -> None:
+        self.queues: dict[str, Queue] = {}
+        """The latest queue of each name."""
+        self.users: set[str] = set()
+        self.events: defaultdict[int, list[Event]] = defaultdict(list)
+        """By queue id."""
+        self._now = now
+        self._homes = homes
+        self._decrypt = decrypt
+        self._publishes: defaultdict[tuple[int, int], list[tuple[int, Publish]]] = defaultdict(list)
+        self._configs: defaultdict[int, list[tuple[int, Mapping[str, Any]]]] = defaultdict(list)
+        self._nodes: dict[GroupId, tuple[str, ...]] = {}
+        """Those of each group when it was last not changing."""
+
+    # --- Listening -----------------------------------------------------------------------------
+
+    def committed(self, entry: Entry, replies: Sequence[object]) -> None:
+        for each in publishes(entry, replies):
+            self._publishes[each.queue, each.partition].append((self._now(), each))
+
+    def metadata_changed(self, metadata: MetadataMachine) -> None:
+        nodes = {
+            each.group: each.planned_nodes for each in metadata.groups() if not each.is_changing
+        }
+        scaled = {group for group in nodes if self._nodes.get(group, nodes[group]) != nodes[group]}
+        self._nodes |= nodes
+        self.users = set(metadata.directory.accounts)
+        for queue in metadata.queues():
+            known = self.queues.get(queue.name)
+            if known is queue and not scaled:
+                continue
+            self.queues[queue.name] = queue
+            configs = self._configs[queue.queue]
+            if not configs or configs[-1][1] != queue.config:
+                configs.append((self._now(), queue.config))
+            former_groups = known.groups if known and known.queue == queue.queue else ()
+            for partition, former in enumerate(former_groups):
+                if queue.groups[partition] != former:
+                    self._note(MOVE, queue, partition)
+                elif former in scaled:
+                    self._note(SCALING, queue, partition)
+
+    def note_everywhere(self, action: str) -> None:
+        for queue in self.queues.values():
+            for partition in range(len(queue.groups)):
+                self._note(action, queue, partition)
+
+    def _note(self, action: str, queue: Queue, partition: int) -> None:
+        end = self._end(queue, partition, self._now())
+        self.events[queue.queue].append(Event(action, partition, end, queue.config))
+
+    def _end(self, queue: Queue, partition: int, time: int) -> int:
+        """The next offset once all of that time was applied."""
+        latest_first = reversed(self._publishes[queue.queue, partition])
+        return next((each.offsets.stop for at, each in latest_first if at <= time), 0)
+
+    # --- Answering -----------------------------------------------------------------------------
+
+    def original(self, name: str, window: Window) -> Original:
+        """For a copy whose cut was taken within the window."""
+        queue = self.queues[name]
+        partitions = range(len(queue.groups))
+        least_ends = {each: self._end(queue, each, window.first - 1) for each in partitions}
+        most_ends = {each: self._end(queue, each, window.last) for each in partitions}
+        sources = [
+            each for each in self.queues.values() if each.config.get("dead_letter_queue") == name
+        ]
+        arrivals = {record.body for each in sources for record in self._records(each)}
+        # Letters that the copy forwards by itself look like the end of the prefix, so of a dead-letter
+        # queue only what precedes the window is known.
+        ends = least_ends if sources else most_ends
+        records = [each for each in self._records(queue) if each.offset < ends[each.partition]]
+        configs = self._configs[queue.queue]
+        earlier = [config for at, config in configs if at < window.first]
+        models = {
+            number: self._homes.partitions[queue.queue, number]
+            for number in map(Partition, partitions)
+            if (queue.queue, number) in self._homes.partitions
+        }
+        fates = _Fates(window, [QueueConfig.from_map(config) for _, config in configs])
+        for record in records:
+            fates.add(record, models[Partition(record.partition)])
+        expected = Expected(
+            configs=earlier[-1:] + [config for at, config in configs if at >= window.first],
+            least_ends=least_ends,
+            most_ends={} if sources else most_ends,
+            trimmed={number: model.trimmed for number, model in models.items()},
+            transient=fates.transient,
+            owed=fates.owed,
+            settled=fates.settled,
+            dead=fates.dead,
+            not_due=fates.not_due,
+            arrivals=arrivals,
+        )
+        return Original(records, expected)
+
+    def _records(self, queue: Queue) -> Iterator[Record]:
+        for partition in range(len(queue.groups)):
+            for _, publish in self._publishes[queue.queue, partition]:
+                batch = Batch(publish.data)
+                bodies, keys = batch.bodies(), batch.keys()
+                if queue.config.get("encrypted"):
+                    bodies = list(map(self._decrypt, bodies))
+                for position, offset in enumerate(publish.offsets):
+                    if position not in publish.duplicates:
+                        yield Record(partition, offset, keys[position], bodies[position])
+
+
+class _Fates:
+    """Sorts the messages of one queue into the sets of `Expected`.
+
+    The models show the present, which is later than the cut. So a message counts as owed only if
+    nothing but an ack after the window can have ended it by now.
+    """
+
+    def __init__(self, window: Window, configs: Sequence[QueueConfig]) -> None:
+        self.transient: set[Record] = set()
+        self.owed: set[Record] = set()
+        self.settled: set[Record] = set()
+        self.dead: set[Record] = set()
+        self.not_due: set[Record] = set()
+        self._window = window
+        self._ends_messages = any(map(ends_messages, configs))
+        self._forwards = any(each.dead_letter_queue for each in configs)
+
+    def add(self, record: Record, model: PartitionModel) -> None:
+        offset, subscription = record.offset, model.subscriptions["default"]
+        message = subscription.messages.get(offset)
+        ended, ended_at = (message.ended, message.ended_at) if message else ("", 0)
+        is_transient = (
+            self._ends_messages
+            or ended == "late"
+            or offset in model.expiries
+            or offset in model.undeliverable
+            or offset in model.maybe_cancelled
+            or offset in model.redriven
+            or model.may_have_expired(offset)
+        )
+        if is_transient:
+            self.transient.add(record)
+        if model.dues.get(offset, 0) > model.ticked + _DISTANT_MICROS:
+            self.not_due.add(record)
+        has_ended_before = ended_at < self._window.first
+        if ended == "settled" and has_ended_before:
+            self.settled.add(record)
+        if ended == "rejected" and has_ended_before and not (self._forwards or model.was_swept):
+            self.dead.add(record)
+        may_be_settled = ended == "settled" and ended_at <= self._window.last
+        may_be_gone = offset < model.trimmed or model.may_end_unsettled(subscription, offset)
+        if not (is_transient or may_be_settled or may_be_gone):
+            self.owed.add(record)

@@ -1,0 +1,129 @@
+"""What makes a run cross queue options with actions: further workloads, a copy, and their judgement."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from raftq.client.encryption import Keyring
+from raftq.host.tuning import Tuning
+from raftq.sim.backups.judging import Judge, Subjects
+from raftq.sim.backups.operations import MISHAPS, BackupOperator
+from raftq.sim.backups.sites import Sites
+from raftq.sim.checks.coverage import APPENDS, LIMITS, ON_A_COPY, PIPELINE
+from raftq.sim.checks.history import CommittedHistory
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.encryption import KEYS
+from raftq.sim.deployment.users import Grants
+from raftq.sim.environment.entropy import SimEntropy, generator
+from raftq.sim.workloads.appending import AppendLoad
+from raftq.sim.workloads.pipeline import PipelineLoad
+from raftq.sim.workloads.samples import LINKED, SampleLoad
+from raftq.sim.workloads.side_load import SideLoad, watched
+
+WORKLOAD_TURNS: Final = (APPENDS, PIPELINE, None, LIMITS, APPENDS, PIPELINE, None)
+ACTION_TURNS: Final = (*ON_A_COPY, None, None, *ON_A_COPY, None, None, None)
+"""A run with all workloads and copies would cost too much.
+
+The periods have no common factor, also with `SCALING_EVERY` and `draw_setup`, so every combination comes up.
+"""
+SCALING_EVERY: Final = 5
+COPY_SHARES: Final = (0.15, 0.85)
+"""The copy begins between these shares of the time with faults."""
+
+
+class Crossing(NamedTuple):
+    """The workload that a run adds to the samples, and the action that gives it a copy, if any."""
+
+    workload: str | None
+    action: str | None
+    mishaps: tuple[str, ...] = ()
+    scales: bool = False
+    """Whether its first fault is a join, a drain or a removal."""
+
+
+def draw_crossing(seed: int) -> Crossing:
+    """Successive seeds take turns, so that no combination waits for luck."""
+    choose = generator(seed, "mishaps")
+    return Crossing(
+        workload=WORKLOAD_TURNS[seed % len(WORKLOAD_TURNS)],
+        action=ACTION_TURNS[seed % len(ACTION_TURNS)],
+        mishaps=tuple(name for name, chance in MISHAPS.items() if choose.random() < chance),
+        scales=seed % SCALING_EVERY == 0,
+    )
+
+
+def listen_to(cluster: SimCluster) -> CommittedHistory:
+    """The history of a cluster that has not started yet."""
+    monitor, keyring = cluster.monitor, Keyring(KEYS, SimEntropy(0, "history"))
+    history = CommittedHistory(lambda: cluster.loop.now, monitor.homes, keyring.open)
+    monitor.on_commit.append(history.committed)
+    monitor.on_metadata.append(history.metadata_changed)
+    return history
+
+
+class Crossings:
+    """The part of a run that a `Crossing` describes.
+
+    `workloads` names the run's other workloads, by the queues that they use.
+    """
+
+    def __init__(
+        self,
+        cluster: SimCluster,
+        seed: int,
+        crossing: Crossing,
+        *,
+        tuning: Tuning,
+        workloads: Mapping[str, Sequence[str]],
+    ) -> None:
+        self.history = listen_to(cluster)
+        self._cluster = cluster
+        self._crossing = crossing
+        self._choose = generator(seed, "copies")
+        self._loads: list[SideLoad] = [SampleLoad(cluster, generator(seed, "samples"))]
+        twin = None
+        if crossing.workload == APPENDS:
+            self._loads.append(AppendLoad(cluster, generator(seed, "appends")))
+        if crossing.workload == PIPELINE:
+            pipeline = PipelineLoad(cluster, generator(seed, "pipeline"))
+            self._loads.append(pipeline)
+            twin = pipeline.twin
+        own = {queue: [load.name] for load in self._loads for queue in load.queues}
+        sites, subjects = Sites(cluster, seed, tuning), Subjects({**workloads, **own}, LINKED, twin)
+        self.judge = Judge(sites, self.history, subjects, self._choose)
+        self._operator = BackupOperator(sites, self.judge, self._choose)
+        self._copying: list[asyncio.Task[None]] = []
+
+    @property
+    def grants(self) -> Grants:
+        return {user: own for load in self._loads for user, own in load.grants.items()}
+
+    @property
+    def counters(self) -> Counter[str]:
+        of_copies = self._operator.counters + self.judge.counters
+        return sum((each.counters for each in self._loads), of_copies)
+
+    async def start(self) -> None:
+        """Start the workloads. Call this outside any process."""
+        for load in self._loads:
+            await load.start()
+
+    def begin_copy(self, seconds: float) -> None:
+        """Begin the action on a copy at some point within this time."""
+        if action := self._crossing.action:
+            copying = self._copy(action, seconds * self._choose.uniform(*COPY_SHARES))
+            self._copying.append(watched(self._cluster.loop.create_task(copying)))
+
+    async def _copy(self, action: str, after: float) -> None:
+        await asyncio.sleep(after)
+        self._cluster.is_copied = True
+        await self._operator.perform(action, self._crossing.mishaps)
+
+    def stop_loads(self) -> None:
+        for load in self._loads:
+            load.stop()
+
+    async def finish(self) -> None:
+        """Wait for the workloads' final checks, and for the copy's. Raises: ViolationError."""
+        await asyncio.gather(*(load.check() for load in self._loads), *self._copying)

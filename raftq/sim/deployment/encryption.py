@@ -1,0 +1,16 @@
+"""The key of a run's encrypted queues. Without the extra `security` there is none."""
+
+from contextlib import AbstractContextManager
+from importlib.util import find_spec
+from typing import Final
+from unittest import mock
+
+from raftq.client.encryption import KEY_BYTES, Keys
+from raftq.sim.environment.entropy import generator
+
+KEYS: Final[Keys] = {"*": bytes(range(KEY_BYTES))} if find_spec("cryptography") else {}
+
+
+def seeded_nonces(seed: int) -> AbstractContextManager[object]:
+    """Draw the nonces of sealed bodies from the seed, because the trace covers every byte on the network."""
+    return mock.patch("raftq.client.encryption.secure_bytes", generator(seed, "seals").randbytes)

@@ -1,0 +1,194 @@
+"""The time bounds of backups and standbys on slow hardware.
+
+    start -> slow down -> a leader may fail -> a backup ends and the standby catches up, in time
+          -> the load stops -> a promoted and a restored copy are judged
+
+The `ending` of the conditions names one failure of a leader, which comes while the hardware is still slow.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final, TypeVar
+
+from raftq import levels
+from raftq.client.client import AsyncClient
+from raftq.host.tuning import DEFAULT_TUNING
+from raftq.ids import Micros
+from raftq.limits import MAX_MESSAGE_BYTES, MIB
+from raftq.sim.backups.judging import Judge, Subjects
+from raftq.sim.backups.operations import BackupOperator
+from raftq.sim.backups.sites import MIRROR, OPERATOR, Command, Sites, during, repeated
+from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.twin import DEAD, QUEUES
+from raftq.sim.crossing import listen_to
+from raftq.sim.deployment.setup import draw_setup
+from raftq.sim.environment.entropy import generator
+from raftq.sim.environment.loop import MICROS, SimLoop
+from raftq.sim.environment.throttle import CpuThrottle
+from raftq.sim.faults.plan import count_faults
+from raftq.sim.progress.conditions import Conditions, Cost
+from raftq.sim.progress.phases import FAILURE_SECONDS
+from raftq.sim.progress.testbed import SimTestbed, set_client_link
+from raftq.sim.run import UNAVAILABLE_SECONDS_MAX, Result, simulation, violations_of
+from raftq.sim.workloads.pipeline import PipelineLoad
+from raftq.sim.workloads.workload import EXPECTED
+
+Outcome = TypeVar("Outcome")
+
+BALLAST: Final = "ballast"
+"""A queue that never changes. It has the bytes of a run."""
+SECONDS: Final = 7
+"""An upgrade comes within this time, and a failure after it."""
+BUSY_CHURNERS: Final = 3
+BUSY_BACKUPS: Final = 4
+
+BACKUP: Final = Cost(trips=40, commits=20)
+"""The lease, the cuts that find the right hold, and each partition's requests."""
+CATCH_UP: Final = Cost(trips=50, commits=40)
+"""The step that is under way, the pause after it, and one that creates standbys and saves a generation."""
+OTHER: Final = Cost(trips=300, commits=150)
+OTHER_SECONDS: Final = 150
+"""Anything else must end too, after a failure and the lease of a backup that it has ended."""
+_POLL_SECONDS: Final = 0.25
+
+
+def run_backups(
+    seed: int, conditions: Conditions, *, is_busy: bool = False, table: bool = False
+) -> Result:
+    """Run one seed. With `is_busy`, queues come and go during most cuts, and no cut may be lost."""
+    with simulation(seed, table=table) as loop:
+        run = _Run(loop, seed, conditions, is_busy=is_busy)
+        work = partial(loop.run_until_complete, run.execute())
+        violations = violations_of(loop, work, run.primary.monitor.violations, conditions)
+        return Result.of(loop, seed, conditions.nodes, violations, run.counters())
+
+
+class _Run:
+    def __init__(self, loop: SimLoop, seed: int, conditions: Conditions, *, is_busy: bool) -> None:
+        self._loop = loop
+        self._conditions = conditions
+        self._is_busy = is_busy
+        self._choose = choose = generator(seed, "backups")
+        self._testbed = SimTestbed(loop, seed, conditions, draw_setup(seed, levels.BACKUPS))
+        self.primary = primary = self._testbed.cluster
+        self._load = PipelineLoad(
+            primary,
+            generator(seed, "pipeline"),
+            pace=max(1.0, 4 * conditions.need(Cost())),
+            churners=BUSY_CHURNERS if is_busy else 1,
+        )
+        self._sites = Sites(primary, seed, DEFAULT_TUNING)
+        subjects = Subjects(dict.fromkeys((*QUEUES, BALLAST), ()), DEAD, self._load.twin)
+        self._judge = Judge(self._sites, listen_to(primary), subjects, choose)
+        self._operator = BackupOperator(self._sites, self._judge, choose)
+        self._standby = self._sites.start(beside_primary=True)
+        self._seconds: dict[str, float] = {}
+        self._failures: list[str] = []
+
+    async def execute(self) -> None:
+        """Raises: ViolationError."""
+        primary, operator, judge, load = self.primary, self._operator, self._judge, self._load
+        primary.start()
+        await self._finish("the users", primary.create_users(load.grants))
+        await self._finish("the ballast", Command(OPERATOR, primary).run(self._fill))
+        await self._finish("the load's start", load.start())
+        self._slow_down()
+        self._loop.call_later(self._choose.uniform(0, SECONDS), primary.upgrade)
+        operator.start_mirror(self._standby, "*")
+        if self._conditions.ending != "none":
+            await self._finish("backups beside a failure", self._fail_leader())
+        # The lease of a command that could not end it delays the next.
+        await self._finish("the first backup", repeated(operator.back_up))
+        for _ in range(BUSY_BACKUPS if self._is_busy else 1):
+            await self._finish("a backup", operator.back_up(), BACKUP)
+        catching_up = self._until(partial(self._has_caught_up, self._loop.now))
+        await self._finish(
+            "the standby to catch up", catching_up, CATCH_UP, UNAVAILABLE_SECONDS_MAX
+        )
+        promoted = await self._finish(
+            "the promotion", operator.promote(self._standby, judge.queues)
+        )
+        load.stop()
+        await self._finish("the load's end", load.check())
+        await self._finish("the promoted copy", judge.judge_copy(promoted))
+        restored = await self._finish("the restore", operator.restore())
+        await self._finish("the restored copy", judge.judge_copy(restored))
+
+    async def _fill(self, client: AsyncClient) -> None:
+        whole, rest = divmod(self._conditions.backlog, MIB // 2)
+        await repeated(partial(client.create_queue, BALLAST, max_message_bytes=MAX_MESSAGE_BYTES))
+        for size in (self._conditions.message, *[MIB // 2] * whole, rest):
+            await repeated(partial(client.send, BALLAST, self._choose.randbytes(size)))
+
+    def _slow_down(self) -> None:
+        """The operator and the mirror reach both sites through their one link."""
+        conditions, primary, [standby] = self._conditions, self.primary, self._standby.nodes
+        self._testbed.slow_down()
+        machine = self._standby.machine(standby)
+        delay = Micros(round(conditions.sync * MICROS))
+        machine.disk.slow_down(delay, CpuThrottle(self._loop, machine).block)
+        for host in (OPERATOR, MIRROR):
+            set_client_link(primary.fabric, conditions, host, (*primary.nodes, standby))
+
+    async def _fail_leader(self) -> None:
+        """A leader fails at some time during a backup, which that may fail."""
+        testbed, conditions, choose = self._testbed, self._conditions, self._choose
+        await asyncio.sleep(SECONDS)
+        backing_up = asyncio.ensure_future(self._operator.back_up())
+        await asyncio.wait([backing_up], timeout=choose.random() * conditions.need(BACKUP))
+        leaders = list((await testbed.leaders()).values())
+        self._failures.append(conditions.ending.removeprefix("recover-"))
+        testbed.fail(choose.choice(leaders or testbed.cluster.nodes), self._failures[-1])
+        await asyncio.sleep(FAILURE_SECONDS)
+        testbed.heal()
+        with suppress(*EXPECTED):
+            await backing_up
+
+    def _has_caught_up(self, since: int) -> bool:
+        return self._operator.standby_time(self._standby, self._judge.queues) > since
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():  # noqa: ASYNC110 - no event announces that.
+            await asyncio.sleep(_POLL_SECONDS / 5)
+
+    async def _finish(
+        self, what: str, work: Awaitable[Outcome], cost: Cost = OTHER, extra: float = 0
+    ) -> Outcome:
+        """Raises: ViolationError if the work fails or outlasts its bound."""
+        size = (self._conditions.message + self._conditions.backlog) * (6 if cost is OTHER else 2)
+        bound = self._conditions.bound(cost.plus(Cost(0, 0, size, size)))
+        bound += OTHER_SECONDS if cost is OTHER else extra
+        task, began = asyncio.ensure_future(work), self._loop.time()
+        try:
+            while not task.done():
+                if self._loop.time() > began + bound:
+                    raise ViolationError(f"timed out after {bound:.1f} s waiting for {what}")
+                await asyncio.wait([task], timeout=_POLL_SECONDS)
+                if self._is_busy:
+                    self._check_cuts()
+            if cost is not OTHER:
+                self._seconds[what] = max(self._seconds.get(what, 0), self._loop.time() - began)
+            with during(what):
+                return task.result()
+        finally:
+            task.cancel()
+
+    def _check_cuts(self) -> None:
+        mirror = self._operator.mirror
+        if self._operator.counters["cuts repeated"]:
+            raise ViolationError("a backup has lost a cut, although only queues came and went")
+        if error := mirror and mirror.progress.error:
+            raise ViolationError(f"the mirror has lost a cut to queues that came and went: {error}")
+
+    def counters(self) -> dict[str, int]:
+        load = self._load.counters
+        return {
+            "operations": load.total(),
+            "acknowledged": load["jobs sent"],
+            **self.primary.setup.counters(),
+            **count_faults(self._failures),
+            **{f"milliseconds for {what}": round(1_000 * s) for what, s in self._seconds.items()},
+            **dict(sorted((load + self._operator.counters + self._judge.counters).items())),
+        }

@@ -1,0 +1,77 @@
+"""Finds out whether raftq refuses a pair of a queue option and an action, by asking a simulated cluster.
+
+A request is refused up front if it raises at once, and the same request without the option succeeds.
+Only an upgrade and a move begin with a request about one queue. The other actions take all queues as
+they are, so they count as refused only if such a queue cannot be used at all.
+"""
+
+import itertools
+from collections.abc import Iterable
+from functools import partial
+from typing import Final
+
+from raftq.client.client import AsyncClient
+from raftq.client.encryption import KEY_BYTES, Keyring
+from raftq.errors import InvalidArgument, NotInstalled, UnsupportedVersion
+from raftq.host.tuning import DEFAULT_TUNING
+from raftq.limits import FEATURE_LEVEL
+from raftq.queue_options import OPTIONS
+from raftq.sim.backups.sites import OPERATOR, Command
+from raftq.sim.checks.coverage import MOVE, UPGRADE, Pair
+from raftq.sim.deployment.setup import Setup
+from raftq.sim.operators.site import Site
+from raftq.sim.run import simulation
+from raftq.sim.workloads.samples import LINKED, Options, smallest_with
+
+_GROUPS: Final = (1, 2)
+
+
+def refused_among(pairs: Iterable[Pair]) -> set[Pair]:
+    """The pairs that raftq refuses. A workload is never refused."""
+    asked = [each for each in pairs if each.subject in OPTIONS]
+    upgrades = [each for each in asked if each.action == UPGRADE]
+    others = [each for each in asked if each.action != UPGRADE]
+    # A queue meets an upgrade only if it can exist below the newest feature level.
+    return _ask(upgrades, FEATURE_LEVEL - 1) | _ask(others, FEATURE_LEVEL)
+
+
+def _ask(pairs: list[Pair], level: int) -> set[Pair]:
+    if not pairs:
+        return set()
+    with simulation(0, table=False) as loop:
+        site = Site(loop, 0, DEFAULT_TUNING, Setup(level=level))
+        site.bootstrap(["n1"], groups=len(_GROUPS))
+        site.start(*site.nodes)
+        asking = Command(OPERATOR, site).run(partial(_refused, pairs))
+        found: set[Pair] = loop.run_until_complete(asking)
+        return found
+
+
+async def _refused(pairs: list[Pair], client: AsyncClient) -> set[Pair]:
+    names, found = (f"queue.{number}" for number in itertools.count()), set[Pair]()
+    await client.create_queue(LINKED)
+    for pair in pairs:
+        if (options := next(smallest_with(pair.subject), None)) is None:
+            continue
+        without = {name: value for name, value in options.items() if name != pair.subject}
+        is_refused = await _is_refused(client, next(names), options, pair.action)
+        if is_refused and not await _is_refused(client, next(names), without, pair.action):
+            found.add(pair)
+    return found
+
+
+async def _is_refused(client: AsyncClient, name: str, options: Options, action: str) -> bool:
+    try:
+        if options.get("encrypted"):
+            Keyring({name: bytes(KEY_BYTES)}, client._outside.entropy)  # noqa: SLF001
+        await client.create_queue(name, **options)
+    except (NotInstalled, UnsupportedVersion):
+        return True
+    if action == MOVE:
+        home = (await client.describe_queue(name)).partitions[0].group
+        target = next(group for group in _GROUPS if group != home)
+        try:
+            await client.cluster.move_partition(name, 0, target)
+        except InvalidArgument:
+            return True
+    return False

@@ -1,0 +1,92 @@
+"""The main simulation crosses every queue option with every action, and knows which pairs it has judged."""
+
+import random
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from raftq.limits import FEATURE_LEVEL
+from raftq.queue_options import OPTIONS
+from raftq.sim.bugs import KNOWN_BUGS
+from raftq.sim.checks.coverage import (
+    ACTIONS,
+    APPENDS,
+    LIMITS,
+    ON_A_COPY,
+    PIPELINE,
+    RECOVERY,
+    SAMPLES,
+    UPGRADE,
+    WORKLOADS,
+    Coverage,
+    Pair,
+)
+from raftq.sim.crossing import Crossing, draw_crossing
+from raftq.sim.deployment.setup import Setup, draw_setup
+from raftq.sim.faults.mutations import planted
+from raftq.sim.refusals import refused_among
+from raftq.sim.run import Plan, run_plan, simulate
+from raftq.sim.workloads.samples import draw_options, smallest_with, values_of
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(400)]
+
+
+def test_every_option_is_drawn_in_many_seeds():
+    draws = [draw_options(random.Random(seed), FEATURE_LEVEL) for seed in range(20)]
+    counts = Counter(name for queues in draws for options in queues for name in options)
+    assert [name for name in OPTIONS if counts[name] < 4] == []
+    assert all(next(smallest_with(name), None) for name in OPTIONS)
+
+
+def test_a_new_option_gets_values_and_a_row_without_a_change_of_the_simulator(monkeypatch):
+    monkeypatch.setitem(OPTIONS, "new", replace(OPTIONS["backoff"], name="new"))
+    assert values_of(OPTIONS["new"])
+    assert {Pair("new", action) for action in ACTIONS} <= set(Coverage().unjudged())
+
+
+def test_a_campaign_meets_every_combination_several_times():
+    seeds = range(1_000, 1_200)
+    crossings = list(map(draw_crossing, seeds))
+    for workload in APPENDS, PIPELINE, LIMITS:
+        own = [each for each in crossings if each.workload == workload]
+        assert sum(each.scales for each in own) >= 5
+        assert all(sum(each.action == action for each in own) >= 4 for action in ON_A_COPY)
+    setups = [(each.has_users, each.needs_upgrade) for each in map(draw_setup, seeds)]
+    assert len({(each.action, setup) for each, setup in zip(crossings, setups, strict=True)}) == 16
+
+
+def test_only_what_raftq_refuses_counts_as_refused():
+    refused = {Pair("dedicated", "move"), Pair("index_keys", UPGRADE)}
+    others = {Pair("dedicated", UPGRADE), Pair("index_keys", "move"), Pair("fair", RECOVERY)}
+    others |= {Pair("delivery_burst", "move"), Pair("encrypted", "move"), Pair(APPENDS, UPGRADE)}
+    assert refused_among(sorted(refused | others)) == refused
+
+
+def test_a_short_run_judges_a_recovered_copy_and_the_upgraded_primary():
+    crossing = Crossing(APPENDS, RECOVERY)
+    plan = Plan(3, 5, 30, faults=0, setup=Setup(has_users=True, level=3), crossing=crossing)
+    result = run_plan(1, plan)
+    assert result.violations == ()
+    assert result.counters["copies checked"] == 3
+    assert {Pair(SAMPLES, RECOVERY), Pair(APPENDS, RECOVERY)} <= result.pairs
+    assert Pair("index_keys", UPGRADE) not in result.pairs
+    assert sum(Pair(name, RECOVERY) in result.pairs for name in OPTIONS) > len(OPTIONS) // 2
+    assert sum(Pair(name, UPGRADE) in result.pairs for name in OPTIONS) > len(OPTIONS) // 3
+    assert not [each for each in result.pairs if each.action in {"move", "restore", "promotion"}]
+
+
+@pytest.mark.soak
+def test_an_ordinary_seed_finds_that_a_promoted_log_shows_skipped_batches():
+    """`test_sim_bugs.py` finds it with a shorter run of the same kind."""
+    promoting = [seed for seed in range(1, 40) if draw_crossing(seed).action == "promotion"]
+    with planted("skipped_batches_visible"):
+        results = map(simulate, promoting)
+        assert any(map(KNOWN_BUGS["skipped-batches-visible"].is_found_in, results))
+
+
+@pytest.mark.soak
+def test_a_full_run_is_repeatable_although_it_encrypts():
+    first = simulate(5)
+    assert first == simulate(5)
+    assert {each.subject for each in first.pairs} & set(WORKLOADS)
