@@ -72,8 +72,9 @@ class Judge:
 
     @property
     def queues(self) -> list[str]:
-        """Those that exist by now."""
-        return [name for name in self.subjects.workloads if name in self._history.queues]
+        """Those that exist by now. A cut may leave out a queue that is being created."""
+        found = filter(None, map(self._history.queues.get, self.subjects.workloads))
+        return [each.name for each in found if each.state != "creating"]
 
     async def judge_copy(self, copy: Copy, mishaps: Collection[str] = ()) -> None:
         """Apply the whole procedure, and stop the copy's site."""

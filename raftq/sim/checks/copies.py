@@ -171,7 +171,7 @@ class CopyCheck:
                 [receipt] = await client.append(queue, [body], keys=key, expected_versions=versions)
             else:
                 receipt = await client.send(queue, body, key=key, acks="quorum")
-            if receipt.offset < ends[receipt.partition]:
+            if receipt.offset < ends.get(receipt.partition, 0):
                 raise ViolationError(f"{queue!r} has given out an offset again: {receipt}")
             ends[receipt.partition] = receipt.offset + 1
             written.add(Record(receipt.partition, receipt.offset, key, body))

@@ -208,12 +208,13 @@ class _Fates:
         )
         if is_transient:
             self.transient.add(record)
-        if model.dues.get(offset, 0) > model.ticked + _DISTANT_MICROS:
+        if model.delay_of(offset) > _DISTANT_MICROS:
             self.not_due.add(record)
         has_ended_before = ended_at < self._window.first
         if ended == "settled" and has_ended_before:
             self.settled.add(record)
-        if ended == "rejected" and has_ended_before and not (self._forwards or model.was_swept):
+        may_leave = is_transient or self._forwards or model.was_swept
+        if ended == "rejected" and has_ended_before and not may_leave:
             self.dead.add(record)
         may_be_settled = ended == "settled" and ended_at <= self._window.last
         may_be_gone = offset < model.trimmed or model.may_end_unsettled(subscription, offset)

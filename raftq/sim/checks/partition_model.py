@@ -256,6 +256,10 @@ class PartitionModel:
                 self.dues[offset] = published + config.delay_us if is_known else 0
                 self.delay_changed_at = self.next_offset
 
+    def delay_of(self, offset: int) -> int:
+        """The microseconds from its publish until it is due."""
+        return max(self.dues.get(offset, 0) - self._published[offset], 0)
+
     def may_have_expired(self, offset: int) -> bool:
         return self.expiries.get(offset, NEVER) <= self.ticked or offset in self._unknown_expiry
 

@@ -45,7 +45,8 @@ _VALUES_BY_NAME: Final[Mapping[str, tuple[object, ...]]] = {
 _DRAWS: Final = 6
 _TIMEOUT_SECONDS: Final = 3.0
 _PAUSE_SECONDS: Final = 2.5
-_PADDING_BYTES_MAX: Final = 1_000
+_PADDING_BYTES_MAX: Final = 600
+"""Written as hex digits, a whole batch fits into a partition's share of the smallest size."""
 _KEYS: Final = (None, b"a", b"b", b"c")
 
 
