@@ -12,7 +12,7 @@ from typing import Final
 
 from raftq.batch import Batch
 from raftq.client.client import AsyncClient
-from raftq.errors import SessionExpired, UnsupportedVersion
+from raftq.errors import ReplicaDamaged, SessionExpired, UnsupportedVersion
 from raftq.raft.entry import Entry
 from raftq.sim.checks.appends import KeyRead, LogHistory, Record
 from raftq.sim.checks.coverage import APPENDS
@@ -122,11 +122,15 @@ class AppendLoad(SideLoad):
                 await turn()
 
     async def _call(self, client: AsyncClient) -> None:
-        if len(self._logs) == len(PARTITIONS):
-            await self.writers.call(client)
-        else:
+        has_all_logs = len(self._logs) == len(PARTITIONS)
+        call = self.writers.call if has_all_logs else self.writers.append_to_journal
+        try:
             with suppress(SessionExpired):
-                await self.writers.append_to_journal(client)
+                await call(client)
+        except ReplicaDamaged:
+            # A key read may run out of time while its leader repairs a corrupted file.
+            if not self._cluster.monitor.kept.corrupted:
+                raise
 
     async def _call_timed(self, client: AsyncClient) -> None:
         await self._timer.timed("a call to a log", partial(self._call, client))
