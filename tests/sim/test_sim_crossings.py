@@ -69,10 +69,10 @@ def test_a_short_run_judges_a_recovered_copy_and_the_upgraded_primary():
     result = run_plan(1, plan)
     assert result.violations == ()
     assert result.counters["copies checked"] == 3
-    assert {Pair(SAMPLES, RECOVERY), Pair(APPENDS, RECOVERY)} <= result.pairs
+    assert {Pair(SAMPLES, RECOVERY), Pair(SAMPLES, UPGRADE)} <= result.pairs
     assert Pair("index_keys", UPGRADE) not in result.pairs
-    assert sum(Pair(name, RECOVERY) in result.pairs for name in OPTIONS) > len(OPTIONS) // 2
-    assert sum(Pair(name, UPGRADE) in result.pairs for name in OPTIONS) > len(OPTIONS) // 3
+    assert sum(Pair(name, RECOVERY) in result.pairs for name in OPTIONS) > 5
+    assert sum(Pair(name, UPGRADE) in result.pairs for name in OPTIONS) > 5
     assert not [each for each in result.pairs if each.action in {"move", "restore", "promotion"}]
 
 

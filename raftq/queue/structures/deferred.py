@@ -50,11 +50,13 @@ def byte_chunks(parts: Deferred, length: int) -> Chunks:
 def array_chunks(values: "array[int]", start: int) -> Chunks:
     """The values from position `start` on. The array may grow afterwards, but not change."""
     stop, step = len(values), chunks.CHUNK_BYTES // values.itemsize
+    if start >= stop:
+        return Chunks(())
     starts = range(start, stop, step)
     parts = Deferred(
         len(starts), lambda: (values[at : min(at + step, stop)].tobytes() for at in starts)
     )
-    return byte_chunks(parts, max(stop - start, 0) * values.itemsize)
+    return byte_chunks(parts, (stop - start) * values.itemsize)
 
 
 def read_bytes(stored: Chunks | bytes) -> Iterator[bytes]:

@@ -69,6 +69,8 @@ class LimitModel:
         """Whether that backlog may have kept the keys of an earlier setting."""
         self._is_listed = False
         """Whether the state machine has had time to list its backlog by key."""
+        self._is_limited = False
+        """Whether it delivers, but within limits."""
         self._latest = 0
         """The latest log time. After a move, the new group's may be a little behind it."""
         self.configure(0)
@@ -80,6 +82,7 @@ class LimitModel:
         config = self._partition.config
         old, new = self._allowed, allowances(config, self._where[1])
         self._allowed, self._is_listed = new, False
+        self._is_limited = not config.paused and (_is_by_key(config) or new.whole != (NEVER, None))
         known, self._usages = self._usages, {}
         for name, subscription in self._partition.subscriptions.items():
             usage = known.get(name)
@@ -244,12 +247,12 @@ class LimitModel:
     def after_entry(self, machine: QueueMachine, now: int, *, next_timer: int | None) -> None:
         """Check rule 5. Raises: ViolationError."""
         self._latest = max(self._latest, now)
-        config, (queue, number) = self._partition.config, self._where
         if next_timer is not None and next_timer <= now:
             return
-        self._is_listed, until = True, (next_timer or NEVER) - REFILL_MICROS
-        if config.paused or not (_is_by_key(config) or self._allowed.whole != (NEVER, None)):
+        self._is_listed = True
+        if not self._is_limited:
             return
+        (queue, number), until = self._where, (next_timer or NEVER) - REFILL_MICROS
         for name, usage in self._usages.items():
             if (
                 number in machine.ready_in(queue, name)

@@ -61,6 +61,8 @@ REBALANCE_DELAY_MICROS = (500_000, 2_000_000, 10_000_000)
 FEW_SNAPSHOT_ENTRIES = (20, 40)
 FEW_SNAPSHOT_ENTRIES_IF_LONG = (20, 40, 80, 160)
 """A run of full length takes many snapshots even with the largest of these."""
+CHECKPOINT_ENTRIES_IF_LONG = (40, 160, 400, 400)
+RETENTION_MICROS_IF_LONG = (300_000, 2_000_000, 2_000_000, 5_000_000, 10_000_000)
 LIVE_BATCHES = (0, 5, 30)
 LOG_ENTRIES = (1, 50, 200)
 DEFAULT_BUDGETS_ONE_IN = 4
@@ -95,6 +97,12 @@ def has_small_budgets(seed: int) -> bool:
 def tuning_of(seed: int, *, small_budgets: bool, is_long: bool = False) -> Tuning:
     """With `small_budgets`, most snapshots lead to a release that passes live messages."""
     tuning, choose = draw_tuning(generator(seed, "tuning")), generator(seed, "budgets")
+    if is_long:
+        tuning = replace(
+            tuning,
+            checkpoint_entries=choose.choice(CHECKPOINT_ENTRIES_IF_LONG),
+            retention_micros=choose.choice(RETENTION_MICROS_IF_LONG),
+        )
     if not small_budgets:
         return tuning
     largest = choose.choice(SEGMENT_BYTES[:2])
