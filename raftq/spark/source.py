@@ -8,10 +8,12 @@
 """
 
 import json
+import warnings
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import ClassVar, Final
 
+from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.datasource import DataSource, DataSourceReader
 from pyspark.sql.types import StructType
@@ -93,11 +95,27 @@ one readable, so that `register` can be called again.
 """
 
 
-def register(spark: SparkSession) -> None:
-    """Make `format("raftq")` available in the session `spark`, and hide its secrets in plans."""
-    hidden = str(spark.conf.get(_REDACTION))
+def _hide_secrets(spark: SparkSession) -> None:
+    try:
+        hidden = str(spark.conf.get(_REDACTION))
+    except PySparkException as error:
+        if "SQL_CONF_NOT_FOUND" not in str(error):
+            raise
+        # Replacing a pattern that cannot be read would show the secrets that it hides now.
+        warnings.warn(
+            f"Spark Connect withholds {_REDACTION}, so raftq cannot add to it, and plans may show "
+            "the options servers and encryptionKeys; in that setting, write words such as "
+            "password, secret and token with brackets: passwor[d]",
+            stacklevel=3,
+        )
+        return
     if _HIDDEN_OPTIONS not in hidden:
         spark.conf.set(_REDACTION, f"(?:{hidden})|{_HIDDEN_OPTIONS}")
+
+
+def register(spark: SparkSession) -> None:
+    """Make `format("raftq")` available in the session `spark`, and hide its secrets in plans."""
+    _hide_secrets(spark)
     zone = str(spark.conf.get(time_zones.SETTING))
     spark.conf.set(time_zones.SETTING, zone)  # Tasks are not told a default.
     identity.tag_requests(spark)

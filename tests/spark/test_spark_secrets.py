@@ -1,7 +1,9 @@
 """Spark prints the options of a streaming source in its plans and errors."""
 
+from unittest.mock import MagicMock
+
 import pytest
-from pyspark.errors import AnalysisException
+from pyspark.errors import AnalysisException, SparkNoSuchElementException
 
 from raftq.spark.source import register
 
@@ -21,3 +23,17 @@ def test_plans_hide_credentials_and_keys(spark, capsys):
         assert "queue=visible" in shown
         assert "planted" not in shown
         assert "ab12ab12" not in shown
+
+
+def test_a_setting_that_spark_connect_withholds_is_kept():
+    def get(name):
+        if name == "spark.sql.redaction.options.regex":
+            raise SparkNoSuchElementException("[SQL_CONF_NOT_FOUND] The config cannot be found.")
+        return "UTC"
+
+    session = MagicMock()
+    session.conf.get = get
+    with pytest.warns(UserWarning, match="plans may show"):
+        register(session)
+    assert [each.args[0] for each in session.conf.set.mock_calls] == ["spark.sql.session.timeZone"]
+    session.dataSource.register.assert_called_once()
