@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from itertools import count
 from random import Random
 from unittest.mock import AsyncMock, patch
@@ -16,7 +17,7 @@ from promotion_world import (
     send,
     sync_without_commit,
 )
-from server_moves import move
+from server_moves import call, move
 from server_world import CLIENT_PORT, read_bodies
 from standby_world import Sites, sync
 from test_server_kept import TUNING, find
@@ -27,15 +28,23 @@ from raftq.client.browse import FINISHED, Browser, Position
 from raftq.client.reading.requests import QueueReads
 from raftq.client.reading.skipped import Skipped
 from raftq.client.transport.routing import Router
-from raftq.errors import Conflict, InvalidArgument, OffsetOutOfRange, ProtocolError
+from raftq.errors import (
+    Conflict,
+    InvalidArgument,
+    OffsetOutOfRange,
+    ProtocolError,
+    UnsupportedVersion,
+)
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.limits import MAX_CURSORS
+from raftq.partition_copy import PartitionCopy
 from raftq.queue.administration.skipped import markers
 from raftq.server.standby.skipped import SkippedOffsets
 from raftq.sim.checks.copies import CopyCheck, Record
 from raftq.sim.checks.replication import ViolationError
 from raftq.standby.mirror import StandbyMirror
+from raftq.wire import operations as ops
 
 KEPT = INDEXED | {"audit_retention": 0}
 BEFORE_CUT = [b"placed", b"placed", b"paid"]
@@ -181,6 +190,22 @@ def test_a_client_asks_once_and_only_about_a_partition_that_has_skipped_offsets(
     with patch.object(Router, "call", counted):
         sites.run(scenario)
     assert asked == ["orders"]
+
+
+def test_a_log_with_a_gap_is_refused_by_a_lower_level_before_its_fence(sites):
+    async def target_at_level_4(_request):
+        return {"level": 4, "log_time": 0, "copied": 0, "verified": False}
+
+    async def scenario(east, west):
+        await promote_beyond_cut(east, west, has_gap=True, retain="log", audit_retention=0)
+        queue = partition_of(sites.west).queue
+        export = (await call(west, ops.BEGIN_EXPORT(name="orders", id=queue, note="")))["move"]
+        [part] = export["parts"]
+        side = {"group": part["source"], "move": export["move"], "queue": queue, "partition": 0}
+        with pytest.raises(UnsupportedVersion, match="feature level 5"):
+            await PartitionCopy((partial(call, west), side), (target_at_level_4, side)).begin()
+
+    sites.run(scenario)
 
 
 def test_pages_of_a_key_go_on_after_skipped_messages(sites):
@@ -360,6 +385,22 @@ def test_other_undeliverable_messages_of_a_moved_log_are_not_taken_for_skipped(s
 
     sites.run(fill, sites.west)
     assert list(partition_of(sites.west).void) == [(0, 1), (2, 4)]
+
+
+def test_an_empty_expired_message_of_a_moved_log_is_not_taken_for_skipped(sites):
+    """With `max_bytes`, each message has a size of its own, although its batch has bytes."""
+
+    async def scenario(west):
+        await west.create_queue("orders", retain="log", message_ttl=1, max_bytes=10_000_000)
+        await west.send_many("orders", [b"placed", b""])
+        await asyncio.sleep(2)
+        await replace_subscriptions(west, "latest")
+        await move(west, "orders")
+        await asyncio.sleep(1)
+        assert (await call(west, ops.SKIPPED_OFFSETS(name="orders", partition=0)))["ranges"] == []
+        assert await bodies(west) == [b"placed", b""]
+
+    sites.run(scenario, sites.west)
 
 
 def test_clients_neither_see_nor_change_a_marker(sites):

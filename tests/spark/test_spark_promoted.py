@@ -138,6 +138,26 @@ def test_a_deleted_queue_keeps_its_one_history(tmp_path, monkeypatch, record):
         assert history(rows_of(reader, reader.partitions())) == HISTORY
 
 
+def test_a_backup_whose_record_an_older_node_has_lost_has_one_history(tmp_path, monkeypatch):
+    backup = tmp_path / "backup"
+
+    async def promote(url):
+        async with ClusterClient(east.url) as primary, ClusterClient(url) as standby:
+            await promote_beyond_cut(primary, standby, **INDEXED)
+            await standby.send("orders", b"cancelled", key=b"a")
+            await replace_subscriptions(standby)
+            await create(standby, Repository(DirectoryStore(backup)))
+
+    monkeypatch.setattr(SkippedOffsets, "record", lambda *_: None)
+    with live_cluster(tmp_path / "east") as east, live_cluster(tmp_path / "west") as west:
+        asyncio.run(promote(west.url))
+    options = {"path": str(backup), "table": "messages"}
+    reader = RaftqReader(options, schema_of("messages", ["offset", "body"]))
+    assert history(rows_of(reader, reader.partitions())) == HISTORY
+    report = export(backup, tmp_path / "export", queues=["orders"])
+    assert (report.messages, report.skipped) == (4, 0)
+
+
 def test_the_audit_accepts_a_gap_whose_record_an_older_node_has_lost(tmp_path, monkeypatch):
     async def promote():
         async with ClusterClient(primary.url) as east, ClusterClient(standby.url) as west:

@@ -8,10 +8,11 @@ Nothing here may decide the outcome of a command, because released versions appl
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
+from raftq.batch import EXPIRE, Header
 from raftq.queue.state.origins import PUBLISH_OPTIONS
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.standby import FAILOVER
@@ -23,6 +24,8 @@ _MARKER: Final = re.compile(rf"{MARKER_PREFIX}(\d{{1,19}})-(\d{{1,19}})")
 _TTL_POSITION: Final = PUBLISH_OPTIONS.index("message_ttl_us")
 _VOID_RANGES_MAX: Final = 10_000
 """Bounds one search among the duplicates and cancellations of a long log."""
+_EXAMINED_RANGES: Final = 64
+"""Each costs a read or two. A log with more has messages with their own time to live."""
 
 
 def marker(start: int, stop: int) -> str:
@@ -75,6 +78,44 @@ def without_size(partition: Partition) -> Iterator[tuple[int, int]]:
     """
     for start, stop in _without_reason(partition, 0):
         yield from partition.sizes.empty_within(start, stop)
+
+
+def revealed_by_batches(
+    partition: Partition, batch_at: Callable[[int], tuple[int, Header] | None]
+) -> list[tuple[int, int]]:
+    """The skipped ranges that `skipped` does not list, as far as their batches tell.
+
+    `batch_at` returns the base offset and header of the batch that has an offset, if there is one.
+    """
+
+    def may_expire(offset: int) -> bool:
+        found = batch_at(offset)
+        if found is None:
+            return False
+        _, header = found
+        return bool(header.ttl or header.flags & EXPIRE)
+
+    def has_bytes(start: int, stop: int) -> bool:
+        found = batch_at(stop - 1)
+        if found is None:
+            return False
+        base_offset, header = found
+        # The bytes of a batch that reaches beyond the range may all belong to its other messages.
+        is_inside = start <= base_offset and base_offset + header.count <= stop
+        return is_inside and header.body_bytes + header.key_bytes > 0
+
+    never_expiring = [
+        (start, stop)
+        for start, stop in islice(unexplained(partition, 0), _EXAMINED_RANGES)
+        if not may_expire(start) and not may_expire(stop - 1)
+    ]
+    # A published message counts with its size. So if one has bytes that were not counted, it was skipped.
+    never_counted = [
+        (start, stop)
+        for start, stop in islice(without_size(partition), _EXAMINED_RANGES)
+        if has_bytes(start, stop)
+    ]
+    return list(union((*never_expiring, *never_counted)))
 
 
 def may_lack_record(partition: Partition) -> bool:

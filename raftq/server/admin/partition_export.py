@@ -102,7 +102,8 @@ class PartitionExport:
         data = pieces.encode(found, fields["start"]) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
         reply = ops.ExportedBatches(data=data, stop=stop, end=end, log_time=group.raft.log_time())
-        if partition.needs_level_5 and command.is_external:
+        # `excusing_gaps` gives the state of a log with gaps the format of level 5.
+        if command.is_external and (partition.needs_level_5 or _gaps(group, partition)):
             reply["level"] = levels.KEPT_FILES.level
         return reply
 
@@ -200,11 +201,16 @@ def excusing_gaps(
     A standby never gets the messages that its primary has expired. Imports and backups refuse a
     copy of a log with such a gap, unless the state says that the messages are lost.
     """
-    absent = [
+    gaps = _gaps(group, partition)
+    return state_stream.with_losses(state, gaps) if gaps else state
+
+
+def _gaps(group: Group, partition: PartitionState) -> list[tuple[int, int]]:
+    """The skipped offsets that this replica lacks, although the state says that it has them."""
+    return [
         gap
         for start, stop in skipped(partition)
         if not partition.may_lack(start, stop)
         for gap in group.log.extent.gaps(partition.queue, partition.number, start, stop)
         if not partition.may_lack(*gap)
     ]
-    return state_stream.with_losses(state, absent) if absent else state

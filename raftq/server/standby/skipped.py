@@ -1,16 +1,15 @@
 """What a leader does about the offsets that a promotion has skipped: it records and reports them."""
 
 from functools import partial
-from itertools import islice
 from typing import Final
 
-from raftq.batch import EXPIRE, Header, read_header
+from raftq.batch import Header, read_header
 from raftq.errors import Busy, Corrupted, RaftqError
 from raftq.host import Group
 from raftq.ids import Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
 from raftq.limits import MAX_CURSORS
-from raftq.queue.administration.skipped import marker, markers, skipped, unexplained, without_size
+from raftq.queue.administration.skipped import marker, markers, revealed_by_batches, skipped
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.queue.commands.packing import OFFSET_MAX
@@ -24,8 +23,6 @@ from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import open_partition
 from raftq.wire import operations as ops
 
-_EXAMINED_RANGES: Final = 64
-"""Each costs a read or two when a leadership begins. A log with more has messages with their own time to live."""
 _OLD_MARKERS: Final = 16
 """This many outlast the release of their offsets, for jobs that read batches from data directories."""
 
@@ -112,31 +109,12 @@ def _unmarked(partition: Partition) -> list[tuple[int, int]]:
 def _without_record(group: Group, partition: Partition) -> list[tuple[int, int]]:
     """The skipped ranges that only their batches reveal. Raises: Corrupted, OSError."""
 
-    def header_at(offset: int) -> Header | None:
+    def batch_at(offset: int) -> tuple[int, Header] | None:
         where = (partition.queue, partition.number)
         found = group.log.batches(*where, Offset(offset), Offset(offset + 1), 1)
-        return read_header(found[0].data) if found else None
+        return (found[0].base_offset, read_header(found[0].data)) if found else None
 
-    def may_expire(offset: int) -> bool:
-        header = header_at(offset)
-        return header is not None and bool(header.ttl or header.flags & EXPIRE)
-
-    def has_bytes(offset: int) -> bool:
-        header = header_at(offset)
-        return header is not None and header.body_bytes + header.key_bytes > 0
-
-    never_expiring = [
-        (start, stop)
-        for start, stop in islice(unexplained(partition, 0), _EXAMINED_RANGES)
-        if not may_expire(start) and not may_expire(stop - 1)
-    ]
-    # A published message counts with its size. So if one has bytes that were not counted, it was skipped.
-    never_counted = [
-        (start, stop)
-        for start, stop in islice(without_size(partition), _EXAMINED_RANGES)
-        if has_bytes(stop - 1)
-    ]
-    return list(union((*never_expiring, *never_counted)))
+    return revealed_by_batches(partition, batch_at)
 
 
 def _commands(partition: Partition, unmarked: list[tuple[int, int]]) -> list[bytes]:

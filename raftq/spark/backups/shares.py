@@ -1,6 +1,8 @@
 """Divides a backup's pieces among tasks, and reads their batches and the partitions' states."""
 
+from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue
@@ -10,8 +12,10 @@ from raftq.errors import Corrupted, QueueNotFound
 from raftq.ids import Partition
 from raftq.limits import MIB
 from raftq.machine import finish
+from raftq.queue.administration.skipped import revealed_by_batches, skipped
 from raftq.queue.moving import pieces, state_stream
 from raftq.queue.state.partition import Partition as PartitionState
+from raftq.queue.structures.ranges import union
 
 TASK_BYTES: Final = 64 * MIB
 _FILE_BYTES: Final = MIB // 8
@@ -124,6 +128,30 @@ def read_state(
     if (partition.queue, partition.number) != (place.queue, place.partition):
         raise Corrupted("the saved state belongs to another partition")
     return partition
+
+
+def skipped_offsets(
+    repository: Repository, place: BackupPartition, state: PartitionState, saved: Sequence[Piece]
+) -> list[tuple[int, int]]:
+    """What promotions have skipped, also if an older node had lost the record before the backup.
+
+    `saved` are all pieces of the partition. Raises: Corrupted, UnsupportedVersion, OSError.
+    """
+
+    @lru_cache(maxsize=1)
+    def batches_of(number: int) -> Batches:
+        return read_piece(repository, place, saved[number])
+
+    def batch_at(offset: int) -> tuple[int, Header] | None:
+        number = bisect_right(saved, offset, key=lambda piece: piece.stop)
+        if number == len(saved):
+            return None
+        for batch, header in batches_of(number):
+            if batch.base_offset <= offset < batch.base_offset + header.count:
+                return batch.base_offset, header
+        return None
+
+    return list(union((*skipped(state), *revealed_by_batches(state, batch_at))))
 
 
 def damaged(backup: str, place: BackupPartition, error: Exception) -> Corrupted:

@@ -13,7 +13,7 @@ from raftq.backup.repository import Repository
 from raftq.client.reading.skipped import Skipped
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Offset, Partition, QueueId
-from raftq.queue.administration.skipped import skipped
+from raftq.queue.administration.skipped import may_lack_record
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.backups.shares import BackupPartition, BackupShare
@@ -70,13 +70,20 @@ class BackupScan:
                     yield row._replace(chosen=False)
 
     def _skipped(self, repository: Repository, place: BackupPartition) -> Skipped:
-        """Unless the read fails on damage, a damaged state leaves all batches chosen."""
+        """Unless the read fails on damage, a damaged state or piece leaves all batches chosen."""
         try:
-            return Skipped(list(skipped(shares.read_state(repository, place, self.states[place]))))
+            state = shares.read_state(repository, place, self.states[place])
+            # A task has only its own pieces. The manifest lists the others, and is large.
+            pieces = self._all_pieces(repository, place) if may_lack_record(state) else []
+            return Skipped(shares.skipped_offsets(repository, place, state, pieces))
         except Corrupted as error:
             if self.fails:
                 raise shares.damaged(str(self.location.name), place, error) from error
             return Skipped()
+
+    def _all_pieces(self, repository: Repository, place: BackupPartition) -> Sequence[Piece]:
+        saved = dict(shares.partitions_of(repository.manifest(self.location.name).queues))
+        return saved[place].pieces
 
     def _rows(
         self, repository: Repository, place: BackupPartition, piece: Piece

@@ -9,7 +9,6 @@ from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.reading.skipped import Skipped
 from raftq.errors import Corrupted
 from raftq.ids import Micros, Partition
-from raftq.queue.administration.skipped import skipped
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.pipeline import blocks
@@ -75,11 +74,12 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
         for place, saved in shares.partitions_of([queue]):
             try:
                 state = shares.read_state(repository, place, saved.state)
+                skipped = shares.skipped_offsets(repository, place, state, saved.pieces)
             except Corrupted as error:
                 raise shares.damaged(manifest.name, place, error) from error
             repeats[place.partition] = duplicate_records.read_partition(state)
-            if ranges := list(skipped(state)):
-                beyond_cut[place.partition] = Skipped(ranges)
+            if skipped:
+                beyond_cut[place.partition] = Skipped(skipped)
             shards.append(_SavedShard(location, place, saved.pieces))
         queues[name] = RecordedQueue(
             f"{manifest.cluster}/{queue.id}",
