@@ -5,16 +5,20 @@ before any of them gets or loses it. So one note proves that no change was inter
 on the queue's parts, so it proves nothing about a part that is added later, or about a restored copy.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from typing import Final
 
 from xxhash import xxh3_64_hexdigest
 
 from raftq.errors import AccessDenied, RaftqError
 from raftq.federation.member import MemberClient
-from raftq.placement.federation import NOTE_PREFIX, Layout
+from raftq.placement.federation import SUBSCRIBED_PREFIX, Layout
 from raftq.tasks import together
 from raftq.wire import operations as ops
+
+_CROWDED: Final = 120
+"""A part with this many cursors gets no more notes, because older nodes never give their room to readers."""
 
 
 class SubscriptionNote:
@@ -22,7 +26,7 @@ class SubscriptionNote:
 
     def __init__(self, queue: str, subscription: str, layout: Layout) -> None:
         self._queue = queue
-        self._prefix = f"{NOTE_PREFIX}subscribed-{xxh3_64_hexdigest(subscription.encode())}-"
+        self._prefix = f"{SUBSCRIBED_PREFIX}{xxh3_64_hexdigest(subscription.encode())}-"
         parts = ",".join(f"{cluster}={part}" for cluster, part in sorted(layout.parts.items()))
         self._cursor = self._prefix + xxh3_64_hexdigest(parts.encode())
 
@@ -38,8 +42,9 @@ class SubscriptionNote:
         """A failure is ignored: without the note, `subscribe` only needs every part."""
 
         async def write_in(member: MemberClient) -> None:
-            notes = await self._notes_in(member)
-            if self._cursor not in notes:
+            cursors = await member.cursors(self._queue)
+            notes = self._notes_among(cursors)
+            if self._cursor not in notes and len(cursors) < _CROWDED:
                 await member.call(
                     ops.COMMIT_CURSOR(name=self._queue, cursor=self._cursor, partition=0, offset=0)
                 )
@@ -55,7 +60,7 @@ class SubscriptionNote:
 
         async def drop_in(member: MemberClient) -> None:
             try:
-                notes = await self._notes_in(member)
+                notes = self._notes_among(await member.cursors(self._queue))
             except AccessDenied:  # A user who may only manage the queue cannot list its cursors.
                 notes = {self._cursor}
             for cursor in sorted(notes):
@@ -64,6 +69,6 @@ class SubscriptionNote:
 
         await together(map(drop_in, members))
 
-    async def _notes_in(self, member: MemberClient) -> set[str]:
-        """Also those that were written for other parts."""
-        return {name for name in await member.cursors(self._queue) if name.startswith(self._prefix)}
+    def _notes_among(self, cursors: Iterable[str]) -> set[str]:
+        """This note, and the outdated ones that were written when the queue had other parts."""
+        return {name for name in cursors if name.startswith(self._prefix)}

@@ -91,25 +91,25 @@ class PartSubscriptions:
         note = SubscriptionNote(queue, name, layout)
         found = await _find(members, queue, name)
         available = list(found)
-        is_lasting = all(spec is not None and not spec.expires_us for spec in found.values())
-        if len(available) < len(members) and is_lasting and await note.is_in_any(available):
+        is_outage = len(available) < len(members)
+        if is_outage and all(map(_is_lasting, found.values())) and await note.is_in_any(available):
             # An application declares its subscriptions when it starts, also while a part is down.
             for member in available:
                 await subscribe(member)
             return
         await together(member.reach() for member in members)
-        is_whole = len(available) == len(members) and all(found.values())
-        if not is_whole:
+        # Dropping a note needs every group of every part. A part with a group down is not `available`,
+        # but it accepts a subscription that it has, so that alone is no reason to drop the note.
+        may_be_new = not available or None in found.values()
+        if may_be_new:
             await note.drop(members)
         self._unfinished.add((queue, name))
         for member in members:
             await subscribe(member)
         self._unfinished.discard((queue, name))
-        if not is_whole:
+        if may_be_new:
             found = await _find(members, queue, name)
-        # One that expires gets no note, because it may do so in a part that cannot be asked.
-        lasting = [spec for spec in found.values() if spec is not None and not spec.expires_us]
-        if len(lasting) == len(members):
+        if len(found) == len(members) and all(map(_is_lasting, found.values())):
             await note.write(members)
 
     async def delete(self, queue: str, name: str, layout: Layout) -> None:
@@ -155,6 +155,11 @@ class PartSubscriptions:
         now, seconds = self._registry.now(), spec.expires_us / SECOND_US / 4 or _CHECK_SECONDS
         self._checked = {each: row for each, row in self._checked.items() if row[1] > now}
         self._checked[key] = parts, now + min(seconds, _CHECK_SECONDS)
+
+
+def _is_lasting(spec: SubscriptionSpec | None) -> bool:
+    """Only such a subscription gets a note. Another may expire in a part that cannot be asked."""
+    return spec is not None and not spec.expires_us
 
 
 async def _find(

@@ -20,6 +20,8 @@ HOLD_PREFIX: Final = "raftq-mirror-"
 """Begins the name of a mirror's hold, and of the subscriptions that stand in for one."""
 NOTE_PREFIX: Final = "raftq-slot-"
 """Begins the cursors in which a part notes its place in the layout."""
+SUBSCRIBED_PREFIX: Final = NOTE_PREFIX + "subscribed-"
+"""Begins those in which it notes that every part has a subscription."""
 
 ClusterName = Annotated[str, Meta(pattern=NAME_PATTERN)]
 PublicUrl = Annotated[str, Meta(pattern=r"^raftqs?://[A-Za-z0-9_.:,%\[\]-]{1,1024}\Z")]

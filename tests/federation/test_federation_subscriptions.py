@@ -7,6 +7,7 @@ from federation_world import bodies, numbered, simulate, simulated, take_all
 
 import raftq
 from raftq.federation.subscriptions import specs_of
+from raftq.limits import MAX_CURSORS
 
 
 @simulated
@@ -161,3 +162,33 @@ async def test_a_subscription_that_only_an_unavailable_part_has_lost_is_refused(
         for name in "billing", "brief":
             with pytest.raises(raftq.ConnectionFailed, match="'b'"):
                 await restarted.subscribe("q", name)
+
+
+@simulated
+async def test_notes_give_way_to_the_cursors_of_readers(world, client):
+    await client.create_queue("q", clusters=["a", "b"], retain="log")
+    async with world.direct("a") as a:
+        room = MAX_CURSORS - len(await a.cursors("q"))
+        for name in "billing", "shipping":
+            await client.subscribe("q", name)
+        readers = [a.reader("q", cursor=f"c{number}") for number in range(room)]
+        await asyncio.gather(*(each.commit() for each in readers[:130]))
+        before = await a.cursors("q")
+        await client.subscribe("q", "late")  # An older node would not make room again.
+        assert await a.cursors("q") == before
+        await asyncio.gather(*(each.commit() for each in readers[130:]))
+        assert len(await a.cursors("q")) == MAX_CURSORS
+
+
+@simulated
+async def test_an_expiring_subscription_can_be_declared_while_a_group_is_down(world, client):
+    async def needs_every_group(request, *arguments, **options):
+        if request["do"] in {"describe_queue", "cursors", "drop_cursor"}:
+            raise raftq.NoQuorum("a group has no leader")
+        return await call(request, *arguments, **options)
+
+    await client.create_queue("q", clusters=["a", "b"])
+    await client.subscribe("q", "brief", expires_after=600)
+    router = client._registry.member("b")._router
+    call, router.call = router.call, needs_every_group
+    await client.subscribe("q", "brief", expires_after=600)

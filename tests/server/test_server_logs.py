@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 from backup_world import new_repository
@@ -12,8 +13,10 @@ from test_server_metrics import Scraper
 from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
 from raftq.backup.create import create
 from raftq.backup.restore import restore
+from raftq.client.transport.routing import Router
 from raftq.limits import MAX_CURSORS
 from raftq.server.admin.group_description import GroupDescription
+from raftq.wire import handshake
 from raftq.wire import operations as ops
 
 MARKERS = ("raftq-mirror-1-2", "raftq-origin-1-2", "raftq-slot-0-of-1-order-0")
@@ -343,4 +346,56 @@ def test_a_restored_cursor_still_reads_all():
         assert await refused_trims(client, await grow(client, 4)) == [0, 1, 2, 3]
 
     with World("n1", groups=2) as world:
+        world.carry_out(scenario)
+
+
+async def as_an_older_leader(operation):
+    """It keeps no record of reading all partitions, and does not hide one."""
+    with (
+        patch("raftq.server.admin.group_operations.cursor_command", lambda _: None),
+        patch("raftq.server.admin.group_operations.RESERVED_PREFIXES", ()),
+    ):
+        return await operation
+
+
+def test_records_that_an_older_leader_has_left_are_hidden_and_take_no_room():
+    async def scenario(client):
+        await client.create_queue("events", retain="log")
+        await read_all(client, partition="all")
+        assert list(await as_an_older_leader(client.cursors("events"))) == ["report"]
+        await as_an_older_leader(client.drop_cursor("events", "report"))
+        readers = [client.reader("events", cursor=f"c{number}") for number in range(MAX_CURSORS)]
+        await asyncio.gather(*(each.commit() for each in readers))
+        assert len(await client.cursors("events")) == MAX_CURSORS
+
+    with World("n1") as world:
+        world.carry_out(scenario)
+
+
+def test_a_reader_of_all_costs_an_older_leader_no_more_commits_and_is_recorded_after_the_upgrade():
+    commits, call = [], Router.call
+
+    async def as_with_an_older_node(router, request, *arguments, **options):
+        if request["do"] == ops.COMMIT_CURSOR.name:
+            commits.append(request)
+            if request.get("reads_all"):
+                raise InvalidArgument("commit_cursor has no field 'reads_all'")
+        return await call(router, request, *arguments, **options)
+
+    async def scenario(client):
+        await client.create_queue("events", retain="log")
+        reader = client.reader("events", partition="all", cursor="report", follow=False)
+        assert [each async for each in reader] == []
+        [connection] = client._router._connections.values()
+        with (
+            patch.object(Router, "call", as_with_an_older_node),
+            patch.object(connection, "features", set(connection.features) - {handshake.SKIPPED}),
+        ):
+            for _ in range(3):
+                await reader.commit()
+        assert len(commits) == 1
+        await reader.commit()
+        assert await refused_trims(client, await grow(client, 2)) == [0, 1]
+
+    with World("n1") as world:
         world.carry_out(scenario)

@@ -64,6 +64,7 @@ from raftq.errors import (
 from raftq.parsing import Duration
 from raftq.wire import operations as ops
 from raftq.wire.control import LETTERS_MAX, check_cursor, check_queue_name, check_subscription
+from raftq.wire.cursors import RESERVED_PREFIXES
 from raftq.wire.operations import Status
 
 Place = tuple[int, int]
@@ -501,7 +502,8 @@ class Administration:
         request = ops.CURSORS(name=check_queue_name(name))
         for page in await fetch_pages(self._call, request):
             for cursor, positions in page["cursors"].items():
-                found.setdefault(cursor, {}).update((row[0], row[1]) for row in positions)
+                if not cursor.startswith(RESERVED_PREFIXES):  # An older node lists its markers.
+                    found.setdefault(cursor, {}).update((row[0], row[1]) for row in positions)
         return found
 
     async def drop_cursor(self, name: str, cursor: str) -> None:

@@ -224,9 +224,11 @@ class Reader(Generic[AnyMessage]):
         async def store_if_dropped() -> None:
             """One read replaces a log entry for each partition that has not moved."""
             stored = await reads.cursor(cursor)
-            if not stored.reads_all:  # Only a commit to partition 0 records it.
-                stored.offsets.pop(0, None)
             behind = [each for each in idle if stored.offsets.get(each, -1) < positions[each]]
+            # A commit to partition 0 records that this reader reads all, if its leader can.
+            lacks_record = not stored.reads_all and not reads.has_older_leader(Partition(0))
+            if lacks_record and 0 in idle and 0 not in behind:
+                behind.append(0)
             await finish_all(map(store, behind))
 
         skipped = set(idle) if self.partition == "all" else set()

@@ -74,10 +74,12 @@ class QueueReads:
             if frame.was_forwarded:
                 router.find_leader_later(group)
                 router.suspect_move(info.name, QUEUE_CACHE_US)
+            known = self._known_skipped()
             if frame.flags & frames.NOTHING_SKIPPED:
-                self._known_skipped()[partition] = []
-            elif not frame.was_forwarded and self._known_skipped().get(partition) == []:
-                del self._known_skipped()[partition]  # An unused queue can become a standby.
+                known[partition] = []
+            elif not frame.was_forwarded and known.get(partition) == []:
+                # The leader no longer says so. A new queue can become a standby, and be promoted.
+                del known[partition]
             return reading.decode_batches(frame.body)
 
         return await self._once_open(
@@ -121,10 +123,9 @@ class QueueReads:
         return Skipped(ranges) if ranges else NOTHING_SKIPPED
 
     async def _ask_skipped(self, partition: Partition) -> list[tuple[int, int]]:
-        group = self._router.latest(self.info).groups[partition]
-        leader = self._router.open_to(group)
-        if leader is not None and handshake.SKIPPED not in leader.features:
+        if self.has_older_leader(partition):
             return []
+        group = self._router.latest(self.info).groups[partition]
         request = ops.SKIPPED_OFFSETS(name=self.info.name, id=self.info.id, partition=partition)
         try:
             reply = await self._once_open(
@@ -137,6 +138,11 @@ class QueueReads:
         ranges = [(start, stop) for start, stop in reply["ranges"]]
         self._known_skipped()[partition] = ranges
         return ranges
+
+    def has_older_leader(self, partition: Partition) -> bool:
+        """Whether the leader is known to have neither `skipped_offsets` nor `reads_all`, which came together."""
+        leader = self._router.open_to(self._router.latest(self.info).groups[partition])
+        return leader is not None and handshake.SKIPPED not in leader.features
 
     def _known_skipped(self) -> dict[int, list[tuple[int, int]]]:
         """The client's cache for this queue, by partition."""
@@ -204,7 +210,7 @@ class QueueReads:
         request = ops.COMMIT_CURSOR(
             name=self.info.name, partition=partition, cursor=cursor, offset=offset
         )
-        if reads_all:
+        if reads_all and not self.has_older_leader(partition):
             try:
                 await self._pinned(ops.Call[ops.Empty](request, reads_all=True))
                 return

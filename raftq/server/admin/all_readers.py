@@ -15,6 +15,7 @@ from xxhash import xxh3_128_hexdigest
 from raftq.limits import MAX_CURSORS
 from raftq.metadata import Queue
 from raftq.observability.logs import logger
+from raftq.placement.federation import SUBSCRIBED_PREFIX
 from raftq.queue.commands import SESSIONLESS, layout
 from raftq.queue.commands.offsets import SetCursor, encode_set_cursor
 from raftq.queue.commands.packing import OFFSET_MAX
@@ -27,7 +28,7 @@ from raftq.wire.cursors import READS_ALL_PREFIX
 _log = logger("raftq.server")
 
 _CROWDED: Final = MAX_CURSORS - 16
-"""Markers give way at this many cursors, so that they take no room from readers or subscriptions."""
+"""At this many cursors, a new one replaces a marker or a note. So those take no room from readers."""
 
 
 def marked(cursors: Collection[str]) -> list[str]:
@@ -63,13 +64,14 @@ async def apply_with_marker(call: ServerCall, command: SetCursor, *, reads_all: 
     """Commit or drop a cursor of partition 0, one at a time for each queue. Raises: RaftqError."""
     marker = _marker(command.cursor)
     cursors = _cursors(call, command)
-    is_new = command.offset is not None and command.cursor not in cursors
-    # The marker goes first, so that an interrupted drop leaves none for a later cursor to inherit.
-    if marker in cursors and (is_new or command.offset is None):
+    is_drop = command.offset is None
+    is_new = not is_drop and command.cursor not in cursors
+    # A drop deletes the marker first, so that an interrupted one leaves none behind. An older leader
+    # may have left one all the same, and a new cursor of that name must not inherit it.
+    if marker in cursors and (is_drop or is_new):
         await _set(call, command, marker, None)
-    elif is_new and len(cursors) >= _CROWDED and (readers := marked(cursors)):
-        _warn_unmarked(command, readers[-1])
-        await _set(call, command, _marker(readers[-1]), None)
+    elif is_new and len(cursors) >= _CROWDED:
+        await _make_room(call, command, cursors)
     await _set(call, command, command.cursor, command.offset)
     cursors = _cursors(call, command)
     if not reads_all or marker in cursors:
@@ -79,6 +81,24 @@ async def apply_with_marker(call: ServerCall, command: SetCursor, *, reads_all: 
         await _set(call, command, marker, OFFSET_MAX)
     else:
         _warn_unmarked(command, command.cursor)
+
+
+async def _make_room(call: ServerCall, command: SetCursor, cursors: Collection[str]) -> None:
+    """Delete the record that is missed least, if there is one.
+
+    That is a marker whose cursor an older leader has dropped, or else a note, which only helps while
+    a cluster is down. A marker in use protects messages, so it goes last.
+    """
+    readers = marked(cursors)
+    in_use = set(map(_marker, readers))
+    orphans = [each for each in cursors if each.startswith(READS_ALL_PREFIX) and each not in in_use]
+    notes = [each for each in cursors if each.startswith(SUBSCRIBED_PREFIX)]
+    expendable = orphans + notes
+    if expendable:
+        await _set(call, command, expendable[0], None)
+    elif readers:
+        _warn_unmarked(command, readers[-1])
+        await _set(call, command, _marker(readers[-1]), None)
 
 
 def _warn_unmarked(command: SetCursor, cursor: str) -> None:
