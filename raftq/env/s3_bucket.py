@@ -1,8 +1,8 @@
 """The requests that raftq makes of an S3 bucket. Each is one attempt, and raises RequestError."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from html import escape
 from typing import NamedTuple, TypeVar
-from xml.sax.saxutils import escape
 
 from raftq.env import s3_replies as replies
 from raftq.env.s3_errors import RequestError, unclear
@@ -37,7 +37,7 @@ class Bucket:
         return page
 
     def listed_size(self, key: str) -> int | None:
-        """None if the first entry of a listing, where the key would be, is not that object."""
+        """None if there is no such object. A key sorts first among those that begin with it."""
         page = self._list(key, {"max-keys": "1"})
         return next((each.size for each in page.objects if each.key == key), None)
 
@@ -99,7 +99,7 @@ class Bucket:
         condition: Mapping[str, str],
     ) -> None:
         parts = "".join(
-            f"<Part><PartNumber>{number}</PartNumber><ETag>{escape(etag)}</ETag></Part>"
+            f"<Part><PartNumber>{number}</PartNumber><ETag>{escape(etag, quote=False)}</ETag></Part>"
             for number, etag in enumerate(etags, 1)
         )
         body = f'<CompleteMultipartUpload xmlns="{_NAMESPACE}">{parts}</CompleteMultipartUpload>'
@@ -123,7 +123,7 @@ class Bucket:
 
     def delete_many(self, keys: Sequence[str]) -> set[str]:
         """Returns the keys that the server says it has deleted."""
-        objects = "".join(f"<Object><Key>{escape(key)}</Key></Object>" for key in keys)
+        objects = "".join(f"<Object><Key>{escape(key, quote=False)}</Key></Object>" for key in keys)
         body = f'<Delete xmlns="{_NAMESPACE}">{objects}</Delete>'.encode()
         return self._ask(Request("POST", query={"delete": ""}, body=body), replies.deleted_keys)
 

@@ -7,7 +7,7 @@ be cut short, so it is a `ConnectionFailed`: nothing is concluded from it, and i
 import html
 import re
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.env.s3_settings import S3Settings
 from raftq.errors import (
@@ -76,12 +76,25 @@ _BY_MESSAGE: Final[dict[str, tuple[type[RaftqError], str]]] = {
 _BY_STATUS: Final[dict[int, tuple[type[RaftqError], str]]] = {
     401: _CREDENTIALS,
     403: _DENIED,
+    404: _FOREIGN,  # S3's own codes for what is missing are in the table above.
     408: _STALLED,
     412: _TRANSIENT,
     429: _TRANSIENT,
     501: _UNSUPPORTED,
     507: _FULL,
 }
+
+
+class ErrorReply(NamedTuple):
+    """What an error reply says. `code` is empty if it is a proxy's page."""
+
+    status: int
+    code: str
+    message: str
+
+    def __str__(self) -> str:
+        parts = (str(self.status), self.code, self.message and f"({self.message})")
+        return " ".join(filter(None, parts))
 
 
 @dataclass(eq=False)
@@ -103,6 +116,11 @@ class RequestError(Exception):
     @property
     def is_stall(self) -> bool:
         return self.kind is Timeout and not self.status
+
+    @property
+    def is_unclear_reply(self) -> bool:
+        """Whether a reply arrived that may not be the store's own."""
+        return self.is_transient and bool(self.status) and not self.code
 
     @property
     def is_missing(self) -> bool:
@@ -139,25 +157,26 @@ def stall(settings: S3Settings) -> RequestError:
     )
 
 
-def refusal(
-    method: str, status: int, body: bytes, settings: S3Settings, secrets: tuple[str, ...]
-) -> RequestError:
-    """For an error reply. `secrets` are masked, because it may repeat the request's credentials."""
+def read_error(status: int, body: bytes, secrets: tuple[str, ...]) -> ErrorReply:
+    """`secrets` are masked, because the reply may repeat the request's credentials."""
     text = body.lstrip()[:_BODY_BYTES_MAX].decode(errors="replace")
     code, message = _code_and_message(text)
     for secret in filter(None, secrets):
         message = message.replace(secret, MASK)
-    message = printable(message[:_MESSAGE_CHARACTERS_MAX])
+    return ErrorReply(status, code, printable(message[:_MESSAGE_CHARACTERS_MAX]))
+
+
+def refusal(method: str, reply: ErrorReply, settings: S3Settings) -> RequestError:
+    status, code = reply.status, reply.code
     if code:
-        kind, advice = _meaning(status, code, message)
-    elif method == "DELETE" and status in {403, 405}:
+        kind, advice = _meaning(status, code, reply.message)
+    elif method == "DELETE" and status in {403, 405, 501}:
         kind, advice = _DENIED  # A gateway can make a bucket append-only in this way.
     else:
         kind, advice = _FULL if status == 507 else _FOREIGN
     if code in EXPIRED and not settings.access_key:
         kind, advice = _TRANSIENT  # A role gets new credentials for the next attempt.
-    answer = " ".join(filter(None, (str(status), code, message and f"({message})")))
-    return RequestError(kind, f"{settings.server} answered {answer}; {advice}", status, code)
+    return RequestError(kind, f"{settings.server} answered {reply}; {advice}", status, code)
 
 
 def _meaning(status: int, code: str, message: str) -> tuple[type[RaftqError], str]:
@@ -169,7 +188,7 @@ def _meaning(status: int, code: str, message: str) -> tuple[type[RaftqError], st
 
 
 def _code_and_message(body: str) -> tuple[str, str]:
-    """Of S3's XML only these, because the rest may quote the request. Of a proxy's page, the text."""
+    """The rest of S3's XML is left out, as it may quote the request. A proxy's page is all message."""
     code = re.search(r"<Code>([\w.]+)</Code>", body)
     if message := re.search(r"<Message>(.*?)</Message>", body, re.DOTALL):
         text = message[1]

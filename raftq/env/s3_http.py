@@ -3,28 +3,26 @@
 import base64
 import hashlib
 import re
-import ssl
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import lru_cache
 from importlib import import_module
-from ipaddress import ip_address, ip_network
 from typing import Any, Final, Literal
-from urllib.parse import quote, unquote, urlencode, urlsplit
-from urllib.request import getproxies, proxy_bypass
+from urllib.parse import quote, urlencode, urljoin, urlsplit
 
-from raftq.env.s3_errors import EXPIRED, RequestError, refusal, stall
+from raftq.env.s3_errors import EXPIRED, RequestError, read_error, refusal, stall
+from raftq.env.s3_pools import Pools
 from raftq.env.s3_roles import Credentials
 from raftq.env.s3_settings import S3Settings
-from raftq.errors import ConnectionFailed, InvalidArgument, NotInstalled
+from raftq.errors import ConnectionFailed, NotInstalled
 from raftq.limits import KIB
 from raftq.redaction import printable
 
 _CHUNK_BYTES: Final = 256 * KIB
-_IDLE_CONNECTIONS_MAX: Final = 32
+_REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
+_REDIRECTS_MAX: Final = 5
 _BYTES_PER_SECOND_MIN: Final = 32 * KIB
 """For all of a store's transfers together. A slower server counts as stalled."""
 _ERROR_OR_PAGE: Final = re.compile(
@@ -42,7 +40,7 @@ class Request:
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes = b""
     work_bytes: int = 0
-    """What the server must process before its reply ends. It gets the time of such a transfer."""
+    """What the server must assemble before its reply ends. That may take as long as their transfer."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +58,7 @@ class Reply:
 
 
 class S3Connections:
-    """Safe for threads. It never retries, and follows no redirect."""
+    """Safe for threads. It never retries. Only a download follows redirects."""
 
     def __init__(self, settings: S3Settings) -> None:
         """Sends no request. Raises: NotInstalled, InvalidArgument."""
@@ -73,8 +71,9 @@ class S3Connections:
                 "s3:// needs the package botocore: pip install '.[s3]' in a checkout"
             ) from error
         self._settings = settings
-        self._credentials = Credentials(settings)
-        self._pool = _new_pool(self._urllib3, settings)
+        self._pools = Pools(settings.ca_bundle)
+        self._pools.for_url(settings.bucket_url)  # Reports a bad proxy or bundle at once.
+        self._credentials = Credentials(settings, self._pools)
         self._mutex = threading.Lock()
         self._requests = 0
         self._requests_peak = 1
@@ -85,17 +84,30 @@ class S3Connections:
         """Raises: RequestError."""
         keys = self._credentials.current()
         url = self._url(request)
+        is_download = request.method == "GET" and bool(request.key)
         with self._counted():
             reply = self._exchange(request, url, self._signed_headers(request, url, keys))
+            if is_download:
+                reply = self._redirected(request, url, reply)
         # S3 can send an error after the status 200. The contents of an object may resemble one.
-        is_object = request.method == "GET" and bool(request.key)
-        if 200 <= reply.status < 300 and (is_object or not reply.resembles_error):
+        if 200 <= reply.status < 300 and (is_download or not reply.resembles_error):
             return reply
         secrets = (keys.secret_key, keys.token, self._settings.customer_key)
-        error = refusal(request.method, reply.status, reply.body, self._settings, secrets)
+        answer = read_error(reply.status, reply.body, secrets)
+        error = refusal(request.method, answer, self._settings)
         if error.code in EXPIRED:
             self._credentials.forget()
         raise error
+
+    def _redirected(self, request: Request, url: str, reply: Reply) -> Reply:
+        """Some gateways answer with a presigned URL. Its host gets no credentials and no key."""
+        headers = {name: value for name, value in request.headers.items() if name == "Range"}
+        for _ in range(_REDIRECTS_MAX):
+            url = _redirect_target(url, reply)
+            if not url:
+                break
+            reply = self._exchange(request, url, headers)
+        return reply
 
     def _url(self, request: Request) -> str:
         url = self._settings.bucket_url
@@ -106,7 +118,8 @@ class S3Connections:
         return url
 
     def _signed_headers(self, request: Request, url: str, keys: Any) -> dict[str, str]:
-        headers = dict(request.headers)
+        # Left to urllib3, the host can differ from the signed one by a port or a final dot.
+        headers = {"Host": _host_header(url), **request.headers}
         if self._settings.requester_pays:
             headers["x-amz-request-payer"] = "requester"
         if request.method == "PUT" or "delete" in request.query:
@@ -126,7 +139,7 @@ class S3Connections:
         # Socket buffers hide an upload's progress, so a slow link looks like a silent server.
         silence = self._seconds_for(len(request.body) if self.has_slow_uploads else 0)
         try:
-            response = self._pool.urlopen(
+            response = self._pools.for_url(url).urlopen(
                 request.method,
                 url,
                 body=self._chunks(request.body, begun) if request.body else None,
@@ -202,41 +215,20 @@ def _root_cause(error: BaseException) -> BaseException:
     return error
 
 
-def _new_pool(urllib3: Any, settings: S3Settings) -> Any:
-    """It goes through the proxy that `HTTPS_PROXY`, `HTTP_PROXY` or `ALL_PROXY` names."""
-    address = urlsplit(settings.bucket_url)
-    options: dict[str, Any] = {"maxsize": _IDLE_CONNECTIONS_MAX}
-    if address.scheme == "https":
-        options["ssl_context"] = _tls_context(settings.ca_bundle)
-    proxies = getproxies()
-    proxy = proxies.get(address.scheme) or proxies.get("all")
-    if not proxy or _bypasses_proxy(address.netloc, proxies.get("no", "")):
-        return urllib3.PoolManager(**options)
+def _host_header(url: str) -> str:
+    """As a signature has it: in lower case, and without the default port."""
+    address = urlsplit(url)
+    return address.netloc.lower().removesuffix(":443" if address.scheme == "https" else ":80")
+
+
+def _redirect_target(url: str, reply: Reply) -> str:
+    """Empty unless the reply is a redirect that may be followed."""
+    # S3's own redirects are error documents, and lead to hosts that need a signature.
+    if reply.status not in _REDIRECTS or b"<Code>" in reply.body or "location" not in reply.headers:
+        return ""
     try:
-        parsed = urllib3.util.parse_url(proxy if "://" in proxy else f"http://{proxy}")
-        login = urllib3.make_headers(proxy_basic_auth=parsed.auth and unquote(parsed.auth))
-        return urllib3.ProxyManager(parsed._replace(auth=None).url, proxy_headers=login, **options)
+        target = urljoin(url, reply.headers["location"])
     except ValueError:
-        raise InvalidArgument("the proxy for S3 must be http:// or https://HOST[:PORT]") from None
-
-
-def _bypasses_proxy(netloc: str, exceptions: str) -> bool:
-    """`NO_PROXY` may list networks too, which the standard library does not understand."""
-    for entry in exceptions.split(","):
-        with suppress(ValueError):
-            if ip_address(urlsplit(f"//{netloc}").hostname or "") in ip_network(entry.strip()):
-                return True
-    return bool(proxy_bypass(netloc))
-
-
-@lru_cache(maxsize=4)
-def _tls_context(ca_bundle: bytes) -> ssl.SSLContext:
-    """Cached, because loading the system's authorities is slow, and each Spark task opens a store."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_default_certs()
-    if ca_bundle:
-        try:
-            context.load_verify_locations(cadata=ca_bundle.decode("ascii", "ignore"))
-        except ssl.SSLError:
-            raise InvalidArgument("AWS_CA_BUNDLE must be a file with PEM certificates") from None
-    return context
+        return ""
+    keeps_tls = urlsplit(target).scheme in {"https", urlsplit(url).scheme}
+    return target if keeps_tls else ""

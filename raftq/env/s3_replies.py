@@ -34,6 +34,8 @@ class Page(NamedTuple):
 def page_of(reply: Reply, prefix: str) -> Page:
     """Raises: UnclearReplyError."""
     root = _document(reply, "ListBucketResult")
+    if root.find("{*}Error") is not None:
+        raise UnclearReplyError("an error inside a listing")
     is_encoded = root.findtext("{*}EncodingType") == "url"
     objects = [_listed(each, is_encoded=is_encoded) for each in root.iterfind("{*}Contents")]
     if not all(each.key.startswith(prefix) for each in objects):
@@ -42,7 +44,8 @@ def page_of(reply: Reply, prefix: str) -> Page:
     truncated = root.findtext("{*}IsTruncated", "").strip().lower()
     if truncated == "false":  # Some servers send a token with the last page too.
         return Page(objects, "")
-    if not token and (truncated or len(objects) >= PAGE_KEYS):
+    # Without IsTruncated, a full page may have been cut. A longer one is from a server without pages.
+    if not token and (truncated or len(objects) == PAGE_KEYS):
         raise UnclearReplyError("a partial listing that cannot be continued")
     return Page(objects, token)
 

@@ -77,7 +77,7 @@ class S3Settings:
 
 
 def read_settings(url: str, variables: Mapping[str, str]) -> S3Settings:
-    """An empty variable counts as unset, because Compose files and CI jobs leave such.
+    """An empty variable counts as unset, because Compose files and CI jobs often set one.
 
     Raises: InvalidArgument, AuthenticationFailed. No message repeats what may be a secret.
     """
@@ -101,14 +101,14 @@ def read_settings(url: str, variables: Mapping[str, str]) -> S3Settings:
         secret_key=secret_key,
         session_token=session_token,
         honours_conditions=_honours_conditions(endpoint),
-        has_virtual_host=_is_on(given, "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"),
-        requester_pays=_is_on(given, "AWS_REQUEST_PAYER"),
+        has_virtual_host=is_on(given, "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"),
+        requester_pays=is_on(given, "AWS_REQUEST_PAYER"),
         encryption=_encryption(given),
         customer_key=_customer_key(given),
     )
 
 
-def _is_on(variables: Mapping[str, str], name: str) -> bool:
+def is_on(variables: Mapping[str, str], name: str) -> bool:
     return variables.get(name, "").lower() in {"1", "true", "yes", "y", "on", "requester"}
 
 
@@ -124,8 +124,9 @@ def _encryption(variables: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
         _ENCRYPTION: _header_value(variables, "AWS_SERVER_SIDE_ENCRYPTION"),
         f"{_ENCRYPTION}-aws-kms-key-id": _header_value(variables, "AWS_SSE_KMS_KEY_ID"),
     }
-    if _is_on(variables, "AWS_SSE_BUCKET_KEY_ENABLED"):
-        headers[f"{_ENCRYPTION}-bucket-key-enabled"] = "true"
+    if "AWS_SSE_BUCKET_KEY_ENABLED" in variables:  # False overrides the bucket's default too.
+        is_enabled = is_on(variables, "AWS_SSE_BUCKET_KEY_ENABLED")
+        headers[f"{_ENCRYPTION}-bucket-key-enabled"] = "true" if is_enabled else "false"
     return tuple((name, value) for name, value in headers.items() if value)
 
 

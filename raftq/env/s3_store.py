@@ -183,11 +183,11 @@ class S3Store:
 
     def _publish(self, upload: _Upload, send: _Publish) -> None:
         """One attempt to make the object appear. Raises: FileExistsError, RequestError."""
-        # A server that ignores the condition would silently replace the object.
-        is_guarded = self._settings.honours_conditions and self._sends_conditions
+        is_conditional = not upload.may_replace and self._sends_conditions
+        is_guarded = is_conditional and self._settings.honours_conditions
+        # A server that ignores the condition would silently replace the object, so look first.
         if not upload.may_replace and not is_guarded and self._is_stored(upload):
             return
-        is_conditional = not upload.may_replace and self._sends_conditions
         try:
             send(_IF_ABSENT if is_conditional else {})
         except RequestError as error:
@@ -209,7 +209,7 @@ class S3Store:
             return False
 
     def _is_stored(self, upload: _Upload) -> bool:
-        """Whether the object has exactly these bytes.
+        """Whether the store has the object, with exactly the bytes of the upload.
 
         Raises: FileExistsError if it has others and may not be replaced; RequestError.
         """
@@ -228,8 +228,23 @@ class S3Store:
         return True
 
     def delete(self, name: str) -> None:
-        delete = partial(self._bucket.delete, self._key(name))
+        delete = partial(self._delete, self._key(name))
         self._request("delete", name, partial(self._retried, delete))
+
+    def _delete(self, key: str) -> None:
+        try:
+            self._bucket.delete(key)
+        except RequestError as error:
+            if not (error.is_unclear_reply and self._is_gone(key)):
+                raise
+
+    def _is_gone(self, key: str) -> bool:
+        """False also if the store gives no clear answer."""
+        try:
+            self._bucket.get_range(key, 0, 1)
+        except RequestError as error:
+            return error.is_missing
+        return False
 
     def delete_all(self, names: Sequence[str]) -> None:
         """Not every server has bulk deletes. Single ones also find out why an object was refused."""

@@ -5,16 +5,21 @@ import os
 import pickle
 import random
 import ssl
+import subprocess
 import sys
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
 from operator import itemgetter
 
 import pytest
 import seaweed
 from seaweed import BUCKET, READER, SECRET
 
+from raftq.env.s3_http import Reply, S3Connections
 from raftq.env.s3_settings import read_settings
 from raftq.env.stores import open_store
 from raftq.errors import (
@@ -115,18 +120,87 @@ def role(mock, monkeypatch):
     return mock
 
 
-@pytest.mark.parametrize("first_path", ["/latest/api/token", "/task/role", "/sts"])
-def test_a_role_is_used_on_request(role, monkeypatch, tmp_path, first_path):
+@pytest.fixture
+def web_identity(role, monkeypatch, tmp_path):
+    (tmp_path / "token").write_text("identity-token")
+    monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", str(tmp_path / "token"))
+    monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/backups")
+    return role
+
+
+@pytest.fixture(params=["/latest/api/token", "/task/role", "/sts"])
+def first_path(request, role, monkeypatch):
+    """Selects each source of a role's credentials, and gives the path of its first request."""
+    if request.param == "/task/role":
+        monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", role.url + request.param)
+    if request.param == "/sts":
+        request.getfixturevalue("web_identity")
+    return request.param
+
+
+def test_a_role_is_used_on_request(role, monkeypatch, first_path):
     monkeypatch.setenv("AWS_PROFILE", "not-read")
-    if first_path == "/task/role":
-        monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", role.url + first_path)
-    if first_path == "/sts":
-        (tmp_path / "token").write_text("identity")
-        monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", str(tmp_path / "token"))
-        monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/backups")
+    monkeypatch.setenv("AWS_CA_BUNDLE", "")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "")
     assert open_store("s3://b/x").names("f") == []
     assert role.requests[0][1].rstrip("/") == first_path
     assert role.headers[-1]["X-Amz-Security-Token"] == "t"
+
+
+def test_a_metadata_service_may_be_silent_for_less_than_the_timeout(role, monkeypatch):
+    monkeypatch.setenv("RAFTQ_S3_TIMEOUT", "2")
+    answer = role.fault
+
+    def slow(method, path):
+        time.sleep(0.25 if method == "PUT" else 0)
+        return answer(method, path)
+
+    role.fault = slow
+    assert open_store("s3://b/x").names("f") == []
+
+
+def test_a_stalled_source_of_credentials_is_asked_twice(role, monkeypatch, first_path):
+    monkeypatch.setenv("RAFTQ_S3_TIMEOUT", "0.2")
+    role.fault = lambda *_: "stall"
+    with pytest.raises(Timeout, match="role"):
+        open_store("s3://b/x").names("f")
+    assert len(role.requests) <= 2
+
+
+def test_a_disabled_metadata_service_is_named(role, monkeypatch):
+    monkeypatch.setenv("RAFTQ_S3_TIMEOUT", "1")
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    with pytest.raises(AuthenticationFailed, match="AWS_EC2_METADATA_DISABLED"):
+        open_store("s3://b/x").names("f")
+    assert role.requests == []
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "error"),
+    [
+        (403, "AccessDenied", AuthenticationFailed),
+        (400, "IDPCommunicationError", ConnectionFailed),
+        (200, "InternalFailure", ConnectionFailed),
+    ],
+)
+def test_a_refused_web_identity_is_not_quoted(web_identity, monkeypatch, status, code, error):
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    refusal = seaweed.error(status, code, "Bad identity-token")[1]
+    web_identity.fault = lambda *_: (status, b"<ErrorResponse>%s</ErrorResponse>" % refusal)
+    with pytest.raises(error, match=code) as caught:
+        open_store("s3://b/x").names("f")
+    assert "identity-token" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_a_web_identity_is_renewed_before_it_expires(web_identity):
+    soon = (datetime.now(UTC) + timedelta(minutes=2)).strftime("%Y-%m-%dT%H:%M:%SZ").encode()
+    expiring = ASSUMED.replace(b"2999-01-01T00:00:00Z", soon).replace(b">t<", b">expiring<")
+    web_identity.fault = lambda method, _: (200, expiring) if method == "POST" else NO_OBJECTS
+    store = open_store("s3://b/x")
+    assert store.names("f") == []
+    web_identity.fault = lambda method, _: (200, ASSUMED) if method == "POST" else NO_OBJECTS
+    assert store.names("f") == []
+    assert web_identity.headers[-1]["X-Amz-Security-Token"] == "t"
 
 
 def test_a_role_outlasts_expired_credentials_and_a_failing_metadata_service(role):
@@ -184,6 +258,7 @@ def test_variables_for_encryption_and_addressing_reach_the_server(mock, monkeypa
     monkeypatch.setenv("AWS_REQUEST_PAYER", "true")
     monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms")
     monkeypatch.setenv("AWS_SSE_KMS_KEY_ID", "key-1")
+    monkeypatch.setenv("AWS_SSE_BUCKET_KEY_ENABLED", "false")
     open_store("s3://b/x").write("f/a", b"1")
     monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "sse-c")
     monkeypatch.setenv("AWS_SSE_CUSTOMER_KEY_BASE64", "A" * 43 + "=")
@@ -192,11 +267,12 @@ def test_variables_for_encryption_and_addressing_reach_the_server(mock, monkeypa
     assert mock.requests == [("PUT", "/x/f/a"), ("GET", "/x/f/a")]
     assert written["x-amz-server-side-encryption"] == "aws:kms"
     assert written["x-amz-server-side-encryption-aws-kms-key-id"] == "key-1"
+    assert written["x-amz-server-side-encryption-bucket-key-enabled"] == "false"
     assert read["x-amz-server-side-encryption-customer-key"] == "A" * 43 + "="
     assert read["x-amz-request-payer"] == "requester"
 
 
-@pytest.mark.parametrize("exceptions", ["", "127.0.0.1", "example.com,127.0.0.0/8"])
+@pytest.mark.parametrize("exceptions", ["", "127.0.0.1", "example.com,127.0.0.0/8", "127.0.0.9/8"])
 def test_requests_take_the_proxy_of_the_environment(mock, monkeypatch, exceptions):
     with seaweed.proxy() as proxy:
         mock.fault = proxy.fault = lambda *_: NO_OBJECTS
@@ -206,6 +282,49 @@ def test_requests_take_the_proxy_of_the_environment(mock, monkeypatch, exception
     assert len(mock.requests) == bool(exceptions)
     logins = [each["Proxy-Authorization"] for each in proxy.headers]
     assert logins == ([] if exceptions else ["Basic dXNlcjp3b3Jk"])
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "host"),
+    [("http://S3.invalid:80", "s3.invalid"), ("https://s3.invalid.", "s3.invalid.")],
+)
+def test_the_host_that_is_sent_is_the_one_that_is_signed(mock, monkeypatch, endpoint, host):
+    """By itself, urllib3 drops a final dot, and sends a default port to a proxy."""
+    sent = []
+
+    def exchange(_connections, _request, _url, headers):
+        sent.append(headers["Host"])
+        return Reply(200, {}, NO_OBJECTS[1])
+
+    monkeypatch.setattr(S3Connections, "_exchange", exchange)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
+    assert open_store("s3://b/x").names("f") == []
+    assert sent == [host]
+
+
+def test_a_forked_process_has_its_own_connections(mock, monkeypatch):
+    """On a shared connection, one process could read the reply to the other's request."""
+    ports = []
+
+    def keep_alive(handler):
+        ports.append(handler.client_address[1])
+        handler.close_connection = len(ports) > 2
+        handler.wfile.write(b'HTTP/1.1 200 OK\r\nETag: "1"\r\nContent-Length: 1\r\n\r\n1')
+
+    monkeypatch.setattr(mock.RequestHandlerClass, "do_GET", keep_alive)
+    store = open_store("s3://b/x")
+    store.read("f/a")
+    store.read("f/a")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: 1)
+        store.read("f/a")
+    store.read("f/a")
+    assert ports[0] == ports[1] == ports[3] != ports[2]
+
+
+def test_a_directory_needs_no_http_library():
+    program = "import sys, raftq.env.stores; print('urllib.request' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"
 
 
 def test_a_pickled_store_needs_no_variables(mock, monkeypatch):
@@ -368,6 +487,72 @@ def test_a_private_authority_is_trusted_only_if_given(mock, monkeypatch, tmp_pat
         monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
         assert open_store("s3://b/x").names("f") == []
         assert len(server.requests) == 1
+
+
+@pytest.fixture
+def tls_mock(mock, tmp_path):
+    """Its certificate is signed by issuer.pem, and that by root.pem."""
+    x509 = pytest.importorskip("cryptography.x509", reason="needs the extra s3")
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    pem, now, day = serialization.Encoding.PEM, datetime.now(UTC), timedelta(days=1)
+    address = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
+    signer_name, signer_key, chain = None, None, b""
+    for label in "root", "issuer", "server":
+        key = ec.generate_private_key(ec.SECP256R1())
+        name = x509.Name.from_rfc4514_string(f"CN={label}")
+        extension = address if label == "server" else x509.BasicConstraints(True, None)
+        builder = x509.CertificateBuilder(
+            signer_name or name, name, key.public_key(), 1, now - day, now + day
+        ).add_extension(extension, critical=True)
+        certificate = builder.sign(signer_key or key, hashes.SHA256()).public_bytes(pem)
+        (tmp_path / f"{label}.pem").write_bytes(certificate)
+        signer_name, signer_key, chain = name, key, certificate + chain
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (tmp_path / "chain.pem").write_bytes(secret + chain)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "chain.pem")
+    with seaweed.proxy(tls=context) as server:
+        server.fault = lambda method, _: NO_OBJECTS if method == "GET" else (200, ASSUMED)
+        yield server
+
+
+@pytest.mark.parametrize(
+    ("variable", "authority"), [("AWS_ENDPOINT_URL", "issuer.pem"), ("HTTP_PROXY", "root.pem")]
+)
+def test_a_bundle_may_hold_an_intermediate_and_applies_to_a_proxy(
+    tls_mock, monkeypatch, tmp_path, variable, authority
+):
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setenv(variable, tls_mock.url)
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / authority))
+    assert open_store("s3://b/x").names("f") == []
+    assert len(tls_mock.requests) == 1
+
+
+def test_a_bundle_adds_to_the_authorities_of_the_system_for_sts_too(
+    web_identity, tls_mock, monkeypatch, tmp_path
+):
+    from raftq.env.tls import certificates
+
+    certificates.create(tmp_path / "other", ["127.0.0.1"], 30)
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setenv("AWS_ENDPOINT_URL_STS", tls_mock.url)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "root.pem"))
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "other/ca.pem"))
+    assert open_store("s3://b/x").names("f") == []
+    assert len(tls_mock.requests) == 1
+
+
+def test_a_redirect_cannot_drop_tls(mock, tls_mock, monkeypatch, tmp_path):
+    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", tls_mock.url)
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "root.pem"))
+    tls_mock.fault = lambda *_: f"HTTP/1.0 302 Found\r\nLocation: {mock.url}/a\r\n\r\n".encode()
+    with pytest.raises(ConnectionFailed, match="302"):
+        open_store("s3://b/x").read("f/a")
+    assert mock.requests == []
 
 
 @pytest.mark.parametrize("prefix", ODD_PREFIXES)

@@ -7,6 +7,7 @@ import pytest
 import seaweed
 from seaweed import error
 
+from raftq.backup.store import delete_or_replace
 from raftq.env.stores import open_store
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument
 
@@ -64,6 +65,7 @@ def store(mock):
         b"no HTTP at all\r\n",
         (404, b"404 page not found"),
         (404, b""),
+        error(404, "NotFound"),
         (400, b"<html>Bad request</html>"),
         (401, b""),
         (302, b""),
@@ -85,6 +87,51 @@ def test_the_403_of_a_proxy_is_believed_only_for_a_delete(mock, store):
     for method, arguments in CALLS.items():
         with pytest.raises(AccessDenied if "delete" in method else ConnectionFailed):
             getattr(store, method)(*arguments)
+
+
+def test_a_lock_is_emptied_on_a_server_that_has_no_deletes(mock, store):
+    mock.fault = lambda method, _: (200, b"") if method == "PUT" else (501, b"Unsupported method")
+    assert not delete_or_replace(store, "locks/a", b"")
+    assert [method for method, _ in mock.requests] == ["DELETE", "PUT"]
+
+
+@pytest.mark.parametrize("reply", [(200, b"<DeleteResult/>"), (404, b"")])
+def test_a_delete_with_an_unclear_reply_counts_if_the_object_is_gone(mock, store, reply):
+    mock.fault = lambda method, _: reply if method == "DELETE" else error(404, "NoSuchKey")
+    store.delete("f/a")
+    mock.fault = lambda method, _: reply if method == "DELETE" else (200, b"whole")
+    with pytest.raises(ConnectionFailed):
+        store.delete("f/a")
+
+
+def test_a_server_may_list_everything_on_one_page(mock, store):
+    everything = listing(*(f"x/f/{number}" for number in range(1_001)), truncated="")
+    mock.fault = lambda *_: everything
+    assert len(store.names("f")) == 1_001
+
+
+@pytest.mark.parametrize("status", [302, 307])
+def test_a_download_follows_a_redirect_without_its_credentials(mock, monkeypatch, status):
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "token")
+    store = open_store("s3://b/x")
+    with seaweed.proxy() as other:
+        mock.fault = lambda *_: raw(status, b"", Location=f"{other.url}/blob?signed=a%2Fb")
+        other.fault = lambda *_: (200, b"whole")
+        assert (store.read("f/a"), store.read_range("f/a", 1, 4)) == (b"whole", b"hol")
+        with pytest.raises(ConnectionFailed):
+            store.write("f/a", b"1")
+    assert set(other.requests) == {("GET", "/blob?signed=a%2Fb")}
+    assert other.headers[1]["Range"] == "bytes=1-3"
+    assert not {"Authorization", "X-Amz-Security-Token"} & set(other.headers[0])
+
+
+@pytest.mark.parametrize("location", ["/b/x/f/a", "/login", "ftp://127.0.0.1:{}/a", "http://["])
+def test_a_redirect_that_leads_to_no_object_is_unclear(mock, store, location):
+    page = (200, b"<html>Sign in</html>")
+    redirect = raw(302, b"", Location=location.format(mock.server_port))
+    mock.fault = lambda _, path: page if path == "/login" else redirect
+    with pytest.raises(ConnectionFailed):
+        store.read("f/a")
 
 
 def test_a_missing_bucket_is_no_missing_object(mock, store):
@@ -111,6 +158,7 @@ def test_no_such_key_means_missing_only_for_an_object(mock, store):
         (200, b""),
         (200, listing("x/f/b")[1][:-5]),
         (200, b"<ListAllMyBucketsResult/>"),
+        (200, b"<ListBucketResult>%s</ListBucketResult>" % error(200, "InternalError")[1]),
         listing("x/f/b", truncated="true"),
         listing("x/f/b", truncated="true", token=""),
         listing("x/f/b", truncated="true", token="next"),
@@ -118,7 +166,7 @@ def test_no_such_key_means_missing_only_for_an_object(mock, store):
         listing("x/f/b", size=""),
         listing("elsewhere/b"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_an_unclear_page_does_not_end_a_listing(mock, store, page):
     start = listing("x/f/a", truncated="true", token="next")
