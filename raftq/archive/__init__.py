@@ -5,14 +5,17 @@
     repository  writes the files of intervals, and reads and verifies them
     damage      what is wrong with a record
     version_1   reads an archive that has a head in place of records
-    chain       reads the records, and reports where they are damaged
+    chain       an archive as it was read, and whether its store has changed since
+    reader      reads the records, and reports where they are damaged
     source      an archive as the source for `queue_at` and `history`
     ownership   which cluster may continue an archive
     pruning     which intervals `--keep-for` deletes
     strays      the files that no record names
+    merging     joins the steps of drafts for a record
     journal     appends records
     metadata    follows the metadata group, for the groups, the catalog and whether there are users
     writer      extends the archive of one group
+    retries     which failures end a run with `--follow`
     rounds      copies all groups, and commits
     archiver    `raftq archive`: the connection, the lock and the lease
     stats       its progress

@@ -11,12 +11,14 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from raftq.archive import ownership
-from raftq.archive.chain import Chain, is_unchanged, later_prunes, read_chain
+from raftq.archive.chain import Chain, is_unchanged, later_prunes
 from raftq.archive.contents import Contents
 from raftq.archive.format import Origin, Pruned
 from raftq.archive.journal import Journal
+from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.rounds import FATAL, Options, Rounds
+from raftq.archive.retries import FinalRefusal, Retries, refusals_are_final
+from raftq.archive.rounds import Options, Rounds
 from raftq.archive.stats import ArchiveStats
 from raftq.archive.strays import describe_strays, find_strays
 from raftq.backup.locks import Lock
@@ -27,11 +29,9 @@ from raftq.env.offload import offload
 from raftq.env.process import is_alive
 from raftq.errors import (
     Busy,
-    ConnectionFailed,
     Corrupted,
     InvalidArgument,
     RaftqError,
-    Timeout,
 )
 from raftq.limits import SECOND
 from raftq.past.cluster import Cluster, Identity
@@ -82,7 +82,7 @@ class Archiver:
         self._clock = clock
         self._process = process
         self._warn = warn
-        self._has_reached_cluster = False
+        self._retries = Retries()
         self._last_journal: Journal | None = None
         self._last_lease: Callable[[Cluster], LogLease] | None = None
         self._reported: set[str] = set()
@@ -92,24 +92,21 @@ class Archiver:
         while True:
             try:
                 return await self._connected()
+            except FinalRefusal as refusal:
+                raise refusal.error from None
             except (RaftqError, OSError) as error:
-                if not self._is_retried(error):
+                now = self._clock.monotonic()
+                if not (self._options.follow and self._retries.allows(error, now)):
                     raise
                 self._warn(f"{error}; trying again")
             await asyncio.sleep(ROUND_SECONDS)
 
-    def _is_retried(self, error: Exception) -> bool:
-        """Before the archive is open, most failures come from a wrong URL or path, so they end the run."""
-        if isinstance(error, FATAL) or not self._options.follow:
-            return False
-        is_store_down = self._has_reached_cluster and isinstance(error, ConnectionFailed | Timeout)
-        return self._last_journal is not None or is_store_down
-
     async def _connected(self) -> None:
         repository, options = ArchiveRepository(self._store), self._options
         async with self._connect() as cluster, AsyncExitStack() as stack:
-            identity = await cluster.identity()
-            self._has_reached_cluster = True
+            with refusals_are_final():
+                identity = await cluster.identity()
+            self._retries.has_reached_cluster = True
             if self._last_lease:  # The store may be down for longer than a lease lasts.
                 await self._last_lease(cluster).renew()
             journal = await self._open(repository, identity, stack)
@@ -139,6 +136,7 @@ class Archiver:
             while True:
                 is_final = not options.follow or self.stopping.is_set()
                 errors = await rounds.run(is_final=is_final)
+                self._retries.refused_since = None
                 if is_new:
                     self._report_late_start(journal.contents)
                     is_new = False
@@ -176,21 +174,28 @@ class Archiver:
         self._report_findings(chain, journal, sizes)
         await journal.resume(sizes)
         if firsts := await offload(later_prunes, self._store, journal.contents, sizes):
-            earlier = {g: log.first for g, log in journal.contents.logs.items() if log.first > 1}
-            journal.add(Pruned(earlier | firsts))
+            # This is a copy that was made during a prune, and the notice that explains it is not a record.
+            journal.add(Pruned(journal.contents.firsts | firsts))
         if chain.recorded.number == 0:
-            # From here on, a kill leaves an archive, and the archiver of format 1 leaves it alone.
+            # From here on, a kill leaves an archive, and not just files.
             await journal.commit()
         self._last_journal = journal
+        self._retries.has_opened_archive = True
         return journal
 
     def _read(self, repository: ArchiveRepository, identity: Identity) -> tuple[Chain, Origin]:
-        """Raises: InvalidArgument, AuthenticationFailed, Corrupted, Busy."""
-        store, options = self._store, self._options
         chain = read_chain(repository, holds_last_files=False)
+        if chain.tip is None and Repository(self._store).backups():
+            raise InvalidArgument(f"{self._store} has backups; give the log archive its own DEST")
+        with refusals_are_final():
+            return chain, self._origin(repository, chain, identity)
+
+    def _origin(self, repository: ArchiveRepository, chain: Chain, identity: Identity) -> Origin:
+        """For the new records. Raises: InvalidArgument, AuthenticationFailed, Corrupted, Busy."""
+        store, options = self._store, self._options
         origin = chain.contents().origin
         if origin.clusters:
-            # The choice is about the cluster that the user saw, not one that the URL leads to later.
+            # The consent counts only at the start. Later, the URL may lead to a cluster that is a drill.
             accepts = options.accept_relocation and self._last_journal is None
             origin = ownership.continued_origin(
                 origin, identity, str(store), accepts_relocation=accepts
@@ -205,15 +210,13 @@ class Archiver:
                 f"{store} no longer holds the archive. Check its mount, or restart this command "
                 "to begin a new archive there"
             )
-        elif Repository(store).backups():
-            raise InvalidArgument(f"{store} has backups; give the log archive its own DEST")
         else:
             origin = ownership.new_origin(identity, self._clock.wall())
         if origin.salt and (options.passphrase or options.with_users):
             repository.unlock(origin, [options.passphrase] if options.passphrase else [])
         elif options.passphrase:
             origin = repository.protect(origin, options.passphrase)
-        return chain, origin
+        return origin
 
     def _free_lock(self, contents: Contents) -> Lock:
         """The lock is written once. Its holder's commits show that it still runs. Raises: Busy."""
@@ -228,7 +231,7 @@ class Archiver:
         lock = Lock(
             store,
             f"locks/archive-{space}-{pid}",
-            excludes="archive",
+            excludes="archive-",
             command="archive",
             now=self._clock.wall,
             warn=self._warn,

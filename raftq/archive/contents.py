@@ -2,6 +2,7 @@
 
 A step can only append to a group's intervals, or prune the oldest. So a later record cannot change what an
 earlier one has archived, and a chain that contains a digest contains all that the digest stood for.
+The one exception is a record that restates everything, which no earlier digest leads on to.
 """
 
 from collections.abc import Iterator, Mapping
@@ -64,6 +65,8 @@ class Contents(Struct):
     """Those of the newest prune, which a kill may have left."""
     replaced_drafts: list[str] = []
     """Those of the newest record, which a kill may have left."""
+    restated_at: int = 0
+    """The number of the newest record that restates everything."""
 
     @property
     def pending(self) -> dict[GroupId, Micros]:
@@ -84,9 +87,22 @@ class Contents(Struct):
     def names(self) -> dict[int, str]:
         return {number: each.queue.name for number, each in self.queues.items()}
 
+    @property
+    def firsts(self) -> dict[GroupId, int]:
+        """As in `Pruned`."""
+        return {group: log.first for group, log in self.logs.items() if log.first > 1}
+
+    def restatement(self) -> list[Step]:
+        """The steps that lead from nothing to these contents."""
+        catalog = Cataloged(self.groups, dict(self.queues))
+        return [*map(Began, self.intervals()), Pruned(self.firsts), catalog]
+
     def intervals(self) -> Iterator[Interval]:
         for _, log in sorted(self.logs.items()):
             yield from log.intervals
+
+    def file_names(self) -> set[str]:
+        return {file.name for each in self.intervals() for file in each.stored_files}
 
     def copy(self) -> Self:
         logs = {group: replace(log, intervals=[*log.intervals]) for group, log in self.logs.items()}
@@ -95,6 +111,8 @@ class Contents(Struct):
     def link(self, record: Record, digest: str) -> list[Corrupted]:
         """As `include`, for the next record of the chain."""
         self.number, self.digest = record.number, digest
+        if record.restates:
+            self.logs, self.queues, self.restated_at = {}, {}, record.number
         counts = range(1, record.drafts + 1)
         self.replaced_drafts = [draft_name(record.number, record.previous, n) for n in counts]
         return self.include(record)
@@ -140,7 +158,7 @@ class Contents(Struct):
 
     def _add(self, step: Added) -> None:
         log = self.logs.get(step.group)
-        if log is None or step.number > log.current.number:
+        if log is None or step.number > log.current.number:  # The record that began it is lost.
             start = step.start
             self._begin(Interval(step.group, step.number, start, start, None, lacks_record=True))
         log = self.logs[step.group]
@@ -151,7 +169,7 @@ class Contents(Struct):
             current,
             end=step.end,
             term=step.term,
-            chunks=(*current.chunks, step.file),
+            chunks=(*current.chunks, *step.files),
             first_time=current.first_time or step.first_time,
             lacks_record=current.lacks_record or step.start != current.end,
         )
@@ -168,7 +186,7 @@ class Contents(Struct):
         for group, first in firsts.items():
             if log := self.logs.get(group):
                 last = log.current
-                if first > last.number:  # The archiver had begun the next one in a later record.
+                if first > last.number:  # A placeholder keeps the position at which the log ended.
                     log.intervals.append(Interval(group, last.number + 1, last.end, last.end, None))
                 log.first = max(log.first, min(first, log.current.number))
                 dropped += (each for each in log.intervals if each.number < log.first)

@@ -22,7 +22,7 @@ from raftq.past.record import Start
 VERSION: Final = 2
 HEAD: Final = "archive/head"
 CHAIN_FOLDER: Final = "chain"
-NEWEST_PRUNE: Final = "pruned/newest"
+NEWEST_PRUNE: Final = "pruned/head"
 RECORD_NAME: Final = re.compile(r"chain/(\d{12})")
 DRAFT_NAME: Final = re.compile(r"archive/draft-(\d{12})-\w*-\d{4}")
 """Captures the number of the record that will replace the draft."""
@@ -175,7 +175,7 @@ class Added(Struct, frozen=True, tag="added"):
     end: Start
     first_time: Micros
     term: int
-    file: File
+    files: tuple[File, ...]
 
 
 class Sealed(Struct, frozen=True, tag="sealed"):
@@ -220,6 +220,8 @@ class Record(Struct, frozen=True, omit_defaults=True):
     steps: tuple[Step, ...] = ()
     drafts: int = 0
     """How many drafts it replaces."""
+    restates: bool = False
+    """Its steps begin from nothing, because an earlier record is lost. Later digests then rest on it alone."""
 
 
 class PruneNotice(Struct, frozen=True):

@@ -6,7 +6,7 @@ one file for each interval. So an entry is uploaded at most twice, and a trickle
 """
 
 import asyncio
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from raftq.archive import format as formats
 from raftq.archive import version_1
 from raftq.archive.chain import Chain, Tip, is_unchanged
 from raftq.archive.format import Added, File, FileKind, Origin, Pruned, PruneNotice, Record, Step
+from raftq.archive.merging import merge_steps
 from raftq.archive.repository import ArchiveRepository
 from raftq.env import Clock
 from raftq.env.offload import offload
@@ -24,6 +25,8 @@ from raftq.limits import KIB, MIB, SECOND
 
 REFUSALS: Final = (AccessDenied, InvalidArgument, PermissionError)
 """What a store raises if it may not delete or replace a file."""
+_CHECK_LASTS_MICROS: Final = SECOND
+"""The files of one round share a check of the store. At worst, they land in a volume that ignores them."""
 _HEAD_BYTES_PER_RECORD: Final = 32 * KIB
 """The head grows with the archive, so a large one is rewritten only after many records."""
 
@@ -88,11 +91,14 @@ class Journal:
         self._warn = warn
         self._recorded = chain.recorded.copy()
         self._tip = chain.tip
+        self._needs_restatement = chain.needs_restatement
         self._drafts = 0 if chain.is_version_1 else len(chain.drafts)
+        """How many are stored. That of an archive of format 1 was only made up by its reader."""
         self._drafted = [step for each in chain.drafts for step in each.steps]
         self._uncommitted: list[Step] = []
         self._committing = asyncio.Lock()
         self._opened_at = self._written_at = clock.monotonic()
+        self._checked_at: int | None = None
         self._records_written = 0
         self._head_number = chain.head_number
         self._head_bytes = 0
@@ -115,6 +121,9 @@ class Journal:
         self._head_bytes = sizes.get(formats.HEAD, 0)
         self.undeleted = [each for each in self._recorded.pruned_files if each in sizes]
         await offload(self._delete_drafts, sizes)
+        if self.contents.origin.was_version_1 and version_1.BARRIER not in sizes:
+            await offload(self._check)
+            await offload(version_1.bar_old_archivers, self._store)
 
     def add(self, step: Step) -> None:
         self.contents.apply(step)
@@ -123,7 +132,10 @@ class Journal:
     async def put(self, group: GroupId, number: int, kind: FileKind, data: bytes) -> File:
         """Store a file, for a step that names it."""
         async with self._committing:
-            await offload(self._check)
+            now = self._clock.monotonic()
+            if self._checked_at is None or now - self._checked_at >= _CHECK_LASTS_MICROS:
+                await offload(self._check)
+                self._checked_at = now
         return await offload(self._repository.put, group, number, kind, data)
 
     async def commit(self, *, is_final: bool = False) -> Committed:
@@ -151,11 +163,15 @@ class Journal:
         if self._records_written == 0 or any(isinstance(each, Pruned) for each in steps):
             return True
         unrecorded = [*self._drafted, *steps]
-        inline_bytes = sum(len(each.file.inline) for each in unrecorded if isinstance(each, Added))
+        files = (file for each in unrecorded if isinstance(each, Added) for file in each.files)
+        inline_bytes = sum(len(each.inline) for each in files)
         is_full = (
             self._drafts >= self._pace.drafts_max or inline_bytes > self._pace.inline_bytes_max
         )
-        return is_full or (bool(unrecorded) and self.may_record)
+        if is_full:
+            return True
+        # A draft without steps is enough to show that an idle archive is still complete.
+        return bool(unrecorded) and self.may_record
 
     def _next(self, steps: Sequence[Step]) -> Record:
         contents = self.contents
@@ -171,7 +187,7 @@ class Journal:
         )
 
     def _release_inline_pieces(self) -> None:
-        """The record has replaced them with files."""
+        """Rebuild `contents` on the new record, in which files have replaced the pieces that were in memory."""
         contents = self._recorded.copy()
         for step in self._uncommitted:
             contents.apply(step)
@@ -190,11 +206,14 @@ class Journal:
 
     def _write_record(self, record: Record) -> None:
         self._check()
-        steps = _with_files(self._repository, [*self._drafted, *record.steps])
-        record = replace(record, steps=tuple(steps), drafts=self._drafts)
+        steps = merge_steps(self._repository, [*self._drafted, *record.steps])
+        restates = self._needs_restatement
+        earlier = self._recorded.restatement() if restates else []
+        record = replace(record, steps=(*earlier, *steps), drafts=self._drafts, restates=restates)
         digest = self._append(formats.record_name(record.number), formats.encode(record))
         self._recorded.link(record, digest)
         self._drafts, self._drafted = 0, []
+        self._needs_restatement = False
         self._records_written += 1
         if any(isinstance(each, Pruned) for each in steps):
             self.undeleted = list(self._recorded.pruned_files)
@@ -221,9 +240,9 @@ class Journal:
     def _tidy(self, is_final: bool) -> None:
         """Runs right after a record is written."""
         self._delete_drafts(self._recorded.replaced_drafts)
-        behind = self._recorded.number - self._head_number
-        is_due = is_final or behind >= self._pace.records_per_head
-        is_cheap = behind * _HEAD_BYTES_PER_RECORD >= self._head_bytes
+        records_since_head = self._recorded.number - self._head_number
+        is_due = is_final or records_since_head >= self._pace.records_per_head
+        is_cheap = self._head_bytes <= records_since_head * _HEAD_BYTES_PER_RECORD
         if self._head_number == 0 or (is_due and is_cheap):
             self._write_head()
 
@@ -233,6 +252,10 @@ class Journal:
         try:
             if self._head_number == 0 and self._recorded.origin.was_version_1:
                 version_1.retire_catalog(self._store)
+            if (
+                self._head_number == 0
+            ):  # A copy that lists first takes it only if it exists by then.
+                self._write_prune_notice()
             self._store.write(formats.HEAD, data)
         except REFUSALS as error:
             self._warn(f"{formats.HEAD} was not replaced, so a start reads more records: {error}")
@@ -253,35 +276,12 @@ class Journal:
     def _delete_pruned(self) -> None:
         if not self.undeleted:
             return
-        recorded = self._recorded
-        firsts = {group: log.first for group, log in recorded.logs.items() if log.first > 1}
-        notice = PruneNotice(recorded.origin, recorded.number, firsts)
         self._check()
-        self._store.write(formats.NEWEST_PRUNE, formats.encode(notice))
+        self._write_prune_notice()
         self._store.delete_all(self.undeleted)
         self.undeleted = []
 
-
-def _with_files(repository: ArchiveRepository, steps: Iterable[Step]) -> list[Step]:
-    """The same steps, with each run of a group's inline pieces stored as one file."""
-    found: list[Step | list[Added]] = []
-    runs: dict[tuple[GroupId, int], list[Added]] = {}
-    for step in steps:
-        if not isinstance(step, Added):
-            found.append(step)
-        elif not step.file.inline:
-            runs.pop((step.group, step.number), None)
-            found.append(step)
-        elif (step.group, step.number) in runs:
-            runs[step.group, step.number].append(step)
-        else:
-            runs[step.group, step.number] = [step]
-            found.append(runs[step.group, step.number])
-    return [_joined(repository, each) if isinstance(each, list) else each for each in found]
-
-
-def _joined(repository: ArchiveRepository, run: list[Added]) -> Added:
-    first, last = run[0], run[-1]
-    data = b"".join(each.file.inline for each in run)
-    file = repository.put(first.group, first.number, "entries", data)
-    return replace(first, end=last.end, term=last.term, file=file)
+    def _write_prune_notice(self) -> None:
+        recorded = self._recorded
+        notice = PruneNotice(recorded.origin, recorded.number, recorded.firsts)
+        self._store.write(formats.NEWEST_PRUNE, formats.encode(notice))

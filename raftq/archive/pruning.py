@@ -28,24 +28,29 @@ def is_worth_closing(current: Interval, before: int) -> bool:
 
 def next_prune(contents: Contents, before: int) -> Pruned | None:
     """Drops the closed intervals whose entries are all older than this log time. None if there are none."""
-    firsts = {group: log.first for group, log in contents.logs.items() if log.first > 1}
-    is_needed = False
+    firsts = {}
     for group, log in contents.logs.items():
-        if old := _old(log.intervals[:-1], before):
-            firsts[group] = log.intervals[len(old)].number
-            is_needed = True
-    return Pruned(firsts) if is_needed else None
+        is_closed = _is_abandoned(contents, log.current)
+        if old := _old(log.intervals if is_closed else log.intervals[:-1], before):
+            kept = log.intervals[len(old) :]
+            firsts[group] = kept[0].number if kept else log.current.number + 1
+    return Pruned(contents.firsts | firsts) if firsts else None
 
 
 def preview(contents: Contents, before: int) -> Preview:
     """What an archiver would prune of these contents, including intervals that it would close first."""
     old: list[Interval] = []
-    for group, log in contents.logs.items():
-        is_closed = group in contents.listing.followed and is_worth_closing(log.current, before)
+    for log in contents.logs.values():
+        is_closed = _is_abandoned(contents, log.current) or is_worth_closing(log.current, before)
         old += _old(log.intervals if is_closed else log.intervals[:-1], before)
     every = list(contents.intervals())
     until = max((each.end.log_time for each in old), default=0)
     return Preview(len(old), _size(old), len(every), _size(every), until)
+
+
+def _is_abandoned(contents: Contents, current: Interval) -> bool:
+    """No interval will follow in a group that is no longer copied, so its last must be pruned too."""
+    return current.group not in contents.listing.followed and not current.is_placeholder
 
 
 def _old(intervals: list[Interval], before: int) -> list[Interval]:

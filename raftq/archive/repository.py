@@ -40,6 +40,14 @@ def read_file(store: Store, name: str, digest: str | None = None) -> bytes:
         raise Corrupted(f"{name} is missing") from error
 
 
+def read_or_none(store: Store, name: str) -> bytes | None:
+    """The bytes as they are, or None if the file is missing."""
+    try:
+        return store.read(name)
+    except FileNotFoundError:
+        return None
+
+
 def _verified(name: str, digest: str | None, data: bytes) -> bytes:
     if digest is None:
         formats.version_of(name, data)

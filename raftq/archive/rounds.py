@@ -11,18 +11,14 @@ from raftq.archive.journal import REFUSALS, Journal, Pace
 from raftq.archive.metadata import MetadataFollower, metadata_machine
 from raftq.archive.pruning import next_prune
 from raftq.archive.repository import ArchiveRepository
+from raftq.archive.retries import REFUSED, UNSUPPORTED, refusals_are_final
 from raftq.archive.stats import ArchiveStats
 from raftq.archive.writer import GroupWriter, Sizes, describe_break
 from raftq.backup.credentials import Protector
 from raftq.env import Clock
 from raftq.errors import (
-    AccessDenied,
-    AuthenticationFailed,
-    InvalidArgument,
     MomentOutOfRange,
-    NotInstalled,
     RaftqError,
-    UnsupportedVersion,
 )
 from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import SECOND
@@ -35,13 +31,6 @@ from raftq.tasks import at_most
 
 _GROUPS_AT_ONCE: Final = 8
 _ATTEMPTS: Final = 3
-FATAL: Final = (
-    AccessDenied,
-    AuthenticationFailed,
-    InvalidArgument,
-    NotInstalled,
-    UnsupportedVersion,
-)
 _SIZES: Final = Sizes()
 _PACE: Final = Pace()
 
@@ -87,7 +76,7 @@ class Rounds:
         self._metadata = MetadataFollower(log, contents.origin, contents.queues)
         self._writers: dict[GroupId, GroupWriter] = {}
         self._unleased: set[object] = set()
-        self._next_delete_at = 0
+        self._next_delete_at = self._next_prune_at = 0
 
     async def run(self, *, is_final: bool) -> dict[GroupId, RaftqError]:
         """Returns the errors of single groups, which do not stop the others."""
@@ -96,7 +85,8 @@ class Rounds:
         listed = await metadata.refresh()
         options = self._options
         protector = Protector(self._repository.store, options.passphrase, options.with_users)
-        protector.choose(has_users=metadata.has_users)
+        with refusals_are_final():
+            protector.choose(has_users=metadata.has_users)
         groups = metadata.groups
         followed = self._follow(groups, listed)
         self._catalog(groups)
@@ -106,7 +96,7 @@ class Rounds:
             try:
                 await self._copy(group, listed)
             except RaftqError as error:
-                if isinstance(error, FATAL):
+                if isinstance(error, (*REFUSED, *UNSUPPORTED)):
                     raise
                 errors[group] = error
 
@@ -133,8 +123,10 @@ class Rounds:
         if not self._options.with_users:
             followed.remove(METADATA_GROUP)
             self._lease.after[METADATA_GROUP] = listed.last
+        # A group that is new in this listing did not exist at the time of the last one.
         pending, last_listed_at = contents.pending, contents.listing.listed_at
-        absent_at = {g: pending.get(g, last_listed_at) for g in followed if g not in contents.logs}
+        unarchived = (group for group in followed if group not in contents.logs)
+        absent_at = {group: pending.get(group, last_listed_at) for group in unarchived}
         contents.listing = Listing(listed.until, tuple(followed), absent_at)
         return followed
 
@@ -180,17 +172,21 @@ class Rounds:
         return now - int(self._options.keep_for * SECOND)
 
     async def _prune(self, listed: ReplayableRange, *, is_final: bool) -> None:
-        journal = self._journal
-        # Only the newest prune's files are remembered, so they must be gone before the next.
+        journal, now = self._journal, self._clock.monotonic()
         await self._delete_pruned(is_final=False)
-        if journal.undeleted or not (is_final or journal.may_record):
+        if journal.undeleted:  # Only the newest prune's files are remembered.
             return
-        logs = journal.contents.logs
-        if step := next_prune(journal.contents, self._oldest_kept(listed)):
-            intervals_before = sum(len(each.intervals) for each in logs.values())
+        # A prune needs a record. It has a pace of its own, or a busy cluster would leave it none.
+        if not (is_final or journal.may_record or now >= self._next_prune_at):
+            return
+        before, contents = self._oldest_kept(listed), journal.contents
+        if step := next_prune(contents, before):
+            dropped = (e for e in contents.intervals() if e.number < step.firsts.get(e.group, 0))
+            self._stats.pruned += len(list(dropped))
             journal.add(step)
-            self._stats.pruned += intervals_before - sum(len(e.intervals) for e in logs.values())
-        self._metadata.forget(min((each.since for each in logs.values()), default=Micros(0)))
+            self._next_prune_at = now + self._options.pace.record_micros
+        oldest_entries = (each.since for each in contents.intervals() if each.chunks)
+        self._metadata.forget(Micros(min([before, *oldest_entries])))
 
     async def _delete_pruned(self, *, is_final: bool) -> None:
         """A store that protects its files must not stop the copying, so a refusal fails only the last round."""
@@ -215,7 +211,7 @@ class Rounds:
         for step in committed.steps:
             if isinstance(step, Added):
                 stats.entries += step.end.index - step.start.index
-                stats.bytes += step.file.size
+                stats.bytes += sum(each.size for each in step.files)
             elif isinstance(step, Began) and step.interval.after:
                 stats.gaps += 1
                 self._warn(describe_break(step.interval, step.interval.after))

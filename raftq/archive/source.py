@@ -4,8 +4,8 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 
-from raftq.archive.chain import read_chain
 from raftq.archive.format import Interval, Offsets
+from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.backup.store import Store
 from raftq.client.transport.queue_info import QueueInfo

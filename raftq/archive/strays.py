@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from raftq.archive import version_1
 from raftq.archive.contents import Contents
 from raftq.archive.format import DRAFT_NAME, HEAD, NEWEST_PRUNE, RECORD_NAME
 from raftq.archive.repository import VERSION_1_CATALOG
@@ -14,8 +15,8 @@ _EXAMPLES: Final = 3
 
 def find_strays(names: Iterable[str], contents: Contents) -> list[str]:
     """They may be leftovers of a kill, or the only evidence of records that were lost."""
-    known = {file.name for each in contents.intervals() for file in each.stored_files}
-    known.update(contents.pruned_files, (HEAD, NEWEST_PRUNE, VERSION_1_CATALOG))
+    known = contents.file_names()
+    known.update(contents.pruned_files, (HEAD, NEWEST_PRUNE, VERSION_1_CATALOG, version_1.BARRIER))
     return sorted(name for name in names if name not in known and not _is_own(name, contents))
 
 

@@ -31,6 +31,7 @@ from raftq.limits import MIB
 from raftq.metadata.history import KnownQueue
 from raftq.metadata.records import Group
 
+BARRIER: Final = "locks/archiver-must-be-0.6-or-newer"
 _CLOSED: Final = re.compile(r"(\d{8,})\.interval")
 _ENTRIES: Final = re.compile(r"(\d{8,})-[0-9a-f]{32}\.entries")
 _REPLACED_BYTES: Final = MIB
@@ -78,7 +79,7 @@ def read(store: Store, damage: list[Damage], *, holds_last_files: bool) -> Recor
         if later := _entries_after(store, intervals[-1]):
             unnamed.append(later)
         untils[group] = max(saved.until, intervals[-1].end.log_time)
-    # A running archiver replaces the head before it writes the next interval's entries.
+    # A running archiver explains such files only if it has replaced the head since it was read.
     if unnamed and _head(store).listed_at == head.listed_at:
         damage += (Damage(f"{HEAD} is older than {name}", is_missing=True) for name in unnamed)
     steps.append(Pruned(_firsts(head)))
@@ -113,8 +114,16 @@ def pruned_now(store: Store) -> dict[GroupId, int]:
     return _firsts(_head(store))
 
 
+def bar_old_archivers(store: Store) -> None:
+    """The archiver of format 1 deletes the files that its head does not name, so it must never run again.
+
+    A lock that never expires stops it, whichever head and catalog are put back.
+    """
+    store.create(BARRIER, b"%d" % 2**62)
+
+
 def retire_catalog(store: Store) -> None:
-    """With an old head put back, the archiver of format 1 would delete later intervals. This stops it."""
+    """With an old head put back, the audit of format 1 would pass a part of the archive. This stops it."""
     store.write(VERSION_1_CATALOG, formats.encode({}))
 
 
@@ -159,7 +168,7 @@ def _intervals(
         except Corrupted as error:
             errors[number] = error
         else:
-            # A kill can leave the record of an interval that the next run has extended.
+            # After a kill, the head can have a longer version of an interval that was already closed.
             if number not in found or closed.end.index >= found[number].end.index:
                 found[number] = closed
     intervals = [interval for _, interval in sorted(found.items())]

@@ -13,13 +13,16 @@ from raftq.archive.repository import ArchiveRepository
 from raftq.env.offload import offload
 from raftq.errors import Corrupted, MomentOutOfRange
 from raftq.ids import METADATA_GROUP, GroupId, Index, Micros
-from raftq.limits import KIB, MIB, SECOND
+from raftq.limits import MIB, SECOND
 from raftq.machine import Machine
-from raftq.past.record import RecordedLog, ReplayableRange, Start, begin, replay_to, utc
+from raftq.past.cluster import LiveLog
+from raftq.past.record import ReplayableRange, Start, begin, replay_to, utc
 from raftq.past.replay import Replay
 from raftq.raft.entry import COMMANDS, Entry, commands
 from raftq.storage.batch_index import stamped
 
+_COMPARE_IDLE_MICROS: Final = 60 * SECOND
+"""How often the last entry of an idle group is fetched, to compare it with the archive's."""
 _LARGE_STATE_FACTOR: Final = 24
 """An interval that is smaller than its snapshot may last this many times as long."""
 
@@ -31,7 +34,7 @@ class Sizes(NamedTuple):
     interval_entries: int = 200_000
     interval_micros: int = 3_600 * SECOND
     chunk_bytes: int = 8 * MIB
-    merge_bytes: int = 256 * KIB
+    merge_bytes: int = MIB
     """Fewer bytes of entries wait in a draft for more, so that files stay few."""
 
 
@@ -43,7 +46,7 @@ class GroupWriter:
         repository: ArchiveRepository,
         journal: Journal,
         group: GroupId,
-        log: RecordedLog,
+        log: LiveLog,
         new_machine: Callable[[], Machine[object]],
         *,
         sizes: Sizes,
@@ -57,6 +60,7 @@ class GroupWriter:
         self._sizes = sizes
         self._commit = commit
         self._is_resumed = self._has_begun
+        self._compared_at = 0
 
     @property
     def _has_begun(self) -> bool:
@@ -70,23 +74,43 @@ class GroupWriter:
         """Copy up to the end of `extent`. `absent_at` is a time at which a new group did not exist, or 0."""
         oldest = extent.starts[0]
         if not self._has_begun:
-            is_late = absent_at and oldest.index
-            await self._begin_at(oldest, Break("gap", Index(0), absent_at) if is_late else None)
+            was_compacted_unseen = absent_at > 0 and oldest.index > 0
+            gap = Break("gap", Index(0), absent_at) if was_compacted_unseen else None
+            await self._begin_at(oldest, gap)
         end = self._saved.current.end
-        if extent.last < end.index:
-            await self._fork(extent)
-        elif extent.last > end.index:
-            try:
-                async with aclosing(self._log.entries(end, extent.last)) as entries:
-                    await anext(entries)
-            except MomentOutOfRange:
-                if oldest.index <= end.index:
-                    raise
-                await self._begin_at(oldest, Break("gap", end.index, self._saved.until))
-            except Corrupted:
+        try:
+            is_same_log = await self._is_same_log(extent, end)
+        except MomentOutOfRange:
+            if oldest.index <= end.index:
+                raise
+            await self._begin_at(oldest, Break("gap", end.index, self._saved.until))
+        else:
+            if not is_same_log:
                 await self._fork(extent)
         await self._append(extent.last)
         self._saved.until = max(extent.until, self._saved.until)
+
+    async def _is_same_log(self, extent: ReplayableRange, end: Start) -> bool:
+        """Whether the cluster's log leads through the archive's `end`. Raises: MomentOutOfRange."""
+        if extent.last < end.index:
+            return False
+        if extent.last > end.index:
+            try:
+                async with aclosing(self._log.entries(end, extent.last)) as entries:
+                    await anext(entries)
+            except Corrupted:
+                return False
+            return True
+        # After a restore, other entries can have brought the log to the same index.
+        for start in extent.starts:
+            if start.index == end.index:
+                return start.chain == end.chain
+        if abs(extent.until - self._compared_at) < _COMPARE_IDLE_MICROS:
+            return True
+        chain = await self._log.chain_at(end.index)
+        if chain == end.chain:
+            self._compared_at = extent.until
+        return chain == end.chain
 
     async def close_if_older(self, before: int) -> None:
         """Begin another interval if all entries are older than this log time, so that they can be pruned."""
@@ -102,9 +126,7 @@ class GroupWriter:
                 if is_due or size >= self._sizes.chunk_bytes:
                     await self._flush(buffered)
                     buffered, size = [], 0
-                    if is_due:
-                        await self._roll()
-                    await self._commit()
+                    await (self._roll() if is_due else self._commit())
                 self._is_resumed = False
                 buffered.append(entry)
                 size += entry.size
@@ -145,7 +167,7 @@ class GroupWriter:
             end=Start(last.index, last.log_time, last.chain),
             first_time=entries[0].log_time,
             term=last.term,
-            file=file,
+            files=(file,),
         )
         self._journal.add(added)
 
@@ -188,8 +210,8 @@ class GroupWriter:
         replay = await begin(self._log, self._new_machine(), start)
         async with aclosing(self._log.entries(start, extent.last)) as entries:
             async for entry in entries:
-                is_newer = entry.log_time > end.log_time or 0 < current.term < entry.term
-                if is_newer or entry.index > end.index:
+                has_newer_term = current.term != 0 and entry.term > current.term
+                if has_newer_term or entry.log_time > end.log_time or entry.index > end.index:
                     break
                 replay.apply(entry)
                 start = Start(entry.index, entry.log_time, entry.chain)
@@ -241,5 +263,5 @@ def describe_break(interval: Interval, after: Break) -> str:
     again = f"after entry {start.index} ({utc(start.log_time)})" if start.index else "from nothing"
     return (
         f"group {interval.group}: the archive had reached entry {after.index} ({utc(after.log_time)}), "
-        f"but the cluster went on {again} with another log, as after a forced recovery"
+        f"but the cluster went on {again} with another log, as after a forced recovery or a restore"
     )

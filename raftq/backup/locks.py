@@ -80,12 +80,17 @@ class Lock:
         locks = self._store.names(folder)
         others = [each for each in locks if each != own and each.startswith(self._excludes)]
         sizes = self._store.sizes(folder) if others else {}
+        expired = []
         for each in others:
-            if sizes.get(each) and self._is_live(name := f"{folder}/{each}"):
+            name = f"{folder}/{each}"
+            text = self._text(name) if sizes.get(each) else b""
+            if text.isdigit() and self._now() - int(text) < self._micros:
                 raise self.conflict(name)
+            if text.isdigit() or not text:  # Any other file is not a lock.
+                expired.append(name)
         with suppress(RaftqError, OSError):  # They block nothing.
-            for each in others:
-                self._store.delete(f"{folder}/{each}")
+            for name in expired:
+                self._store.delete(name)
         return own in locks
 
     def conflict(self, name: str) -> Busy:
@@ -146,9 +151,8 @@ class Lock:
             )
         return False
 
-    def _is_live(self, name: str) -> bool:
+    def _text(self, name: str) -> bytes:
         try:
-            text = self._store.read(name).strip()
+            return self._store.read(name).strip()
         except FileNotFoundError:
-            return False
-        return text.isdigit() and self._now() - int(text) < self._micros
+            return b""

@@ -6,7 +6,6 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from stat import S_ISDIR
 from typing import Final
 
 _NO_HARD_LINKS: Final = frozenset(
@@ -37,13 +36,15 @@ class DirectoryStore:
 
     def walk(self, folder: str = "") -> Iterator[tuple[str, int]]:
         """It leaves out folders that it may not list, such as a volume's lost+found."""
-        for name, stat in self._stats(folder):
+        for name in self.names(folder):
             path = f"{folder}/{name}" if folder else name
-            if S_ISDIR(stat.st_mode):
-                with suppress(PermissionError):
+            entry = self._path / path
+            with suppress(FileNotFoundError, PermissionError):
+                # A folder at the top may be a link to another volume. Deeper links could form a loop.
+                if entry.is_dir() and not (folder and entry.is_symlink()):
                     yield from self.walk(path)
-            else:
-                yield path, stat.st_size
+                else:
+                    yield path, entry.lstat().st_size
 
     def sizes(self, folder: str) -> dict[str, int]:
         return {name: stat.st_size for name, stat in self._stats(folder)}

@@ -7,7 +7,7 @@ by the checksum of its body.
 
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Protocol, Self
 
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.ports import Outside, real_outside
@@ -29,9 +29,17 @@ from raftq.storage import small_file
 from raftq.storage.snapshots import body_slices
 from raftq.wire import operations as ops
 
-__all__ = ["Cluster", "Identity", "parse_entries"]
+__all__ = ["Cluster", "Identity", "LiveLog", "parse_entries"]
 
 _NAME = "raftq-past"
+
+
+class LiveLog(RecordedLog, Protocol):
+    """A group's log in a running cluster."""
+
+    async def chain_at(self, index: Index) -> bytes:
+        """The chain value of an entry. Raises: MomentOutOfRange."""
+        ...
 
 
 class Cluster:
@@ -98,7 +106,7 @@ class Cluster:
         """Internal: a lease on the logs, with the options of `LogLease`."""
         return LogLease(self._router, holder, **options)
 
-    def record(self, group: GroupId) -> RecordedLog:
+    def record(self, group: GroupId) -> LiveLog:
         """Internal: the log of a group."""
         return _GroupRecord(self._router, self._seconds, group)
 
@@ -145,6 +153,12 @@ class _GroupRecord:
                     raise Corrupted(f"entry {index + 1} of group {self._group} breaks the chain")
                 yield entry
                 index, chain = entry.index, entry.chain
+
+    async def chain_at(self, index: Index) -> bytes:
+        reply = await self._request(ops.LOG_ENTRIES(group=self._group, first=index))
+        if not reply["entries"]:
+            raise ProtocolError(f"the node sent neither entry {index} nor an error")
+        return bytes(next(parse_entries(reply["entries"])).chain)
 
     async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
         reply = await self._request(

@@ -12,7 +12,7 @@ _COLUMNS: Final = 60
 
 
 class Span(NamedTuple):
-    """A part of a group's log. A "lost" one is archived, but the cluster went on without it."""
+    """A part of a group's log. The cluster went on without the entries of a "lost" one."""
 
     group: int
     state: Literal["audited", "gap", "lost", "failed"]
@@ -39,9 +39,8 @@ class Prune(NamedTuple):
     until: int
 
     def __str__(self) -> str:
-        return (
-            f"group {self.group}: {self.intervals:,} intervals before {utc(self.until)} were pruned"
-        )
+        count = f"{self.intervals:,} interval{'s' * (self.intervals != 1)}"
+        return f"group {self.group}: pruned {count} before {utc(self.until)}"
 
 
 class Timeline(NamedTuple):

@@ -1,6 +1,7 @@
 """A log archive of release 0.5.0 is audited and continued, and that release then leaves it alone."""
 
 import json
+import shutil
 import subprocess
 
 import pytest
@@ -47,10 +48,10 @@ def test_it_is_continued_and_the_release_then_deletes_nothing(tree_of, tmp_path)
         assert (after.verdict, after.messages, after.is_whole) == ("passed", 300, True)
         all_files = evidence()
         assert all_files.items() > old_files.items()
+        head.write_bytes(heads[0])
         assert "UnsupportedVersion" in released("audit", destination)
-        for stored in (head.read_bytes(), heads[0]):
-            head.write_bytes(stored)
-            assert "UnsupportedVersion" in released(*command, "--keep-for", "1ms")
+        shutil.rmtree(head.parent)
+        assert "archiver-must-be-0.6-or-newer" in released(*command, "--keep-for", "1ms")
         assert evidence() == all_files
     assert audit(destination, extends=after.digest).verdict == "passed"
     next(destination.glob("log-1/00000001*.entries")).write_bytes(b"altered")

@@ -7,8 +7,8 @@ from functools import partial
 from server_world import CLIENT_PORT
 
 from raftq.archive.archiver import Archiver
-from raftq.archive.chain import read_chain
 from raftq.archive.journal import Pace
+from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.rounds import Options
 from raftq.archive.writer import Sizes

@@ -22,9 +22,9 @@ from server_world import SECOND, World
 from test_server_space import SMALL
 
 from raftq.archive import archiver
-from raftq.archive.chain import verify_chain
 from raftq.archive.journal import Pace
 from raftq.archive.metrics import ArchiveCollector
+from raftq.archive.reader import verify_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.source import Archive
 from raftq.archive.writer import Sizes

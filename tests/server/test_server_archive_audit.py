@@ -12,7 +12,7 @@ from recovery_world import Disaster
 from server_world import World
 from test_server_space import SMALL
 
-from raftq.archive.format import HEAD
+from raftq.archive.format import HEAD, NEWEST_PRUNE
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.source import Archive
 from raftq.archive.writer import Sizes
@@ -82,7 +82,7 @@ def test_each_interval_is_read_once(world, store):
 
 
 def test_saved_results_hide_no_removed_or_altered_file(store):
-    names = store.files.keys() - {HEAD}
+    names = store.files.keys() - {HEAD, NEWEST_PRUNE}
     assert audit(store).verdict == "passed"
     for name in sorted(names):
         copy, data = deepcopy(store), store.files[name]

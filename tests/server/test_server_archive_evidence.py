@@ -1,5 +1,6 @@
 """A log archive as evidence: it only grows, belongs to one cluster, and passes only if it is whole."""
 
+import asyncio
 import dataclasses
 import json
 from copy import deepcopy
@@ -13,6 +14,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from archive_world import (
     DyingStore,
     archive,
+    archiver,
     catch_up,
     contents,
     finish,
@@ -39,6 +41,7 @@ from raftq.spark.archives import results
 from raftq.spark.archives.expectations import Expectations
 from raftq.spark.ledger import read_ledgers
 
+SHORTCUTS = {HEAD, formats.NEWEST_PRUNE}
 HOUR = 3_600 * SECOND
 
 
@@ -102,7 +105,7 @@ def test_the_head_is_only_a_shortcut(world, store, head):
     assert outcome(store) == ("passed", 8)
     job = archive(world, store)
     assert ["is rebuilt" in each for each in job.warnings] == [True] * (head != "old")
-    assert {name for name in before if store.files[name] != before[name]} == {HEAD}
+    assert {name for name in before if store.files[name] != before[name]} <= SHORTCUTS
     read = []
     store.read = lambda name: read.append(name) or DyingStore.read(store, name)
     assert len(intervals(store, 1)) == 3
@@ -111,7 +114,7 @@ def test_the_head_is_only_a_shortcut(world, store, head):
 
 def test_unknown_files_are_reported_and_outlive_a_prune(world, store):
     runs(world, store, 2)
-    strays = {"notes.txt", "log-1/00000001-0123456789abcdef.entries", "log-1/.a1b2c3d4"}
+    strays = {"notes.txt", "log-1/00000001-0123456789abcdef.entries", "locks/archive-a.txt"}
     store.files |= dict.fromkeys(strays, b"?")
     job = archive(world, store, keep_for=0.1)
     assert job.stats.pruned
@@ -120,7 +123,7 @@ def test_unknown_files_are_reported_and_outlive_a_prune(world, store):
 
 def test_a_volume_that_is_mounted_late_is_continued_and_loses_nothing(world, store):
     runs(world, volume := DyingStore(), 3)
-    evidence = {name: data for name, data in volume.files.items() if name != HEAD}
+    evidence = {name: data for name, data in volume.files.items() if name not in SHORTCUTS}
     with following(world, store) as job:
         store.files = volume.files
         work(world, 2)
@@ -159,9 +162,104 @@ def test_a_lost_record_stays_lost_until_it_is_put_back(world, store):
     for each in (store, headless):
         times = runs(world, each, 2)
         assert audit(each).verdict == "incomplete"
-        assert audit(each, since=times[0]).verdict == "passed"
+        report = audit(each, since=times[0])
+        assert report.verdict == "passed"
+        assert audit(each, since=times[0], extends=report.digest).verdict == "passed"
     store.files[newest] = data
     assert outcome(store) == ("passed", 8)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_extends_never_accepts_damage_that_is_newer_than_the_digest(world, store, is_removed):
+    since = runs(world, store, 3)[1] + SECOND
+    digest, name = audit(store).digest, formats.record_name(2)
+    record = formats.decode(name, store.files.pop(name), Record)
+    if not is_removed:
+        store.files[name] = formats.encode(replace(record, writer="someone"))
+    assert audit(store, since=since, extends=digest).verdict == "failed"
+    store.files.pop(name, None)
+    assert name in archive(world, store).warnings[0]
+    assert archive(world, store).warnings == []
+    assert audit(store, since=since, extends=digest).verdict == "failed"
+    assert audit(store, since=since, extends=audit(store).digest).verdict == "passed"
+
+
+def test_drafts_show_that_the_newest_record_is_lost(world, store):
+    with following(world, store, pace=Pace(spare_records=3)) as job:
+        for _ in range(4):
+            work(world, 1)
+            catch_up(world, job)
+    del store.files[formats.record_name(3)]
+    assert audit(store).coverage.missing == ("chain/000000000003 is missing",)
+
+
+def test_a_copy_that_lists_first_is_valid_whenever_the_archiver_prunes(world, store):
+    runs(world, store, 2)
+    world.run(30)
+    runs(world, store, 1)
+    work(world, 1)
+    archive(world, later := deepcopy(store), keep_for=20)
+    names = sorted(store.files)
+    for position in range(len(names)):
+        copied = {name: store.files[name] for name in names[:position]}
+        copied |= {name: later.files[name] for name in names[position:] if name in later.files}
+        report = audit(DyingStore(copied))
+        assert report.verdict == "passed", (position, report.finding_lines())
+    archive(world, continued := DyingStore(copied))
+    assert audit(continued).verdict == "passed"
+
+
+def test_a_new_group_leaves_a_live_archive_valid(world, store):
+    runs(world, store, 1)
+    work(world, 12, "own", size=4_000, dedicated=True)
+    work(world, 12, size=4_000)
+    states, write = [], store.write
+    store.write = lambda name, data: states.append(dict(store.files)) or write(name, data)
+    archive(world, store)
+    reports = [audit(DyingStore(each)) for each in states]
+    assert {each.verdict for each in reports} == {"passed"}
+
+
+def test_records_that_a_busy_cluster_forces_leave_room_for_prunes(world, store):
+    pace = Pace(spare_records=0, inline_bytes_max=0, record_micros=20 * SECOND)
+    with following(world, store, keep_for=10, pace=pace):
+        for _ in range(14):
+            work(world, 1)
+            world.run(5)
+    assert contents(store).logs[1].since > world.client_environment.clock.wall() - 50 * SECOND
+
+
+def test_a_log_that_is_no_longer_copied_is_pruned_and_can_be_resumed(world, store):
+    runs(world, store, 1)
+    archive(world, store, with_users=False, keep_for=0.1)
+    assert store.names("log-0") == []
+    assert audit(store).verdict == "passed"
+    work(world, 1, "more", partitions=1)
+    archive(world, store)
+    assert outcome(store) == ("passed", 1)
+
+
+def test_another_log_of_the_same_length_is_a_fork(store):
+    def same_cluster(size, pause):
+        with World("n1", groups=1) as world:
+            work(world, 2, partitions=1)
+            world.run(pause)
+            work(world, 1, size=size)
+            world.run(1)
+            return archive(world, store)
+
+    same_cluster(100, 1)
+    end = intervals(store, 1)[-1].end
+    job = same_cluster(200, 20)
+    resumed = intervals(store, 1)[-1]
+    assert (resumed.end.index, resumed.after.kind, job.stats.gaps) == (end.index, "fork", 1)
+    report = audit(store)
+    assert report.verdict == "incomplete"
+    assert [each for each in report.proven if each[1] > resumed.start.log_time] == [
+        (resumed.first_time, report.archive.until)
+    ]
+    for since, until in report.proven:
+        assert audit(store, since=since, until=until).verdict == "passed"
 
 
 def test_one_bad_transfer_is_no_damage(world, store):
@@ -231,7 +329,7 @@ def test_a_later_record_cannot_change_an_earlier_interval(world, store):
     digest, stored = audit(store).digest, contents(store)
     first = stored.logs[1].intervals[0]
     newest = formats.decode("", store.files[formats.record_name(stored.number)], Record)
-    shorter = Added(1, 1, first.start, first.start, 0, 1, first.chunks[0])
+    shorter = Added(1, 1, first.start, first.start, 0, 1, first.chunks)
     for step in (Began(replace(first, chunks=())), shorter):
         forged = replace(newest, number=stored.number + 1, previous=digest, steps=(step,))
         store.files[formats.record_name(forged.number)] = formats.encode(forged)
@@ -262,13 +360,16 @@ def test_a_span_accepts_an_old_gap_and_must_be_whole(world, store):
     report = audit(store, since=times[1], until=times[2])
     assert (report.verdict, report.is_whole) == ("passed", False)
     assert report.proven == [(times[1], times[2])]
+    [(since, until)] = audit(store).proven[-1:]
+    assert audit(store, since=since, until=until).verdict == "passed"
     for span in ({"until": times[2]}, {"since": times[1], "until": times[3] + HOUR}):
         assert audit(store, **span).verdict == "incomplete"
     assert "ends at" in audit(store, since=times[3] + HOUR).coverage.missing[0]
     del store.files[intervals(store, 1)[3].chunks[0].name]
     assert audit(store, since=times[1]).verdict == "incomplete"
     archive(world, store, keep_for=0.1)
-    assert "begins at" in audit(store, since=times[1]).coverage.missing[0]
+    for span in ({"since": times[1]}, {"until": times[1]}):
+        assert "begins at" in audit(store, **span).coverage.missing[0]
 
 
 def test_a_clock_that_was_ahead_proves_no_future_and_hides_no_stop(world, store):
@@ -289,6 +390,7 @@ def test_a_clock_that_was_ahead_proves_no_future_and_hides_no_stop(world, store)
         report = audit(store, now=later, max_age=HOUR)
         assert report.verdict == verdict
         assert all(until <= now for _, until in report.proven)
+        assert all(each.until <= now for each in report.archive.spans)
     assert audit(store, now=now + 48 * HOUR, until=now + HOUR).verdict == "incomplete"
 
 
@@ -456,6 +558,26 @@ def test_following_outlasts_a_store_that_is_down_at_its_start(world, store):
     store.names = names
     with following(world, store) as job:
         assert len(job.warnings) == 2
+
+
+def test_following_outlasts_a_passing_refusal_and_ends_at_a_lasting_one(world, store):
+    def refuse(name):
+        raise AccessDenied(name)
+
+    with following(world, store) as job:
+        store.read = refuse
+        work(world, 1)
+        world.run(30)
+        del store.read
+        catch_up(world, job)
+    assert outcome(store) == ("passed", 1)
+    job = archiver(world, store, follow=True)
+    world.client_process.spawn(asyncio.sleep(10)).add_done_callback(
+        lambda _: setattr(store, "read", refuse)
+    )
+    with pytest.raises(AccessDenied):
+        finish(world, job.run())
+    assert len(job.warnings) > 30
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ from both_engines import on_both_engines
 from spark_compacted import Leader
 from spark_replicas import LOG_TIME, QUEUE, Author
 
-from raftq.archive.chain import read_chain
 from raftq.archive.format import Listing, Origin
 from raftq.archive.journal import Journal, Pace
+from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.writer import GroupWriter, Sizes
 from raftq.env.clock import RealClock

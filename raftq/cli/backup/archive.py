@@ -9,20 +9,18 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.archive.archiver import Archiver, check_keep_for
-from raftq.archive.chain import read_chain
+from raftq.archive.archiver import Archiver
 from raftq.archive.metrics import ArchiveCollector
-from raftq.archive.pruning import Preview, preview
-from raftq.archive.repository import ArchiveRepository
 from raftq.archive.rounds import Options
 from raftq.archive.stats import ArchiveStats
 from raftq.backup.store import Store
 from raftq.cli.backup.commands import Destination
+from raftq.cli.backup.keep_for import confirm_large_prune, parse_keep_for, show_preview
 from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase
 from raftq.cli.framework.connect import advised
 from raftq.cli.framework.metrics_port import MetricsOption, serving_metrics
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
-from raftq.cli.framework.output import iso, print_note, print_result, print_warning
+from raftq.cli.framework.output import iso, print_result, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.queues.deletion import can_ask
 from raftq.env import loop
@@ -34,7 +32,6 @@ from raftq.env.stores import open_store
 from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
 from raftq.limits import MIB, SECOND
-from raftq.parsing import parse_duration
 from raftq.past.cluster import Cluster
 
 _LAST_ROUND_SECONDS: Final = 5
@@ -90,17 +87,17 @@ def archive(
     """
     try:
         store = open_store(destination)
-        keep_seconds = None if keep_for is None else _keep_seconds(keep_for, as_json=as_json)
+        keep_seconds = None if keep_for is None else parse_keep_for(keep_for, as_json=as_json)
     except InvalidArgument as error:
         raise typer.BadParameter(str(error)) from None
     if keep_seconds is None:
         if dry_run:
             raise typer.BadParameter("--dry-run shows what --keep-for would delete; give that too")
     elif dry_run:
-        _show_preview(store, _preview(store, keep_seconds), as_json=as_json)
+        show_preview(store, keep_seconds, as_json=as_json)
         return
     elif not yes and can_ask():
-        _confirm(store, _preview(store, keep_seconds))
+        confirm_large_prune(store, keep_seconds)
     job = Archiver(
         partial(Cluster, servers.url, timeout=servers.timeout),
         store,
@@ -121,51 +118,6 @@ def archive(
     with advised():
         loop.run(_run(job, metrics, follow=follow))
     _show_result(store, job.stats, as_json=as_json)
-
-
-def _keep_seconds(text: str, *, as_json: bool) -> float:
-    """Raises: InvalidArgument."""
-    seconds = parse_duration(text, "--keep-for")
-    check_keep_for(seconds)
-    number = text.strip()
-    if not number[-1].isalpha():
-        warning = f"--keep-for {number} means {number} seconds; for days, write {number}d"
-        print_warning(warning, as_json=as_json)
-    return seconds
-
-
-def _preview(store: Store, keep_seconds: float) -> Preview:
-    contents = read_chain(ArchiveRepository(store), holds_last_files=False).contents()
-    return preview(contents, RealClock().wall() - int(keep_seconds * SECOND))
-
-
-def _describe(store: Store, found: Preview) -> str:
-    text = (
-        f"--keep-for would delete {found.intervals:,} of {found.all_intervals:,} intervals "
-        f"({found.bytes / MIB:.1f} of {found.all_bytes / MIB:.1f} MiB) from {store}"
-    )
-    return text + (f", with entries up to {iso(found.until / SECOND)}" if found.until else "")
-
-
-def _show_preview(store: Store, found: Preview, *, as_json: bool) -> None:
-    print_result(
-        as_json,
-        _describe(store, found),
-        archive=str(store),
-        dry_run=True,
-        pruned=found.intervals,
-        pruned_bytes=found.bytes,
-        pruned_until=iso(found.until / SECOND) if found.until else None,
-        intervals=found.all_intervals,
-    )
-
-
-def _confirm(store: Store, found: Preview) -> None:
-    """Raises: InvalidArgument for a no."""
-    if found.is_most:
-        print_note(_describe(store, found))
-        if not typer.confirm("Delete them?", err=True):
-            raise InvalidArgument("not confirmed; nothing was archived or deleted")
 
 
 def _show_result(store: Store, stats: ArchiveStats, *, as_json: bool) -> None:

@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from raftq.archive.chain import later_prunes, verify_chain
+from raftq.archive.chain import later_prunes
 from raftq.archive.format import Interval, folder
+from raftq.archive.reader import verify_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.strays import describe_strays, find_strays
 from raftq.env.clock import RealClock
@@ -147,9 +148,10 @@ class ArchiveAudit:
             try:
                 return self._join(tasks, progress)
             except Corrupted:
-                if not self._drop_pruned():
-                    if has_read_all:
-                        raise
+                was_pruned = self._drop_pruned()
+                if has_read_all and not was_pruned:
+                    raise
+                if not was_pruned:  # A saved result has hidden damage, which a full read reports.
                     self._is_full = has_read_all = True
                     self._cache.forget_own()
             self._results = self._plan()
@@ -158,13 +160,12 @@ class ArchiveAudit:
 
     def _join(self, tasks: Tasks, progress: _Progress) -> Joined:
         self._checked, self._lost_findings = {}, []
-        lost: list[Part] = []
         against = None
         if self._ledgers is not None:
             currents = (log.current for log in self._contents.logs.values())
             ends = {int(each.group): LogEnd(each.end.index, each.term) for each in currents}
-            against = LedgerCheck(self._ledgers, self._is_complete, ends, lost)
-        summaries = self._summaries(tasks, progress, lost)
+            against = LedgerCheck(self._ledgers, self._is_complete, ends, self._lost_entries)
+        summaries = self._summaries(tasks, progress)
         joined = audit_intervals(summaries, tasks, self._chosen, against)
         surviving = [each for each in self._results.parts if not each.is_lost]
         for place in joined.failed:
@@ -172,10 +173,8 @@ class ArchiveAudit:
             self._mark_violation(surviving[position])
         return joined
 
-    def _summaries(
-        self, tasks: Tasks, progress: _Progress, lost: list[Part]
-    ) -> Iterator[tuple[Part, Summary]]:
-        """Those to be joined. A lost interval is judged by itself, and lost entries are added to `lost`."""
+    def _summaries(self, tasks: Tasks, progress: _Progress) -> Iterator[tuple[Part, Summary]]:
+        """Those to be joined. A lost interval is judged by itself."""
         steps = len(self._results.pending) + 1
         outcomes = self._results.stream(tasks, lambda step, done: progress(step, done, steps))
         for part, outcome in outcomes:
@@ -184,12 +183,15 @@ class ArchiveAudit:
             self._checked[part.key] = Checked(part, outcome._replace(summary=b""), until)
             if summary is None:
                 continue
-            if lost_entries := part.lost_entries():
-                lost.append(lost_entries)
             if part.is_lost:
                 self._judge_alone(part, summary, tasks)
             else:
                 yield part, summary
+
+    def _lost_entries(self) -> list[Part]:
+        """Of the intervals that could be read."""
+        readable = (each.part for each in self._checked.values() if each.until is not None)
+        return [lost for each in readable if (lost := each.lost_entries())]
 
     def _judge_alone(self, part: Part, summary: Summary, tasks: Tasks) -> None:
         alone = audit_intervals([(part, summary)], tasks, self._chosen)

@@ -58,19 +58,20 @@ class Evidence:
         self._check_records()
         self._check_groups()
         spans = [span for group in sorted(contents.logs) for span in self._spans(group, checked)]
-        late_starts = [
-            log.since for log in contents.logs.values() if _begins_late(log.intervals[0])
-        ]
-        since = max(late_starts, default=min((each.since for each in spans), default=0))
+        logs = contents.logs.values()
+        late_starts = [log.since for log in logs if _begins_late(log.intervals[0])]
+        # All groups are covered from the latest late start on, or else from the very first entry.
+        first_entry_at = min((log.since for log in logs if log.since), default=0)
+        since = max(late_starts, default=first_entry_at)
         until = self._not_in_the_future(contents.until, contents.written_at)
-        self._check_reach(max(late_starts, default=0), until)
+        self._check_reach(since, until, has_beginning=not late_starts)
         self._check_age()
         self._check_extension()
         keys = [PartKey(each.group, each.number) for each in contents.intervals()]
         intervals = sum(each in checked for each in keys)
         recorded = self._chain.recorded
         return Timeline(
-            spans=merged(spans),
+            spans=merged(map(self._without_future, spans)),
             since=max(since, expected.since or 0),
             until=until if expected.until is None else min(until, expected.until),
             intervals=intervals,
@@ -85,6 +86,13 @@ class Evidence:
     def _not_in_the_future(self, log_time: int, written_at: int) -> int:
         """Log time stays ahead after a node's clock has jumped. The archiver saw nothing after it wrote."""
         return min(log_time, written_at, self._now)
+
+    def _without_future(self, span: Span) -> Span:
+        written_at = self._contents.written_at
+        return span._replace(
+            since=self._not_in_the_future(span.since, written_at),
+            until=self._not_in_the_future(span.until, written_at),
+        )
 
     def _add(self, **lines: tuple[str, ...]) -> None:
         self.coverage = self.coverage.plus(Coverage(**lines))
@@ -113,11 +121,15 @@ class Evidence:
         if not contents.logs:
             self._add(missing=("the log archive is empty",))
             return
-        active = [each.group for each in contents.groups.values() if each.state == "active"]
-        absent_at = {g: 0 for g in active if g != METADATA_GROUP and g not in contents.logs}
-        for group, since in sorted({**absent_at, **contents.pending}.items()):
+        for group in sorted(
+            {*contents.pending, *_active_queue_groups(contents)} - set(contents.logs)
+        ):
             text = self._with_queues(group, f"group {group} is not archived")
-            self._report(text, since, None, is_missing=True)
+            if absent_at := contents.pending.get(group):
+                # The archive's end stays at that time, so nothing is missing before it.
+                self._add(notes=(f"{text}; it was created after {utc(absent_at)}",))
+            else:
+                self._add(missing=(text,))
         if METADATA_GROUP not in contents.listing.followed:
             self._add(notes=("the metadata group's log is left out (--no-users)",))
 
@@ -127,8 +139,8 @@ class Evidence:
         for each in layout.discontinuities:
             text = self._with_queues(group, each.text)
             self._report(text, each.since, each.until, is_missing=each.is_missing)
-            if each.gap and self._expectations.overlaps(*each.gap):
-                spans.append(Span(group, "gap", *each.gap))
+            if each.span and self._expectations.overlaps(each.since, each.until):
+                spans.append(each.span)
         for window in layout.windows:
             if found := checked.get(PartKey(group, window.interval.number)):
                 spans += self._interval_spans(window, found)
@@ -150,14 +162,14 @@ class Evidence:
         lost = span._replace(state="lost", since=cut)
         return [span._replace(until=cut), lost] if cut > span.since else [lost]
 
-    def _check_reach(self, begins_at: int, ends_at: int) -> None:
-        """`begins_at` is 0 if the archive has the beginning of every log."""
+    def _check_reach(self, begins_at: int, ends_at: int, *, has_beginning: bool) -> None:
         since, until = self._expectations.since, self._expectations.until
-        if since is not None and since < begins_at:
-            self._add(missing=(f"the archive begins at {utc(begins_at)}, after {utc(since)}",))
-        needed = since if until is None else until
-        if needed is not None and ends_at < needed:
-            self._add(missing=(f"the archive ends at {utc(ends_at)}, before {utc(needed)}",))
+        lacks_start = since is not None and since < begins_at and not has_beginning
+        if lacks_start or (until is not None and until <= begins_at):
+            self._add(missing=(f"the archive begins at {utc(begins_at)}, too late for the span",))
+        lacks_end = until is not None and until > ends_at
+        if lacks_end or (since is not None and since >= ends_at):
+            self._add(missing=(f"the archive ends at {utc(ends_at)}, too early for the span",))
         if self._contents.until > ends_at + _CLOCK_SKEW_MICROS:
             note = (
                 f"the log time has reached {utc(self._contents.until)}, so a clock was ahead; "
@@ -181,7 +193,7 @@ class Evidence:
         if digest is not None and self._chain.anchor is None:
             text = (
                 f"the archive does not continue the state with the digest {digest}: it was rolled "
-                "back, rewritten or replaced, or a record since then is damaged"
+                "back, rewritten or replaced, or one of its records is damaged"
             )
             self._add(conflicts=(text,))
 
@@ -191,6 +203,11 @@ class Evidence:
             first_then = earlier[group].first if group in earlier else 1
             if log.first > first_then:
                 yield Prune(group, log.first - first_then, log.since)
+
+
+def _active_queue_groups(contents: Contents) -> list[GroupId]:
+    active = (each.group for each in contents.groups.values() if each.state == "active")
+    return [each for each in active if each != METADATA_GROUP]
 
 
 def _begins_late(oldest: Interval) -> bool:

@@ -4,7 +4,7 @@ import math
 import re
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from raftq.env.clock import RealClock
 from raftq.errors import InvalidArgument
@@ -13,6 +13,9 @@ from raftq.parsing import Duration, parse_duration, parse_timestamp
 
 Moment = datetime | float | str
 """Seconds since 1970, ISO 8601 text, or a duration before now such as "24h". UTC is the default zone."""
+
+_LATEST_SECONDS: Final = datetime(9999, 12, 31, tzinfo=UTC).timestamp()
+"""A later time cannot be printed."""
 
 
 class Expectations(NamedTuple):
@@ -43,9 +46,12 @@ class Expectations(NamedTuple):
         return found
 
     def overlaps(self, since: int, until: int | None) -> bool:
-        """Whether any of that time is in the chosen span. An `until` of None has no end."""
-        ends_before = self.since is not None and until is not None and until < self.since
-        begins_after = self.until is not None and since > self.until
+        """Whether any of that time is in the chosen span. An `until` of None has no end.
+
+        Touching is no overlap, so that the ends of a proven span can be given back as the span.
+        """
+        ends_before = self.since is not None and until is not None and until <= self.since
+        begins_after = self.until is not None and since >= self.until
         return not (ends_before or begins_after)
 
 
@@ -58,7 +64,7 @@ def _moment(value: Moment, name: str) -> int:
     except InvalidArgument as error:
         raise InvalidArgument(f"{name}: {error}") from None
     seconds = (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
-    return max(round(seconds * SECOND), 0)
+    return max(round(min(seconds, _LATEST_SECONDS) * SECOND), 0)
 
 
 def _micros(value: Duration, name: str) -> int:

@@ -6,6 +6,7 @@ from raftq.archive.contents import GroupLog
 from raftq.archive.format import Interval
 from raftq.archive.writer import describe_break
 from raftq.past.record import utc
+from raftq.spark.timeline import Span
 
 
 class Window(NamedTuple):
@@ -23,7 +24,7 @@ class Discontinuity(NamedTuple):
     text: str
     since: int
     until: int
-    gap: tuple[int, int] | None = None
+    span: Span | None = None
     """The time of which the archive has nothing."""
     is_missing: bool = True
     """If not, the two intervals contradict each other."""
@@ -40,12 +41,13 @@ def lay_out(log: GroupLog) -> Layout:
     layout = Layout([], [])
     intervals = log.intervals
     reached: int = log.since or log.until
-    neighbours = zip([None, *intervals[:-1]], intervals, [*intervals[1:], None], strict=True)
-    for previous, interval, following in neighbours:
+    for position, interval in enumerate(intervals):
+        previous = intervals[position - 1] if position else None
+        is_last = position == len(intervals) - 1
         if found := _discontinuity(previous, interval, log.first):
             layout.discontinuities.append(found)
-            reached = max(reached, interval.since)
-        until = log.until if following is None else _complete_until(interval, following)
+            reached = max(reached, found.span.until if found.span else interval.since)
+        until = log.until if is_last else _complete_until(interval, intervals[position + 1])
         layout.windows.append(Window(interval, reached, max(until, reached)))
         reached = max(until, reached)
     return layout
@@ -68,13 +70,15 @@ def _discontinuity(
         text = f"group {group}: the intervals before {utc(since)} are missing, and no prune explains it"
         return Discontinuity(group, text, 0, since)
     if after := interval.after:
-        left_at = _complete_until(previous, interval) if previous else after.log_time
-        gap = (left_at, since) if left_at < since else None
-        until = max(left_at, since)
-        if after.kind == "fork":  # The old log may have grown until the new one began.
-            until = max(until, interval.first_time)
         text = describe_break(interval, after)
-        return Discontinuity(group, text, min(left_at, since), until, gap)
+        last_seen = _complete_until(previous, interval) if previous else after.log_time
+        if after.kind == "gap":
+            gap = Span(group, "gap", last_seen, max(last_seen, since))
+            return Discontinuity(group, text, min(last_seen, since), gap.until, gap)
+        # The old log may have grown, unseen, until the first entry of the new one.
+        resumed_at = max(last_seen, since, interval.first_time)
+        unseen = Span(group, "lost", last_seen, resumed_at)
+        return Discontinuity(group, text, min(last_seen, since), resumed_at, unseen)
     if previous is None or previous.end == start:
         return None
     end = previous.end
@@ -83,7 +87,9 @@ def _discontinuity(
             f"group {group}: gap from {utc(end.log_time)} to {utc(since)}: no interval has the "
             f"entries {end.index + 1} to {start.index}"
         )
-        return Discontinuity(group, text, end.log_time, since, (end.log_time, since))
+        return Discontinuity(
+            group, text, end.log_time, since, Span(group, "gap", end.log_time, since)
+        )
     text = f"group {group}: interval {interval.number} does not begin where the one before it ends"
     earlier, later = sorted((end.log_time, since))
     return Discontinuity(group, text, earlier, later, is_missing=False)

@@ -67,7 +67,8 @@ def parts_of(repository: ArchiveRepository, intervals: Iterable[Interval]) -> li
         if parts and (is_fork or each.start.index < parts[-1].last):
             # A start that is not in the old log must not look like a continuation of it.
             is_shared = each.after is not None and each.start.log_time <= each.after.log_time
-            parts = [_cut(part, each.start.index - (not is_shared)) for part in parts]
+            last_shared = each.start.index if is_shared else each.start.index - 1
+            parts = [_cut(part, last_shared) for part in parts]
         parts.append(Part(repository, each, each.end.index))
     return parts
 

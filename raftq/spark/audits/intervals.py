@@ -5,7 +5,7 @@ same checks as the audit of replicas.
 """
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -182,8 +182,8 @@ class LedgerCheck(NamedTuple):
     is_complete: bool = False
     ends: Mapping[int, LogEnd] | None = None
     """As in `LogExtent`."""
-    lost: Sequence[Interval] = ()
-    """Entries that the cluster went on without."""
+    find_lost: Callable[[], Iterable[Interval]] = tuple
+    """Gives the entries that the cluster went on without. It is called after all intervals are joined."""
 
 
 def audit_intervals(
@@ -214,7 +214,7 @@ def audit_intervals(
             join.add_group(group, parts)
         tally, logs = join.tally, join.logs
         if against:
-            wanted += (partial(_send, each, is_lost=True) for each in against.lost)
+            wanted += (partial(_send, each, is_lost=True) for each in against.find_lost())
             list(shuffle.stream(wanted))
             survey = against.ledgers.survey
             extent = replace(join.extent(survey), ends=against.ends)

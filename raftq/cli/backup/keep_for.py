@@ -1,0 +1,64 @@
+"""What `raftq archive` says and asks before `--keep-for` deletes anything."""
+
+import typer
+
+from raftq.archive.archiver import check_keep_for
+from raftq.archive.pruning import Preview, preview
+from raftq.archive.reader import read_chain
+from raftq.archive.repository import ArchiveRepository
+from raftq.backup.store import Store
+from raftq.cli.framework.output import iso, print_note, print_result, print_warning
+from raftq.env.clock import RealClock
+from raftq.errors import InvalidArgument
+from raftq.limits import MIB, SECOND
+from raftq.parsing import exact_duration, parse_duration
+
+
+def parse_keep_for(text: str, *, as_json: bool) -> float:
+    """Raises: InvalidArgument."""
+    seconds = parse_duration(text, "--keep-for")
+    check_keep_for(seconds)
+    number = text.strip()
+    if not number[-1].isalpha():
+        warning = f"--keep-for {number} is in seconds: it means {exact_duration(seconds)}; for days, write {number}d"
+        print_warning(warning, as_json=as_json)
+    return seconds
+
+
+def _preview(store: Store, keep_seconds: float) -> Preview:
+    contents = read_chain(ArchiveRepository(store), holds_last_files=False).contents()
+    return preview(contents, RealClock().wall() - int(keep_seconds * SECOND))
+
+
+def _describe(store: Store, found: Preview) -> str:
+    text = (
+        f"--keep-for would delete {found.intervals:,} of {found.all_intervals:,} intervals "
+        f"({found.bytes / MIB:.1f} of {found.all_bytes / MIB:.1f} MiB) from {store}"
+    )
+    return text + (f", with entries up to {iso(found.until / SECOND)}" if found.until else "")
+
+
+def show_preview(store: Store, keep_seconds: float, *, as_json: bool) -> None:
+    """Raises: InvalidArgument."""
+    if not ArchiveRepository(store).exists():
+        raise InvalidArgument(f"{store} is not a log archive; check the DEST")
+    found = _preview(store, keep_seconds)
+    print_result(
+        as_json,
+        _describe(store, found),
+        archive=str(store),
+        dry_run=True,
+        pruned=found.intervals,
+        pruned_bytes=found.bytes,
+        pruned_until=iso(found.until / SECOND) if found.until else None,
+        intervals=found.all_intervals,
+    )
+
+
+def confirm_large_prune(store: Store, keep_seconds: float) -> None:
+    """Raises: InvalidArgument for a no."""
+    found = _preview(store, keep_seconds)
+    if found.is_most:
+        print_note(_describe(store, found))
+        if not typer.confirm("Delete them?", err=True):
+            raise InvalidArgument("not confirmed; nothing was archived or deleted")
