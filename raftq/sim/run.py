@@ -256,8 +256,8 @@ class _Run:
         drawn = draw_setup(seed, levels.FAIR_QUEUES if plan.limits else levels.BASE)
         is_old = _has_old_messages(seed, plan)
         nodes = plan.nodes or choose.choice((3, 3, 3, 5))
-        if not plan.nodes and plan.crossing and plan.crossing.action == coverage.RECOVERY:
-            nodes = 3  # Of five nodes, hardly any has every group.
+        if not plan.nodes and plan.crossing and plan.crossing.action:
+            nodes = 3  # A copy costs as much as two more nodes, and a recovery needs every group on one.
         drawn_groups = choose.choice((1, 1, 2)) + bool(self._has_moves)
         groups = plan.groups or drawn_groups
         tuning = plan.tuning or tuning_of(

@@ -34,7 +34,7 @@ from raftq.sim.workloads.writers import (
     place_of,
 )
 
-BURST_SECONDS: Final = 1.25
+BURST_SECONDS: Final = 2.0
 CALL_SECONDS: Final = 0.006
 """About how long the calls of a burst take."""
 CALLERS_PER_HOST: Final = 2

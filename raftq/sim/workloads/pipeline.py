@@ -24,7 +24,7 @@ LIMITS: Final[dict[str, tuple[Any, ...]]] = {
     "max_in_flight_per_key": (None, 1, 3),
     "delivery_rate": (None, 8, 50),
 }
-PACE: Final = 4.0
+PACE: Final = 6.0
 
 _KEYS: Final = (None, b"a", b"b", b"c")
 

@@ -44,7 +44,7 @@ _VALUES_BY_NAME: Final[Mapping[str, tuple[object, ...]]] = {
 
 _DRAWS: Final = 6
 _TIMEOUT_SECONDS: Final = 3.0
-_PAUSE_SECONDS: Final = 2.5
+_PAUSE_SECONDS: Final = 5.0
 _PADDING_BYTES_MAX: Final = 600
 """Written as hex digits, a whole batch fits into a partition's share of the smallest size."""
 _KEYS: Final = (None, b"a", b"b", b"c")
@@ -75,6 +75,8 @@ def draw_options(choose: random.Random, level: int) -> list[Options]:
     """The options of each queue in `NAMES`. Together they have most options of this feature level."""
     usable = [each for each in OPTIONS.values() if not each.needs or each.needs.at(level)]
     usable = [each for each in usable if KEYS or each.name != "encrypted"]
+    if choose.randrange(2):  # A further Raft group makes the whole run slower.
+        usable.remove(OPTIONS["dedicated"])
     draws = [_deal(choose, usable) for _ in range(_DRAWS)]
     return max(draws, key=lambda queues: sum(map(len, queues)))
 
