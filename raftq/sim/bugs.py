@@ -381,8 +381,8 @@ _light = partial(_plan, operations=50)
 
 
 def _copying(workload: str, action: str, *mishaps: str) -> Plan:
-    """A short run without faults, which has this crossing."""
-    return _light(seconds=12, faults=0, crossing=Crossing(workload, action, mishaps))
+    """A short run without faults, which has this crossing. Its pipeline is busy, so a cut finds jobs in it."""
+    return _light(seconds=12, faults=0, crossing=Crossing(workload, action, mishaps, pace=1.5))
 
 
 # The violations that several bugs are expected to cause.

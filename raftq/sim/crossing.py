@@ -17,7 +17,7 @@ from raftq.sim.deployment.encryption import KEYS
 from raftq.sim.deployment.users import Grants
 from raftq.sim.environment.entropy import SimEntropy, generator
 from raftq.sim.workloads.appending import AppendLoad
-from raftq.sim.workloads.pipeline import PipelineLoad
+from raftq.sim.workloads.pipeline import PACE, PipelineLoad
 from raftq.sim.workloads.samples import LINKED, SampleLoad
 from raftq.sim.workloads.side_load import SideLoad, watched
 
@@ -40,6 +40,8 @@ class Crossing(NamedTuple):
     mishaps: tuple[str, ...] = ()
     scales: bool = False
     """Whether its first fault is a join, a drain or a removal."""
+    pace: float = PACE
+    """Stretches the pauses of the pipeline."""
 
 
 def draw_crossing(seed: int) -> Crossing:
@@ -86,7 +88,7 @@ class Crossings:
         if crossing.workload == APPENDS:
             self._loads.append(AppendLoad(cluster, generator(seed, "appends")))
         if crossing.workload == PIPELINE:
-            pipeline = PipelineLoad(cluster, generator(seed, "pipeline"))
+            pipeline = PipelineLoad(cluster, generator(seed, "pipeline"), pace=crossing.pace)
             self._loads.append(pipeline)
             twin = pipeline.twin
         own = {queue: [load.name] for load in self._loads for queue in load.queues}
