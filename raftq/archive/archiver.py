@@ -176,8 +176,8 @@ class Archiver:
         if firsts := await offload(later_prunes, self._store, journal.contents, sizes):
             # This is a copy that was made during a prune, and the notice that explains it is not a record.
             journal.add(Pruned(journal.contents.firsts | firsts))
-        if chain.recorded.number == 0:
-            # From here on, a kill leaves an archive, and not just files.
+        if origin != chain.recorded.origin:
+            # From here on, a kill leaves an archive and not just files, and a retry needs no consent.
             await journal.commit()
         self._last_journal = journal
         self._retries.has_opened_archive = True
@@ -196,7 +196,7 @@ class Archiver:
         origin = chain.contents().origin
         if origin.clusters:
             # The consent counts only at the start. Later, the URL may lead to a cluster that is a drill.
-            accepts = options.accept_relocation and self._last_journal is None
+            accepts = options.accept_relocation and not self._retries.has_opened_archive
             origin = ownership.continued_origin(
                 origin, identity, str(store), accepts_relocation=accepts
             )

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from raftq.archive import format as formats
 from raftq.archive import version_1
-from raftq.archive.contents import Contents
+from raftq.archive.contents import Contents, GroupLog
 from raftq.archive.damage import Damage
 from raftq.archive.format import NEWEST_PRUNE, PruneNotice, Record, record_name
 from raftq.archive.repository import (
@@ -43,6 +43,8 @@ class Chain:
     is_version_1: bool = False
     needs_restatement: bool = False
     """Whether a record is damaged, and no later one restates everything."""
+    lacks_steps: bool = False
+    """Whether `recorded` lacks the steps of a damaged record."""
     anchor: Contents | None = None
     """The contents as of the digest that was asked for, if the chain leads on from there."""
 
@@ -52,6 +54,13 @@ class Chain:
         for each in self.drafts:
             found.include(each)
         return found
+
+    def doubt_about(self, log: GroupLog) -> Damage | None:
+        """A damaged record that may have held a log's newest entries. A later entry would show their loss."""
+        newest = self.damage[-1] if self.lacks_steps else None
+        if newest and (newest.until is None or newest.until > log.current.end.log_time):
+            return newest
+        return None
 
 
 def is_unchanged(repository: ArchiveRepository, tip: Tip | None, next_record: int) -> bool:

@@ -25,7 +25,7 @@ from raftq.archive.format import (
     draft_name,
 )
 from raftq.errors import Corrupted
-from raftq.ids import GroupId, Micros, QueueId
+from raftq.ids import METADATA_GROUP, GroupId, Micros, QueueId
 from raftq.metadata.history import KnownQueue
 from raftq.metadata.records import Group
 
@@ -38,6 +38,8 @@ class GroupLog(Struct):
     """The intervals with lower numbers are pruned."""
     until: Micros = Micros(0)
     """The log time up to which no entry follows the last interval."""
+    pruned_until: Micros = Micros(0)
+    """The log time of the newest pruned entry. A forged next interval can claim to begin earlier."""
 
     @property
     def current(self) -> Interval:
@@ -45,7 +47,7 @@ class GroupLog(Struct):
 
     @property
     def since(self) -> Micros:
-        return self.intervals[0].since
+        return max(self.intervals[0].since, self.pruned_until)
 
 
 class Contents(Struct):
@@ -101,6 +103,10 @@ class Contents(Struct):
         for _, log in sorted(self.logs.items()):
             yield from log.intervals
 
+    def is_gone(self, group: GroupId) -> bool:
+        """Whether the cluster no longer has this group. Only a restore or a forced recovery removes one."""
+        return group != METADATA_GROUP and group not in self.listing.followed
+
     def file_names(self) -> set[str]:
         return {file.name for each in self.intervals() for file in each.stored_files}
 
@@ -129,7 +135,7 @@ class Contents(Struct):
         self.written_at, self.writer = record.written_at, record.writer
         for group, until in record.untils.items():
             if group in self.logs:
-                self.logs[group].until = until
+                self.logs[group].until = max(self.logs[group].until, until)
         return refused
 
     def apply(self, step: Step) -> None:
@@ -184,11 +190,18 @@ class Contents(Struct):
         """Drop the intervals below these numbers."""
         dropped: list[Interval] = []
         for group, first in firsts.items():
-            if log := self.logs.get(group):
-                last = log.current
-                if first > last.number:  # A placeholder keeps the position at which the log ended.
-                    log.intervals.append(Interval(group, last.number + 1, last.end, last.end, None))
-                log.first = max(log.first, min(first, log.current.number))
-                dropped += (each for each in log.intervals if each.number < log.first)
-                log.intervals = [each for each in log.intervals if each.number >= log.first]
+            if group in self.logs:
+                dropped += _drop_below(self.logs[group], first)
         self.pruned_files = [file.name for each in dropped for file in each.stored_files]
+
+
+def _drop_below(log: GroupLog, first: int) -> list[Interval]:
+    last = log.current
+    if first > last.number:  # A placeholder keeps the position at which the log ended.
+        first = last.number + 1
+        log.intervals.append(Interval(last.group, first, last.end, last.end, None))
+    log.first = max(log.first, first)
+    dropped = [each for each in log.intervals if each.number < log.first]
+    log.intervals = log.intervals[len(dropped) :]
+    log.pruned_until = max([log.pruned_until, *(each.end.log_time for each in dropped)])
+    return dropped

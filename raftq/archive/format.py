@@ -23,6 +23,7 @@ VERSION: Final = 2
 HEAD: Final = "archive/head"
 CHAIN_FOLDER: Final = "chain"
 NEWEST_PRUNE: Final = "pruned/head"
+IN_DRAFT: Final = "a draft"
 RECORD_NAME: Final = re.compile(r"chain/(\d{12})")
 DRAFT_NAME: Final = re.compile(r"archive/draft-(\d{12})-\w*-\d{4}")
 """Captures the number of the record that will replace the draft."""
@@ -41,7 +42,7 @@ class File(Struct, frozen=True, omit_defaults=True):
     digest: str
     is_encrypted: bool = False
     inline: bytes = b""
-    """The bytes themselves, if a draft holds them."""
+    """The bytes themselves, if they are in memory. A piece that only a draft holds has the name `IN_DRAFT`."""
 
 
 class Break(Struct, frozen=True):
@@ -83,7 +84,7 @@ class Interval(Struct, frozen=True, omit_defaults=True):
     @property
     def stored_files(self) -> list[File]:
         """Those that have a name in the store."""
-        return [each for each in (*self.files, self.offsets_file) if each and not each.inline]
+        return [each for each in (*self.files, self.offsets_file) if each and each.name != IN_DRAFT]
 
     @property
     def is_replayable(self) -> bool:

@@ -101,6 +101,7 @@ class Journal:
         self._checked_at: int | None = None
         self._records_written = 0
         self._head_number = chain.head_number
+        self._is_head_bad = chain.head_number == 0
         self._head_bytes = 0
         self._may_delete_drafts = True
 
@@ -243,23 +244,27 @@ class Journal:
         records_since_head = self._recorded.number - self._head_number
         is_due = is_final or records_since_head >= self._pace.records_per_head
         is_cheap = self._head_bytes <= records_since_head * _HEAD_BYTES_PER_RECORD
-        if self._head_number == 0 or (is_due and is_cheap):
+        is_first_record = self._records_written == 1
+        if (self._is_head_bad and is_first_record) or (is_due and is_cheap):
             self._write_head()
 
     def _write_head(self) -> None:
         data = formats.encode(self._recorded, is_compressed=True)
         self._check()
         try:
-            if self._head_number == 0 and self._recorded.origin.was_version_1:
-                version_1.retire_catalog(self._store)
-            if (
-                self._head_number == 0
-            ):  # A copy that lists first takes it only if it exists by then.
-                self._write_prune_notice()
+            if self._is_head_bad:
+                self._write_companions_of_head()
             self._store.write(formats.HEAD, data)
+            self._is_head_bad = False
         except REFUSALS as error:
             self._warn(f"{formats.HEAD} was not replaced, so a start reads more records: {error}")
         self._head_number, self._head_bytes = self._recorded.number, len(data)
+
+    def _write_companions_of_head(self) -> None:
+        if self._recorded.origin.was_version_1:
+            version_1.retire_catalog(self._store)
+        # A copy that lists its files first takes the notice of a prune only if that file exists by then.
+        self._write_prune_notice()
 
     def _delete_drafts(self, present: Container[str]) -> None:
         names = [each for each in self._recorded.replaced_drafts if each in present]

@@ -152,14 +152,15 @@ class _Reader:
         if own.record and own.digest != head.digest:
             return
         for hole in _holes(numbers):
-            if head.restated_at < hole.start <= head.number:
+            is_superseded = hole[-1] < head.restated_at
+            if hole.start <= head.number and not is_superseded:
                 self._report(_missing(hole))
         if own.record:
             chain.tip = Tip(own.name, own.digest)
         elif own.error and not is_missing(own.error):
             self._report(Damage.of(own.error))
         chain.recorded, chain.head_number = head, head.number
-        self._head = None
+        self._head = None  # There is nothing left to compare it with.
 
     def _follow(self, numbers: Sequence[int]) -> None:
         recorded = self._chain.recorded
@@ -186,12 +187,13 @@ class _Reader:
     def _link(self, record: Record, stored: _Stored) -> None:
         chain, recorded = self._chain, self._chain.recorded
         # The hash of a damaged record is unknown, to this reader or to the archiver that went on after it.
-        is_comparable = bool(recorded.digest) and bool(record.previous or not record.restates)
-        if is_comparable and record.previous != recorded.digest:
+        is_unknown = not recorded.digest or (record.restates and not record.previous)
+        if not is_unknown and record.previous != recorded.digest:
             before = record_name(record.number - 1)
             self._report(Damage(f"{before} is not the record before {stored.name}"))
         if record.restates:
-            chain.needs_restatement, chain.anchor = False, None
+            chain.needs_restatement = chain.lacks_steps = False
+            chain.anchor = None
         for error in recorded.link(record, stored.digest):
             self._report(Damage(f"{stored.name} contradicts earlier records: {error}"))
         self._date_damage(max(record.written_at, record.listing.listed_at, *record.untils.values()))
@@ -217,7 +219,7 @@ class _Reader:
             return
         self._expect_through(head.number)
         if self._uses_head:
-            chain.recorded = head
+            chain.recorded, chain.lacks_steps = head, False
 
     def _lacks_all_later_files(self, head: Contents) -> bool:
         """So does a copy that has listed the files, and then taken a head that was replaced meanwhile."""
@@ -228,11 +230,10 @@ class _Reader:
 
     def _check_end_against_drafts(self, names: Collection[str]) -> None:
         """A draft shows that the record before it was written."""
-        newest = max(filter(DRAFT_NAME.fullmatch, names), default=None)
         recorded = self._chain.recorded
-        if newest is None or newest < draft_name(recorded.number + 2, "", 0):
-            return
-        draft = _read_record(self._store, newest).record
+        matches = filter(None, map(DRAFT_NAME.fullmatch, names))
+        ahead = [match[0] for match in matches if int(match[1]) > recorded.number + 1]
+        draft = _read_record(self._store, max(ahead)).record if ahead else None
         if draft and draft.origin.is_same_archive(recorded.origin):
             self._expect_through(draft.number - 1)
 
@@ -246,6 +247,7 @@ class _Reader:
         recorded = self._chain.recorded
         recorded.number, recorded.digest = number, ""
         recorded.replaced_drafts = []
+        self._chain.lacks_steps = True
 
     def _report(self, damage: Damage) -> None:
         """The chain is broken here, so it does not lead on from any digest before."""
@@ -274,7 +276,9 @@ class _Reader:
             drafts.append(stored.record)
             tip, previous = Tip(name, stored.digest), stored.digest
         prefix, _, _ = name.rpartition("-")
-        if any(each.startswith(f"{prefix}-") and each >= name for each in listed):
+        listed_of_record = [each for each in listed if each.startswith(f"{prefix}-")]
+        has_unread = max(listed_of_record, default="") >= name
+        if has_unread:
             if read_or_none(self._store, record_name(number)) is not None:
                 return True
             chain.damage.append(Damage.of(error))

@@ -46,7 +46,7 @@ class Retries:
     has_reached_cluster: bool = False
     has_opened_archive: bool = False
     refused_since: int | None = None
-    """When the store first refused a request since the last round that was stored."""
+    """Since when every attempt has ended with a refusal by the store."""
 
     def allows(self, error: Exception, now: int) -> bool:
         if isinstance(error, UNSUPPORTED):
@@ -54,6 +54,7 @@ class Retries:
         if not self.has_opened_archive:  # Most failures then come from a wrong URL, path or key.
             return self.has_reached_cluster and isinstance(error, ConnectionFailed | Timeout)
         if not isinstance(error, REFUSED):
+            self.refused_since = None
             return True
         if self.refused_since is None:
             self.refused_since = now

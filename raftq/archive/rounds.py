@@ -127,6 +127,10 @@ class Rounds:
         pending, last_listed_at = contents.pending, contents.listing.listed_at
         unarchived = (group for group in followed if group not in contents.logs)
         absent_at = {group: pending.get(group, last_listed_at) for group in unarchived}
+        if METADATA_GROUP in absent_at:  # It has always existed, also if earlier runs left it out.
+            absent_at[METADATA_GROUP] = Micros(0)
+        for group in sorted({*contents.listing.followed} - {*followed, METADATA_GROUP}):
+            self._warn(f"group {group} is no longer in the cluster, as after a restore")
         contents.listing = Listing(listed.until, tuple(followed), absent_at)
         return followed
 
@@ -139,7 +143,8 @@ class Rounds:
     async def _copy(self, group: GroupId, listed: ReplayableRange) -> None:
         writer = self._writer(group)
         for attempts_left in reversed(range(_ATTEMPTS)):
-            extent = await self._cluster.record(group).extent() if group else listed
+            is_metadata = group == METADATA_GROUP
+            extent = listed if is_metadata else await self._cluster.record(group).extent()
             try:
                 await writer.copy(extent, self._journal.contents.pending.get(group, Micros(0)))
                 break

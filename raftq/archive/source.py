@@ -38,6 +38,7 @@ class Archive:
             raise Corrupted(chain.damage[0].text)
         if chain.tip is None:
             raise InvalidArgument(f"{store} is not a log archive")
+        self._chain = chain
         self._logs = contents.logs
         self._queues = contents.queues
         self._moment: Micros | None = None
@@ -56,8 +57,13 @@ class Archive:
         saved = self._logs.get(group)
         if saved is None:
             raise InvalidArgument(f"the log archive has nothing of group {group}")
+        if doubt := self._chain.doubt_about(saved):
+            raise Corrupted(f"{doubt.text}, so the log of group {group} may lack its end")
+        intervals = [each for each in saved.intervals if not each.is_placeholder]
+        if not intervals:
+            raise MomentOutOfRange(f"the log archive has pruned all of group {group}")
         line: list[Interval] = []
-        for each in saved.intervals:
+        for each in intervals:
             if line and each.after and each.after.kind == "fork":
                 if self._moment is not None and self._moment <= each.after.log_time:
                     break

@@ -61,6 +61,7 @@ class GroupWriter:
         self._commit = commit
         self._is_resumed = self._has_begun
         self._compared_at = 0
+        """The log time at which the idle log was last found to end as the archive does."""
 
     @property
     def _has_begun(self) -> bool:
@@ -105,7 +106,7 @@ class GroupWriter:
         for start in extent.starts:
             if start.index == end.index:
                 return start.chain == end.chain
-        if abs(extent.until - self._compared_at) < _COMPARE_IDLE_MICROS:
+        if 0 <= extent.until - self._compared_at < _COMPARE_IDLE_MICROS:
             return True
         chain = await self._log.chain_at(end.index)
         if chain == end.chain:
@@ -157,7 +158,7 @@ class GroupWriter:
         data = b"".join(vector for entry in entries for vector in entry.vectors)
         # A draft is never encrypted, so it must not hold credentials that need to be.
         if len(data) < self._sizes.merge_bytes and not self._repository.encrypts(self._group):
-            file = File("a draft", len(data), formats.digest_of(data), inline=data)
+            file = File(formats.IN_DRAFT, len(data), formats.digest_of(data), inline=data)
         else:
             file = await self._journal.put(self._group, current.number, "entries", data)
         added = Added(

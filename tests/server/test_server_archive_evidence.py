@@ -31,11 +31,13 @@ from test_server_space import SMALL
 from raftq import AsyncClient
 from raftq.archive import format as formats
 from raftq.archive import ownership, pruning
-from raftq.archive.format import HEAD, Added, Began, Record
+from raftq.archive.format import HEAD, Added, Began, Break, Interval, Pruned, Record
 from raftq.archive.journal import Pace
+from raftq.archive.source import Archive
 from raftq.archive.writer import Sizes
-from raftq.errors import AccessDenied, Busy, ConnectionFailed, InvalidArgument
+from raftq.errors import AccessDenied, Busy, ConnectionFailed, Corrupted, InvalidArgument
 from raftq.host.identity import Identity, Member
+from raftq.past.lives import history
 from raftq.server.replicas.relocation import relocated
 from raftq.spark.archives import results
 from raftq.spark.archives.expectations import Expectations
@@ -184,6 +186,64 @@ def test_extends_never_accepts_damage_that_is_newer_than_the_digest(world, store
     assert audit(store, since=since, extends=audit(store).digest).verdict == "passed"
 
 
+def test_a_lost_restatement_is_restated_again(world, store):
+    runs(world, store, 2)
+    for lost in (2, 4):
+        del store.files[formats.record_name(lost)]
+        assert formats.record_name(lost) in archive(world, store).warnings[-1]
+        since = runs(world, store, 2)[0]
+        assert audit(store, since=since, extends=audit(store).digest).verdict == "passed"
+
+
+def test_history_never_guesses_what_a_lost_record_held(world, store):
+    runs(world, store, 1)
+    head = store.files[HEAD]
+    runs(world, store, 1)
+    archive(world, store)
+    store.files[HEAD] = head
+    del store.files[formats.record_name(3)]
+    with pytest.raises(Corrupted, match="may lack its end"):
+        finish(world, history(Archive(store), "jobs", 3))
+    last_known = intervals(store, 1)[-1].end.log_time
+    assert not any(since <= last_known + SECOND < until for since, until in audit(store).proven)
+
+
+def test_a_forged_record_cannot_move_deleted_entries_out_of_the_span(world, store):
+    since = runs(world, store, 3)[0]
+    digest, stored = audit(store).digest, contents(store)
+    last = stored.logs[1].current
+    long_ago = last.end._replace(log_time=since - 1)
+    placeholder = Interval(1, last.number + 1, long_ago, long_ago, None)
+    backdated = replace(placeholder, after=Break("gap", last.end.index, since - 1))
+    newest = formats.decode("", store.files[formats.record_name(stored.number)], Record)
+    del store.files[last.chunks[0].name]
+    for steps in ((Began(placeholder), Pruned({1: placeholder.number})), (Began(backdated),), ()):
+        forged = replace(newest, number=stored.number + 1, previous=digest, untils={1: 0})
+        store.files[formats.record_name(forged.number)] = formats.encode(
+            replace(forged, steps=steps)
+        )
+        assert audit(store, since=since, extends=digest).verdict == "incomplete"
+
+
+def test_old_damage_in_an_idle_group_is_outside_a_later_span(world, store):
+    times = runs(world, store, 2)
+    del store.files[intervals(store, 0)[-1].chunks[0].name]
+    assert (audit(store).verdict, audit(store, since=times[0]).verdict) == ("incomplete", "passed")
+
+
+def test_a_group_that_a_restore_took_is_lost(store, tmp_path):
+    path = tmp_path / "ledger"
+    with World("n1", groups=1) as world:
+        work(world, 0, "own", dedicated=True)
+        rows = sent(world, path, 5, "own")
+        archive(world, store, with_users=False)
+    with World("n1", groups=1) as restored:
+        restored.run(20)
+        assert "no longer in the cluster" in archive(restored, store, with_users=False).warnings[0]
+    assert any("group 2 is no longer" in each for each in audit(store).coverage.missing)
+    assert acknowledged(audit(store, ledgers=ledger_of(path, rows)))["missing"] == 5
+
+
 def test_drafts_show_that_the_newest_record_is_lost(world, store):
     with following(world, store, pace=Pace(spare_records=3)) as job:
         for _ in range(4):
@@ -207,6 +267,7 @@ def test_a_copy_that_lists_first_is_valid_whenever_the_archiver_prunes(world, st
         assert report.verdict == "passed", (position, report.finding_lines())
     archive(world, continued := DyingStore(copied))
     assert audit(continued).verdict == "passed"
+    assert len(finish(world, history(Archive(continued), "jobs", 6))) == 3
 
 
 def test_a_new_group_leaves_a_live_archive_valid(world, store):

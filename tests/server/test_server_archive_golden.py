@@ -39,6 +39,7 @@ def test_it_has_the_history_of_a_message(store):
 def test_it_passes_the_audit(store):
     report = audit(store, passphrases=["golden"])
     assert (report.verdict, report.is_whole) == ("passed", True), report.finding_lines()
+    assert len(report.coverage.notes) == 1, "no file is unknown"
     assert (report.groups, report.messages) == (3, 6)
     checked = {each.name: each.checked for each in report.audits}
     assert checked.items() >= {"integrity": 38, "moves": 1, "machine": 18, "settled": 4}.items()

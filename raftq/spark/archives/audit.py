@@ -96,8 +96,10 @@ class ArchiveAudit:
 
     def _plan(self) -> Results:
         chosen: list[Part] = []
-        for _, log in sorted(self._contents.logs.items()):
+        for group, log in sorted(self._contents.logs.items()):
             parts = parts_of(self._repository, log.intervals)
+            if self._contents.is_gone(group):
+                parts = [each._replace(is_lost=True) for each in parts]
             for part, window in zip(parts, lay_out(log).windows, strict=True):
                 is_chosen = self._expectations.overlaps(window.since, window.until)
                 if is_chosen and not part.interval.is_placeholder:
@@ -216,7 +218,9 @@ class ArchiveAudit:
         if all(each.skipped for each in audits):
             missing.append("none of the chosen audits can run on a log archive")
         if self._strays:
-            notes.append(f"{describe_strays(self._strays)}; they were not audited")
+            notes.append(
+                f"{describe_strays(self._strays)}; they are left from a kill, or newer than this audit"
+            )
         if any(each.part.is_locked and each.until is None for each in self._checked.values()):
             notes.append(
                 "the metadata group's log is encrypted; without the passphrase, only its checksums "

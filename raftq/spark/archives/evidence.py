@@ -66,6 +66,7 @@ class Evidence:
         until = self._not_in_the_future(contents.until, contents.written_at)
         self._check_reach(since, until, has_beginning=not late_starts)
         self._check_age()
+        self._check_all_explained(spans)
         self._check_extension()
         keys = [PartKey(each.group, each.number) for each in contents.intervals()]
         intervals = sum(each in checked for each in keys)
@@ -134,8 +135,16 @@ class Evidence:
             self._add(notes=("the metadata group's log is left out (--no-users)",))
 
     def _spans(self, group: GroupId, checked: Mapping[PartKey, Checked]) -> list[Span]:
-        layout = lay_out(self._contents.logs[group])
+        log = self._contents.logs[group]
+        layout = lay_out(log)
         spans = []
+        if self._contents.is_gone(group) and not log.current.is_placeholder:
+            text = f"group {group} is no longer in the cluster, as after a restore"
+            self._report(self._with_queues(group, text), log.since, log.until, is_missing=True)
+        if doubt := self._chain.doubt_about(log):
+            doubted = Span(group, "gap", log.current.end.log_time, doubt.until or log.until)
+            if self._expectations.overlaps(doubted.since, doubted.until):
+                spans.append(doubted)
         for each in layout.discontinuities:
             text = self._with_queues(group, each.text)
             self._report(text, each.since, each.until, is_missing=each.is_missing)
@@ -150,10 +159,16 @@ class Evidence:
         part, outcome = checked.part, checked.outcome
         span = Span(part.group, "audited", window.since, window.until)
         if outcome.problem:
-            text = f"group {span.group}: gap from {utc(span.since)} to {utc(span.until)}: "
+            # After its last entry the group was idle, which the records show without the files.
+            last_entry_at = min(max(window.interval.end.log_time, span.since), span.until)
+            text = f"group {span.group}: gap from {utc(span.since)} to {utc(last_entry_at)}: "
             text = self._with_queues(span.group, text + outcome.problem)
-            self._report(text, span.since, span.until, is_missing=outcome.is_missing)
-            return [span._replace(state="gap" if outcome.is_missing else "failed")]
+            self._report(text, span.since, last_entry_at, is_missing=outcome.is_missing)
+            damaged = span._replace(
+                state="gap" if outcome.is_missing else "failed", until=last_entry_at
+            )
+            idle = span._replace(since=last_entry_at)
+            return [damaged, idle] if last_entry_at < span.until else [damaged]
         if checked.has_violation:
             return [span._replace(state="failed")]
         if part.lost_entries() is None:
@@ -176,6 +191,17 @@ class Evidence:
                 f"nothing after {utc(ends_at)} is proven"
             )
             self._add(notes=(note,))
+
+    def _check_all_explained(self, spans: Iterable[Span]) -> None:
+        """A forged break can give itself a time outside the span, and still cut the log inside it."""
+        for each in spans:
+            is_explained = bool(self.coverage.missing or self.coverage.conflicts)
+            is_chosen = self._expectations.overlaps(each.since, each.until)
+            if each.state == "lost" and is_chosen and not is_explained:
+                text = (
+                    f"group {each.group}: the entries from {utc(each.since)} on are marked as lost"
+                )
+                self._add(missing=(text,))
 
     def _check_age(self) -> None:
         max_age = self._expectations.max_age

@@ -56,7 +56,7 @@ def lay_out(log: GroupLog) -> Layout:
 def _complete_until(interval: Interval, following: Interval) -> int:
     """Up to this time, no entry came after the interval's last."""
     if following.after and following.after.index == interval.end.index:
-        return following.after.log_time
+        return max(following.after.log_time, interval.end.log_time)
     if following.after is None and following.start == interval.end:
         return following.since
     return interval.end.log_time
