@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 FAILED = 1
 CAMPAIGN_SEEDS = 200
 """This many ordinary seeds must judge every pair. They reach even the rarest one several times."""
+FURTHER_SEEDS_MAX = 20
+"""For the pairs that a campaign has missed. About half of the seeds that are chosen for a pair judge it."""
 
 KindsOption = Annotated[
     list[str] | None,
@@ -191,7 +193,8 @@ def simulate(
 
     At the end, a table shows how many seeds have judged each queue option after each action, such
     as a move or a restore. With 200 seeds or more and no flag that changes their runs, the command
-    also fails if a pair was never judged, unless raftq refuses that pair.
+    also fails if a pair was never judged, unless raftq refuses that pair. Before that, it tries up
+    to 20 further seeds.
 
     ```
     raftq simulate --seeds 100 --jobs 2
@@ -243,7 +246,14 @@ def _run_seeds(seeds: range, jobs: int, campaign: _Campaign, *, as_json: bool) -
         if not result.is_clean:
             failed.append(result.seed)
         coverage.seeds.update(result.pairs)
-        crossings = _crossings(coverage, len(seeds), campaign) if result.seed == seeds[-1] else {}
+        crossings = {}
+        if result.seed == seeds[-1]:
+            _mark_refused(coverage)
+            for further in () if failed else _further_results(coverage, seeds, campaign):
+                if not further.is_clean:
+                    failed.append(further.seed)
+                coverage.seeds.update(further.pairs)
+            crossings = _crossings(coverage, len(seeds), campaign)
         if as_json:
             print_json(_as_map(result, campaign.bug) | crossings)
         else:
@@ -251,13 +261,39 @@ def _run_seeds(seeds: range, jobs: int, campaign: _Campaign, *, as_json: bool) -
     _conclude(failed, len(seeds), campaign, coverage, as_json=as_json)
 
 
-def _crossings(coverage: "Coverage", seeds: int, campaign: _Campaign) -> dict[str, Any]:
-    """Complete the table with the pairs that raftq refuses, and return it as a key of JSON."""
+def _mark_refused(coverage: "Coverage") -> None:
     from raftq.sim.refusals import refused_among  # noqa: PLC0415
 
+    if coverage.seeds:
+        coverage.refused = refused_among(coverage.unjudged())
+
+
+def _further_results(coverage: "Coverage", seeds: range, campaign: _Campaign) -> "Iterator[Result]":
+    """Run later seeds for the unjudged pairs, so that a campaign does not fail by chance.
+
+    The caller adds each result to `coverage`.
+    """
+    from raftq.sim.crossing import next_seed_for  # noqa: PLC0415
+
+    if not campaign.must_cross_all(len(seeds)):
+        return
+    seed = seeds[-1]
+    for _ in range(FURTHER_SEEDS_MAX):
+        if not coverage.unjudged():
+            return
+        pair = coverage.unjudged()[0]
+        seed = next_seed_for(pair, seed + 1)
+        print_note(f"also running seed {seed}, which may judge {pair}")
+        result = campaign.run(seed)
+        if not result.is_clean:
+            print_note(f"seed {seed}: {result.violations[0]}")
+        yield result
+
+
+def _crossings(coverage: "Coverage", seeds: int, campaign: _Campaign) -> dict[str, Any]:
+    """The table as a key of JSON, if the seeds have judged anything."""
     if not coverage.seeds:
         return {}
-    coverage.refused = refused_among(coverage.unjudged())
     return {"crossings": coverage.as_map() | {"required": campaign.must_cross_all(seeds)}}
 
 
@@ -319,7 +355,7 @@ def _conclude(
         )
         raise typer.Exit(FAILED)
     if campaign.must_cross_all(seeds) and (unjudged := coverage.unjudged()):
-        pairs = ", ".join(f"{each.subject} after {each.action}" for each in unjudged)
+        pairs = ", ".join(map(str, unjudged))
         print_error("Violation", f"{seeds} seeds are clean, but none has judged: {pairs}")
         raise typer.Exit(FAILED)
     if not as_json:
@@ -363,6 +399,11 @@ def _soak(seconds: float, first: int, jobs: int, campaign: _Campaign, *, as_json
             print_note(f"seed {result.seed}: {result.violations[0]}")
             if campaign.bug is not None:
                 print_note(_describe_search(campaign.bug, result))
+    _mark_refused(summary.coverage)
+    if not summary.failed:
+        seeds = range(first, first + summary.seeds)
+        for further in _further_results(summary.coverage, seeds, campaign):
+            summary.add(further)
     totals = summary.as_map(time.monotonic() - begun)
     crossings = _crossings(summary.coverage, summary.seeds, campaign)
     if as_json:

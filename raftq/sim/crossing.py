@@ -1,6 +1,7 @@
 """What makes a run cross queue options with actions: further workloads, a copy, and their judgement."""
 
 import asyncio
+import itertools
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
@@ -10,7 +11,7 @@ from raftq.host.tuning import Tuning
 from raftq.sim.backups.judging import Judge, Subjects
 from raftq.sim.backups.operations import MISHAPS, BackupOperator
 from raftq.sim.backups.sites import Sites
-from raftq.sim.checks.coverage import APPENDS, LIMITS, ON_A_COPY, PIPELINE
+from raftq.sim.checks.coverage import APPENDS, LIMITS, ON_A_COPY, PIPELINE, SCALING, Pair
 from raftq.sim.checks.history import CommittedHistory
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.encryption import KEYS
@@ -53,6 +54,21 @@ def draw_crossing(seed: int) -> Crossing:
         mishaps=tuple(name for name, chance in MISHAPS.items() if choose.random() < chance),
         scales=seed % SCALING_EVERY == 0,
     )
+
+
+def next_seed_for(pair: Pair, first: int) -> int:
+    """The lowest seed from `first` on whose turns allow it to judge the pair."""
+    return next(seed for seed in itertools.count(first) if _allows(draw_crossing(seed), pair))
+
+
+def _allows(crossing: Crossing, pair: Pair) -> bool:
+    if pair.subject in WORKLOAD_TURNS and crossing.workload != pair.subject:
+        return False
+    if pair.action in ON_A_COPY:
+        return crossing.action == pair.action
+    if pair.action == SCALING:
+        return crossing.scales
+    return True
 
 
 def listen_to(cluster: SimCluster) -> CommittedHistory:

@@ -126,6 +126,28 @@ def test_an_unjudged_pair_fails_only_a_whole_campaign(judged, run, flags, status
     assert ("compression after restore" in result.stderr) == bool(status)
 
 
+@pytest.mark.parametrize("violations", [(), ("two leaders",)])
+def test_a_pair_that_chance_has_missed_is_tried_with_later_seeds(
+    judged, run, monkeypatch, violations
+):
+    """Seeds 220, 255 and 290 are the next to have both delivery limits and scaling."""
+    rare = Pair("limits", "scaling")
+
+    def simulate(seed, **_options):
+        if seed == 255:
+            return Result(seed, 3, "ab", violations, {}, pairs=frozenset(judged))
+        return Result(seed, 3, "ab", (), {}, pairs=frozenset(judged - {rare}))
+
+    monkeypatch.setattr(sim_run, "simulate", simulate)
+    result = run("simulate", "-n", 200, "--json")
+    found = list(map(json.loads, result.stdout.splitlines()))
+    assert result.exit_code == len(violations)
+    assert [each["seed"] for each in found] == list(range(1, 201))
+    assert found[-1]["crossings"]["unjudged"] == []
+    assert result.stderr.count("may judge limits after scaling") == 2
+    assert ("raftq simulate --seed 255" in result.stderr) == bool(violations)
+
+
 def test_an_unknown_fault_is_a_usage_error(simulated, run):
     assert run("simulate", "--kind", "flood").exit_code == 2
     assert simulated == []

@@ -37,6 +37,9 @@ class Pair(NamedTuple):
     subject: str
     action: str
 
+    def __str__(self) -> str:
+        return f"{self.subject} after {self.action}"
+
 
 def pairs_of(action: str, config: Mapping[str, Any], workloads: Iterable[str]) -> set[Pair]:
     """The pairs that a queue with this stored configuration covers. It stores no default."""
