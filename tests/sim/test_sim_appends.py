@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftq.sim.bugs import run_bug
 from raftq.sim.checks.appends import Append, KeyRead, LogHistory, Record
 from raftq.sim.checks.coverage import APPENDS
 from raftq.sim.checks.replication import ViolationError
@@ -33,6 +34,14 @@ def test_a_seed_is_clean_and_has_every_outcome(seed):
     result = simulate(seed, workload=APPENDS)
     assert result.violations == ()
     assert {"appends", "conflicts", "key reads", "sends"} <= {*result.counters}
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 21))]
+)
+def test_a_leader_that_is_cut_off_shows_no_outdated_key(seed):
+    assert run_bug("key-read-not-confirmed", seed, inject=False).violations == ()
 
 
 @pytest.mark.parametrize("condition", [{"expected_offset": 1}, {"expected_versions": {b"k": 0}}])

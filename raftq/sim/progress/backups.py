@@ -1,7 +1,7 @@
 """The time bounds of backups and standbys on slow hardware.
 
     start -> slow down -> a leader may fail -> a backup ends and the standby catches up, in time
-          -> the load stops -> a promoted and a restored copy are judged
+          -> the standby is backed up -> the load stops -> a promoted and a restored copy are judged
 
 The `ending` of the conditions names one failure of a leader, which comes while the hardware is still slow.
 """
@@ -17,6 +17,7 @@ from raftq.client.client import AsyncClient
 from raftq.host.tuning import DEFAULT_TUNING
 from raftq.ids import Micros
 from raftq.limits import MAX_MESSAGE_BYTES, MIB
+from raftq.sim.backups.backing_up import Backups
 from raftq.sim.backups.judging import Judge, Subjects
 from raftq.sim.backups.operations import BackupOperator
 from raftq.sim.backups.sites import MIRROR, OPERATOR, Command, Sites, during, repeated
@@ -107,6 +108,8 @@ class _Run:
         await self._finish(
             "the standby to catch up", catching_up, CATCH_UP, UNAVAILABLE_SECONDS_MAX
         )
+        nightly = partial(Command(OPERATOR, self._standby).run, Backups(self._choose).create)
+        await self._finish("a backup of the standby", repeated(nightly))
         promoted = await self._finish(
             "the promotion", operator.promote(self._standby, judge.queues)
         )
@@ -186,8 +189,9 @@ class _Run:
         load = self._load.counters
         return {
             "operations": load.total(),
-            "acknowledged": load["jobs sent"],
+            "acknowledged": load["sends"],
             **self.primary.setup.counters(),
+            **self.primary.monitor.kept.counters,
             **count_faults(self._failures),
             **{f"milliseconds for {what}": round(1_000 * s) for what, s in self._seconds.items()},
             **dict(sorted((load + self._operator.counters + self._judge.counters).items())),

@@ -86,13 +86,13 @@ class PipelineLoad(SideLoad):
         body = self.twin.new(self._choose.choice(list(FATES)))
         with self.twin.attempt(self.twin.jobs[body].sent):
             await client.send(JOBS, body, key=self._choose.choice(_KEYS))
-        return "jobs sent"
+        return "sends"
 
     async def _consume(self, client: AsyncClient) -> str:
         for message in await client.receive(JOBS, max_messages=3, wait=0.3):
             await asyncio.sleep(self._choose.random() * 0.05)
             await self._settle(client, message)
-        return "receives of jobs"
+        return "receives"
 
     async def _settle(self, client: AsyncClient, message: Message) -> None:
         job, attempt = self.twin.jobs[message.body], self.twin.attempt
