@@ -22,6 +22,7 @@ from raftq.client.client import AsyncClient
 from raftq.env import Environment
 from raftq.host.tuning import Tuning
 from raftq.ids import Micros, QueueId
+from raftq.limits import FEATURE_LEVEL
 from raftq.sim.checks import coverage
 from raftq.sim.checks.ledger import Availability
 from raftq.sim.checks.replication import ViolationError
@@ -304,10 +305,10 @@ class _Run:
 
     def _workloads(self) -> dict[str, list[str]]:
         """By queue, the workloads that use it."""
-        found = {
-            each.name: [coverage.MESSAGING] + [coverage.LIMITS] * (THROTTLES in each.features)
-            for each in self.workload.queues
-        }
+        found = {each.name: [coverage.MESSAGING] for each in self.workload.queues}
+        for queue in self.workload.queues:
+            if THROTTLES in queue.features:
+                found[queue.name].append(coverage.LIMITS)
         old = (old_messages.LOG, old_messages.JOBS) if self.old_messages else ()
         return found | {name: [coverage.OLD_MESSAGES] for name in old}
 
@@ -367,7 +368,9 @@ class _Run:
             self._finish("the check of the primary", FINISH_SECONDS_MAX, judging)
 
     def _upgrade(self) -> None:
-        if self.crossings:
+        # If the old node has been removed, the level has risen already, and later messages met no upgrade.
+        agreed = [node.host.identity.level for node in self.cluster.servers.values()]
+        if self.crossings and FEATURE_LEVEL not in agreed:
             self.crossings.history.note_everywhere(coverage.UPGRADE)
         self.cluster.upgrade()
 

@@ -3,6 +3,7 @@
 import random
 from collections import Counter
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,6 +23,9 @@ from raftq.sim.checks.coverage import (
     Coverage,
     Pair,
 )
+from raftq.sim.checks.history import CommittedHistory
+from raftq.sim.checks.homes import Homes
+from raftq.sim.checks.twin import Window
 from raftq.sim.crossing import Crossing, draw_crossing
 from raftq.sim.deployment.setup import Setup, draw_setup
 from raftq.sim.faults.mutations import planted
@@ -61,6 +65,26 @@ def test_only_what_raftq_refuses_counts_as_refused():
     others = {Pair("dedicated", UPGRADE), Pair("index_keys", "move"), Pair("fair", RECOVERY)}
     others |= {Pair("delivery_burst", "move"), Pair("encrypted", "move"), Pair(APPENDS, UPGRADE)}
     assert refused_among(sorted(refused | others)) == refused
+
+
+def test_a_copy_may_have_only_the_options_of_its_window():
+    clock = SimpleNamespace(now=0)
+    history = CommittedHistory(lambda: clock.now, Homes(), bytes)
+    configs = [{"delivery_limit": limit} for limit in (1, 2, 3, 4)]
+    for config in configs:
+        queues = [SimpleNamespace(name="q", queue=1, groups=(1,), config=config)]
+        users = SimpleNamespace(accounts={})
+        history.metadata_changed(SimpleNamespace(groups=list, queues=queues.copy, directory=users))
+        clock.now += 10
+    assert history.original("q", Window(15, 25)).expected.configs == configs[1:3]
+
+
+def test_an_upgrade_that_finds_the_level_raised_counts_for_nothing(monkeypatch):
+    monkeypatch.setattr(Setup, "needs_upgrade", True)
+    plan = Plan(1, 5, 5, faults=0, setup=Setup(level=FEATURE_LEVEL), crossing=Crossing(None, None))
+    result = run_plan(1, plan)
+    assert (result.violations, result.counters["upgrades"]) == ((), 1)
+    assert UPGRADE not in {each.action for each in result.pairs}
 
 
 def test_a_short_run_judges_a_recovered_copy_and_the_upgraded_primary():

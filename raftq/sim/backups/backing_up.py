@@ -44,7 +44,8 @@ class Backups:
         """Mostly in a full store. As the error advises, it deletes the locks of killed commands."""
         store, repository, before = self._store, self._repository, self._whole_queues()
         store.delete_all([f"locks/{name}" for name in store.names("locks")])
-        store.files_max = len(store.files) - 2 if self._choose.randrange(_ROOM_ONE_IN) else None
+        has_room = self._choose.randrange(_ROOM_ONE_IN) == 0
+        store.files_max = None if has_room else len(store.files) - 2
         try:
             prune(repository, 1, client._outside)  # noqa: SLF001
         except OSError as error:

@@ -82,7 +82,7 @@ class Judge:
         originals = {name: self._original(name, cut) for name, cut in copy.windows.items()}
         checks = await self._on(copy.site, what, partial(_check_and_write, originals, copy.ends))
         for name, check in checks.items():
-            if any(each.body != _WRITTEN for each in check.judged):
+            if check.judged:
                 self.pairs |= pairs_of(copy.action, check.config, self.subjects.workloads[name])
         self._count(checks)
         originals = {name: Original(each.history, each.expected) for name, each in checks.items()}
@@ -109,14 +109,10 @@ class Judge:
         compactions = {name: self._compactions(name) for name in windows}
         checks = await self._consume(self._sites.primary, "the primary", originals, windows)
         for name, check in checks.items():
-            firsts: dict[int, int] = {}
-            for record in sorted(check.judged):
-                firsts.setdefault(record.partition, record.offset)
-            for event in self._history.events[self._history.queues[name].queue] + compactions[name]:
-                if firsts.get(event.partition, event.end) < event.end:
-                    self.pairs |= pairs_of(
-                        event.action, event.config, self.subjects.workloads[name]
-                    )
+            queue, workloads = self._history.queues[name], self.subjects.workloads[name]
+            for event in self._history.events[queue.queue] + compactions[name]:
+                if any(map(event.has_met, check.judged)):
+                    self.pairs |= pairs_of(event.action, event.config, workloads)
 
     def _compactions(self, name: str) -> list[Event]:
         """How far releases have taken each partition's messages out of its group's log."""

@@ -155,7 +155,7 @@ class BackupOperator:
         found = map(metadata.queue_by_name, queues)
         rows = [metadata.standbys.get(each.queue) if each else None for each in found]
         cut_at = min(row.cut_at if row and row.generation else 0 for row in rows)
-        return cut_at and self._virtual_time(site, cut_at)
+        return self._virtual_time(site, cut_at) if cut_at else 0
 
     def _virtual_time(self, site: Site, wall: int) -> int:
         """Just before the site's clock showed that time."""

@@ -62,6 +62,10 @@ class Event(NamedTuple):
     end: int
     config: Mapping[str, Any]
 
+    def has_met(self, record: Record) -> bool:
+        """Whether the partition had that message by then."""
+        return record.partition == self.partition and record.offset < self.end
+
 
 class CommittedHistory:
     """Listens to a cluster's monitor. `homes` has its queue models, and `decrypt` opens a sealed body."""
@@ -142,6 +146,7 @@ class CommittedHistory:
         records = [each for each in self._records(queue) if each.offset < ends[each.partition]]
         configs = self._configs[queue.queue]
         earlier = [config for at, config in configs if at < window.first]
+        within = [config for at, config in configs if window.first <= at <= window.last]
         models = {
             number: self._homes.partitions[queue.queue, number]
             for number in map(Partition, partitions)
@@ -151,7 +156,7 @@ class CommittedHistory:
         for record in records:
             fates.add(record, models[Partition(record.partition)])
         expected = Expected(
-            configs=earlier[-1:] + [config for at, config in configs if at >= window.first],
+            configs=earlier[-1:] + within,
             least_ends=least_ends,
             most_ends={} if sources else most_ends,
             trimmed={number: model.trimmed for number, model in models.items()},

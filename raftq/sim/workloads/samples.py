@@ -160,7 +160,8 @@ class SampleLoad(SideLoad):
         messages = await client.receive(name, max_messages=self._choose.randint(1, 6))
         self.counters["samples received"] += len(messages)
         fate = self._choose.choice(("ack", "nack", "reject", "abandon"))
-        if acknowledged := messages if fate == "ack" else messages[1:]:
+        acknowledged = messages if fate == "ack" else messages[1:]
+        if acknowledged:
             await client.ack(acknowledged)
         if messages and fate in {"nack", "reject"}:
             await client.nack(messages[0], reject=fate == "reject")
