@@ -105,6 +105,8 @@ class _Campaign(NamedTuple):
             raise typer.BadParameter(f"--backups takes --progress, but not {flags[0]}")
         if self.fleet and (flags := flags + ["--backups"] * self.backups):
             raise typer.BadParameter(f"--fleet takes --progress, but not {flags[0]}")
+        if self.options["nodes"] == 1 and self.options["faults"] and self.bug is None:
+            _check_kinds_for_one_node(self.options["kinds"])
 
     def must_cross_all(self, seeds: int) -> bool:
         """Any flag that changes what a seed draws may rule out some pairs."""
@@ -322,6 +324,18 @@ def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...],
     if bug is not None and bug not in BUGS:
         raise typer.BadParameter(f"unknown --bug {bug}; choose from {', '.join(BUGS)}")
     return kinds, bug
+
+
+def _check_kinds_for_one_node(kinds: tuple[str, ...]) -> None:
+    from raftq.sim.faults.plan import SINGLE_NODE_KINDS  # noqa: PLC0415
+    from raftq.sim.operators.mistake_run import is_mistake_run  # noqa: PLC0415
+
+    if is_mistake_run(kinds) or (kinds and set(kinds) <= set(SINGLE_NODE_KINDS)):
+        return
+    raise typer.BadParameter(
+        "these faults need more than one node; with --nodes 1, pass --faults 0, "
+        "--kind jump_all, --kind join or --kind mistakes"
+    )
 
 
 def _read_conditions(text: str | None) -> "Conditions | None":

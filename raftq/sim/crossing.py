@@ -3,21 +3,22 @@
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftq.client.encryption import Keyring
 from raftq.host.tuning import Tuning
 from raftq.sim.backups.judging import Judge, Subjects
-from raftq.sim.backups.operations import MISHAPS, BackupOperator
+from raftq.sim.backups.operations import FURTHER_MISHAPS, MISHAPS, BackupOperator
 from raftq.sim.backups.sites import Sites
-from raftq.sim.checks.coverage import APPENDS, LIMITS, ON_A_COPY, PIPELINE, SCALING, Pair
+from raftq.sim.checks.coverage import APPENDS, LIMITS, ON_A_COPY, PIPELINE, RESTORE, SCALING, Pair
 from raftq.sim.checks.history import CommittedHistory
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.encryption import KEYS
 from raftq.sim.deployment.users import Grants
 from raftq.sim.environment.entropy import SimEntropy, generator
-from raftq.sim.workloads.appending import AppendLoad
+from raftq.sim.environment.loop import MICROS
+from raftq.sim.workloads.appending import CRASH_IN_BURSTS, CRASHES, AppendLoad
 from raftq.sim.workloads.pipeline import PACE, PipelineLoad
 from raftq.sim.workloads.samples import LINKED, SampleLoad
 from raftq.sim.workloads.side_load import SideLoad, watched
@@ -43,6 +44,8 @@ class Crossing(NamedTuple):
     """Whether its first fault is a join, a drain or a removal."""
     pace: float = PACE
     """Stretches the pauses of the pipeline."""
+    is_thorough: bool = False
+    """Whether `CopyCheck` also applies the rules that take further calls."""
 
 
 def draw_crossing(seed: int) -> Crossing:
@@ -54,6 +57,20 @@ def draw_crossing(seed: int) -> Crossing:
         mishaps=tuple(name for name, chance in MISHAPS.items() if choose.random() < chance),
         scales=seed % SCALING_EVERY == 0,
     )
+
+
+def draw_focused_crossing(seed: int, workload: str) -> Crossing:
+    """For a run that was asked to have this workload. It has further mishaps, and thorough checks."""
+    crossing = draw_crossing(seed)._replace(workload=workload, is_thorough=True)
+    if workload == APPENDS:
+        return crossing._replace(mishaps=(*crossing.mishaps, CRASH_IN_BURSTS))
+    if workload == PIPELINE:  # It exists to be copied.
+        choose = generator(seed, "further mishaps")
+        further = [name for name, chance in FURTHER_MISHAPS.items() if choose.random() < chance]
+        return crossing._replace(
+            action=crossing.action or RESTORE, mishaps=(*crossing.mishaps, *further)
+        )
+    return crossing
 
 
 def next_seed_for(pair: Pair, first: int) -> int:
@@ -83,7 +100,7 @@ def listen_to(cluster: SimCluster) -> CommittedHistory:
 class Crossings:
     """The part of a run that a `Crossing` describes.
 
-    `workloads` names the run's other workloads, by the queues that they use.
+    `workloads` names the run's other workloads, by the queues that they use. `crash` is that of the nemesis.
     """
 
     def __init__(
@@ -94,6 +111,7 @@ class Crossings:
         *,
         tuning: Tuning,
         workloads: Mapping[str, Sequence[str]],
+        crash: Callable[[str], bool],
     ) -> None:
         self.history = listen_to(cluster)
         self._cluster = cluster
@@ -102,14 +120,17 @@ class Crossings:
         self._loads: list[SideLoad] = [SampleLoad(cluster, generator(seed, "samples"))]
         twin = None
         if crossing.workload == APPENDS:
-            self._loads.append(AppendLoad(cluster, generator(seed, "appends")))
+            aimed = crash if CRASH_IN_BURSTS in crossing.mishaps else None
+            self._loads.append(AppendLoad(cluster, generator(seed, "appends"), crash=aimed))
         if crossing.workload == PIPELINE:
             pipeline = PipelineLoad(cluster, generator(seed, "pipeline"), pace=crossing.pace)
             self._loads.append(pipeline)
             twin = pipeline.twin
         own = {queue: [load.name] for load in self._loads for queue in load.queues}
         sites, subjects = Sites(cluster, seed, tuning), Subjects({**workloads, **own}, LINKED, twin)
-        self.judge = Judge(sites, self.history, subjects, self._choose)
+        self.judge = Judge(
+            sites, self.history, subjects, self._choose, is_thorough=crossing.is_thorough
+        )
         self._operator = BackupOperator(sites, self.judge, self._choose)
         self._copying: list[asyncio.Task[None]] = []
 
@@ -122,21 +143,27 @@ class Crossings:
         of_copies = self._operator.counters + self.judge.counters
         return sum((each.counters for each in self._loads), of_copies)
 
+    @property
+    def crashes(self) -> int:
+        """Those of the primary's nodes that the workloads have caused."""
+        return self.counters[CRASHES]
+
     async def start(self) -> None:
         """Start the workloads. Call this outside any process."""
         for load in self._loads:
             await load.start()
 
-    def begin_copy(self, seconds: float) -> None:
-        """Begin the action on a copy at some point within this time."""
+    def begin_copy(self, seconds: float, *, recovery_seconds: float) -> None:
+        """Begin the action on a copy within the `seconds` of faults, after which the primary must recover."""
         if action := self._crossing.action:
-            copying = self._copy(action, seconds * self._choose.uniform(*COPY_SHARES))
+            recovered_at = self._cluster.loop.now + round((seconds + recovery_seconds) * MICROS)
+            copying = self._copy(action, seconds * self._choose.uniform(*COPY_SHARES), recovered_at)
             self._copying.append(watched(self._cluster.loop.create_task(copying)))
 
-    async def _copy(self, action: str, after: float) -> None:
+    async def _copy(self, action: str, after: float, recovered_at: int) -> None:
         await asyncio.sleep(after)
         self._cluster.is_copied = True
-        await self._operator.perform(action, self._crossing.mishaps)
+        await self._operator.perform(action, self._crossing.mishaps, recovered_at=recovered_at)
 
     def stop_loads(self) -> None:
         for load in self._loads:

@@ -26,7 +26,7 @@ from raftq.limits import FEATURE_LEVEL
 from raftq.sim.checks import coverage
 from raftq.sim.checks.ledger import Availability
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.crossing import Crossing, Crossings, draw_crossing
+from raftq.sim.crossing import Crossing, Crossings, draw_crossing, draw_focused_crossing
 from raftq.sim.deployment.cluster import SimCluster, has_small_budgets, tuning_of
 from raftq.sim.deployment.encryption import seeded_nonces
 from raftq.sim.deployment.setup import OPEN, Setup, draw_setup
@@ -180,10 +180,7 @@ def simulate(
     """
     plan = Plan(nodes or 0, seconds, operations, faults, tuple(kinds), moves=moves, limits=limits)
     if workload is not None or seconds >= SECONDS:
-        crossing = draw_crossing(seed)
-        crossing = crossing._replace(workload=workload or crossing.workload)
-        if workload == coverage.PIPELINE:  # It exists to be copied.
-            crossing = crossing._replace(action=crossing.action or coverage.RESTORE)
+        crossing = draw_focused_crossing(seed, workload) if workload else draw_crossing(seed)
         has_limits = limits or crossing.workload == coverage.LIMITS
         plan = replace(plan, crossing=crossing, limits=has_limits)
     return run_plan(seed, plan, table=table)
@@ -251,8 +248,9 @@ class _Run:
         self.duration = Micros(plan.seconds * MICROS)
         self.quiet = Micros(self.duration // QUIET_SHARE)
         moving = generator(seed, "moves")
-        draws_all = plan.scenario is None and plan.faults and not plan.kinds
-        self._has_moves = (not moving.randrange(MOVES_ONE_IN) and draws_all) or plan.moves
+        draws_all = plan.scenario is None and plan.faults > 0 and not plan.kinds
+        has_drawn_moves = moving.randrange(MOVES_ONE_IN) == 0
+        self._has_moves = plan.moves or (draws_all and has_drawn_moves)
         has_probes = plan.scenario is None and plan.faults > 0
         drawn = draw_setup(seed, levels.FAIR_QUEUES if plan.limits else levels.BASE)
         is_old = _has_old_messages(seed, plan)
@@ -300,7 +298,12 @@ class _Run:
         self.crossings = None
         if plan.crossing is not None:
             self.crossings = Crossings(
-                self.cluster, seed, plan.crossing, tuning=tuning, workloads=self._workloads()
+                self.cluster,
+                seed,
+                plan.crossing,
+                tuning=tuning,
+                workloads=self._workloads(),
+                crash=self.nemesis.crash,
             )
 
     def _workloads(self) -> dict[str, list[str]]:
@@ -328,7 +331,9 @@ class _Run:
         if self._has_moves:
             self.shuffler.begin((self.duration - self.quiet) / MICROS)
         if self.crossings:
-            self.crossings.begin_copy((self.duration - self.quiet) / MICROS)
+            self.crossings.begin_copy(
+                (self.duration - self.quiet) / MICROS, recovery_seconds=UNAVAILABLE_SECONDS_MAX
+            )
         if self.plan.scenario is not None:
             self._play(self.plan.scenario)
         else:
@@ -404,6 +409,8 @@ class _Run:
         """Bound the number of terms: a node that cannot win an election must not force one."""
         allowed = TERMS_MIN + sum(_terms_of(fault) for fault in self.nemesis.begun)
         allowed += TERMS_PER_FAULT * (self.shuffler.crashes + self.kept_faults.counters.total())
+        if self.crossings:
+            allowed += TERMS_PER_FAULT * self.crossings.crashes
         if self.plan.scenario is not None:
             allowed = self.plan.terms
         for group, term in self.cluster.monitor.highest_term.items():

@@ -126,6 +126,20 @@ def test_an_unjudged_pair_fails_only_a_whole_campaign(judged, run, flags, status
     assert ("compression after restore" in result.stderr) == bool(status)
 
 
+@pytest.mark.parametrize("flags", ["", "--kind kill", "--kind jump_all --kind partition"])
+def test_faults_that_need_several_nodes_are_refused_for_one(judged, run, flags):
+    result = run("simulate", "--seed", 1, "--nodes", 1, *flags.split())
+    assert result.exit_code == 2
+    assert "more than one node" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "flags", ["--faults 0", "--kind jump_all", "--kind join", "--kind mistakes"]
+)
+def test_one_node_takes_the_other_faults(judged, run, flags):
+    assert run("simulate", "--seed", 1, "--nodes", 1, *flags.split()).exit_code == 0
+
+
 @pytest.mark.parametrize("violations", [(), ("two leaders",)])
 def test_a_pair_that_chance_has_missed_is_tried_with_later_seeds(
     judged, run, monkeypatch, violations

@@ -45,3 +45,57 @@ def test_a_broken_rule_is_a_violation(options, expected, problem):
 
     with World("n1") as world:
         run(world, check)
+
+
+@pytest.mark.parametrize(
+    ("options", "key", "is_stalled"),
+    [({}, b"k", True), ({"ordering": "key"}, b"other", True), ({"ordering": "key"}, b"k", False)],
+)
+def test_a_delayed_message_excuses_only_those_that_must_wait_for_it(
+    monkeypatch, options, key, is_stalled
+):
+    async def receive_nothing(*_args, **_options):
+        return []
+
+    async def check(client):
+        await client.create_queue("q", partitions=1, **options)
+        await client.send("q", b"delayed", key=b"k", delay=3_600)
+        await client.send("q", b"ready", key=key)
+        committed = [Record(0, 0, b"k", b"delayed"), Record(0, 1, key, b"ready")]
+        copy = CopyCheck(client, "q", committed, expected=Expected(owed=set(committed)))
+        if is_stalled:
+            monkeypatch.setattr(type(client), "receive", receive_nothing)
+            with pytest.raises(ViolationError, match="a subscription does not deliver"):
+                await copy.check(consumes=True)
+        else:
+            await copy.check(consumes=True)
+            assert (copy.delivered, (await client.describe_queue("q")).ready) == ([], 1)
+
+    with World("n1") as world:
+        run(world, check)
+
+
+@pytest.mark.parametrize(
+    "limit", ["max_in_flight", "max_in_flight_per_key", "delivery_rate", "delivery_rate_per_key"]
+)
+def test_a_copy_must_enforce_its_delivery_limits(monkeypatch, limit):
+    async def check(client):
+        for name in "sound", "lax":
+            await client.create_queue(name, partitions=1, **{limit: 1})
+            committed = await send(client, name, SETTLED[2:], READY[2:])
+        expected = Expected(knows_all_keys=True)
+        sound = CopyCheck(client, "sound", committed, expected=expected)
+        await sound.check()
+        assert (sound.has_reached_limit, sound.delivered) == (True, committed)
+        subscribe = type(client).subscribe
+
+        async def lose_limit(self, queue, *args, **options):
+            await self.update_queue(queue, **{limit: None})
+            return await subscribe(self, queue, *args, **options)
+
+        monkeypatch.setattr(type(client), "subscribe", lose_limit)
+        with pytest.raises(ViolationError, match=r"delivered 2 messages .* limits allow 1"):
+            await CopyCheck(client, "lax", committed, expected=expected).check()
+
+    with World("n1") as world:
+        run(world, check)

@@ -36,6 +36,14 @@ def test_backups_end_and_the_standby_catches_up_on_slow_hardware():
     assert result.counters["milliseconds for the standby to catch up"] > 2_000
 
 
+@pytest.mark.soak
+@pytest.mark.simulation
+def test_partitions_move_beside_backups_on_slow_hardware():
+    result = run_backups(1, Conditions(groups=2, sync=0.1, client_round_trip=0.1))
+    assert result.violations == ()
+    assert result.counters["moves"] >= 1
+
+
 @pytest.mark.simulation
 def test_a_backup_that_outlasts_its_bound_is_a_violation(monkeypatch):
     monkeypatch.setattr(backups, "BACKUP", Cost(trips=0, commits=0))

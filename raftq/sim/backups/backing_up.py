@@ -14,10 +14,9 @@ from raftq.backup.repository import Repository, check_present
 from raftq.backup.restore import restore
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound
-from raftq.sim.backups.sites import OPERATOR, Command, during, repeated
+from raftq.sim.backups.sites import OPERATOR, Cluster, Command, during, knows, repeated
 from raftq.sim.backups.store import MemoryStore
 from raftq.sim.checks.replication import ViolationError
-from raftq.sim.operators.site import Site
 from raftq.sim.workloads.workload import EXPECTED
 
 STRAY: Final = b"stray"
@@ -30,9 +29,14 @@ class Backups:
     """One store. Every method may raise ViolationError."""
 
     def __init__(self, choose: random.Random) -> None:
+        self.keep = 1
+        """How many backups a prune keeps."""
         self._choose = choose
         self._store = MemoryStore()
         self._repository = Repository(self._store)
+
+    def has(self, manifest: Manifest) -> bool:
+        return manifest.name in self._repository.backups()
 
     async def create(self, client: AsyncClient, progress: Progress = no_progress) -> Manifest:
         """Make a backup, and prune the older ones. Raises: RaftqError."""
@@ -47,11 +51,12 @@ class Backups:
         has_room = self._choose.randrange(_ROOM_ONE_IN) == 0
         store.files_max = None if has_room else len(store.files) - 2
         try:
-            prune(repository, 1, client._outside)  # noqa: SLF001
+            prune(repository, self.keep, client._outside)  # noqa: SLF001
         except OSError as error:
             raise ViolationError(f"prune cannot free space: {error}") from None
         store.files_max = None
-        lost = before.intersection(repository.manifest().incomplete) - self._whole_queues()
+        needs_older_backup = before.intersection(repository.manifest().incomplete)
+        lost = needs_older_backup - self._whole_queues()
         if lost:
             raise ViolationError(f"prune has deleted the last complete copy of {min(lost)}")
 
@@ -65,7 +70,7 @@ class Backups:
         return found
 
     async def restore(
-        self, site: Site, manifest: Manifest, names: Mapping[str, str] | None = None
+        self, site: Cluster, manifest: Manifest, names: Mapping[str, str] | None = None
     ) -> None:
         """Restore these queues under their new names; by default all, and the users."""
         attempt = partial(self._restore, manifest, names)
@@ -73,13 +78,9 @@ class Backups:
             await repeated(partial(Command(OPERATOR, site).run, attempt))
 
     async def begin_restore(
-        self, site: Site, manifest: Manifest, queue: str, names: Mapping[str, str] | None = None
+        self, site: Cluster, manifest: Manifest, queue: str, names: Mapping[str, str] | None = None
     ) -> None:
         """Kill a restore as soon as the site knows the queue, and try to send to that."""
-
-        def is_known() -> bool:
-            machines = (each.metadata.machine for each in site.servers.values())
-            return any(each and each.queue_by_name(queue) for each in machines)
 
         async def send(client: AsyncClient) -> None:
             with suppress(*EXPECTED, QueueNotFound):
@@ -87,7 +88,7 @@ class Backups:
 
         with during("restore"):
             await Command(OPERATOR, site).interrupt(
-                partial(self._restore, manifest, names), is_known
+                partial(self._restore, manifest, names), partial(knows, site, queue)
             )
             await Command(OPERATOR, site, timeout=_HASTY_SECONDS).run(send)
 

@@ -12,14 +12,22 @@ from raftq.client.client import AsyncClient
 from raftq.host.tuning import DEFAULT_TUNING
 from raftq.queue.machine import QueueMachine
 from raftq.sim.backups.backing_up import STRAY, Backups
-from raftq.sim.backups.sites import JUDGE, OPERATOR, Cluster, Command, Sites, during, repeated
+from raftq.sim.backups.sites import (
+    JUDGE,
+    OPERATOR,
+    Cluster,
+    Command,
+    Sites,
+    await_metadata,
+    during,
+    repeated,
+)
 from raftq.sim.checks import twin as twins
 from raftq.sim.checks.copies import CopyCheck
 from raftq.sim.checks.coverage import COMPACTION, PROMOTION, Pair, pairs_of
 from raftq.sim.checks.history import CommittedHistory, Event, Original
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.checks.twin import Twin, Window
-from raftq.sim.operators.site import Site
 from raftq.tasks import together
 
 Result = TypeVar("Result")
@@ -40,7 +48,7 @@ class Copy(NamedTuple):
     """A site that an action has filled."""
 
     action: str
-    site: Site
+    site: Cluster
     windows: Mapping[str, Window]
     """When each of the queues to judge was cut."""
     ends: Mapping[str, Sequence[int]] = {}
@@ -58,11 +66,18 @@ class Subjects(NamedTuple):
 
 
 class Judge:
-    """Every method may raise ViolationError."""
+    """Every method may raise ViolationError. `is_thorough` is passed to each `CopyCheck`."""
 
     def __init__(
-        self, sites: Sites, history: CommittedHistory, subjects: Subjects, choose: random.Random
+        self,
+        sites: Sites,
+        history: CommittedHistory,
+        subjects: Subjects,
+        choose: random.Random,
+        *,
+        is_thorough: bool,
     ) -> None:
+        self._new_check = partial(CopyCheck, is_thorough=is_thorough)
         self.subjects = subjects
         self.pairs: set[Pair] = set()
         self.counters: Counter[str] = Counter()
@@ -80,7 +95,10 @@ class Judge:
         """Apply the whole procedure, and stop the copy's site."""
         what, backups = f"the copy by {copy.action}", Backups(self._choose)
         originals = {name: self._original(name, cut) for name, cut in copy.windows.items()}
-        checks = await self._on(copy.site, what, partial(_check_and_write, originals, copy.ends))
+        await await_metadata(copy.site)
+        checks = await self._on(
+            copy.site, what, partial(self._check_and_write, originals, copy.ends)
+        )
         for name, check in checks.items():
             if check.judged:
                 self.pairs |= pairs_of(copy.action, check.config, self.subjects.workloads[name])
@@ -93,7 +111,8 @@ class Judge:
             await self._drill(copy.site, backups, originals[twins.JOBS])
         with during(f"a backup of {what}"):
             manifest = await repeated(partial(Command(OPERATOR, copy.site).run, backups.create))
-        copy.site.kill(*copy.site.nodes)
+        for node in copy.site.nodes:
+            copy.site.kill(node)
         second = self._sites.start(DEFAULT_TUNING)
         await backups.restore(second, manifest)
         if copy.action != PROMOTION:  # A mirror copies no users.
@@ -146,7 +165,7 @@ class Judge:
         originals: Mapping[str, Original],
         windows: Mapping[str, Window],
     ) -> dict[str, CopyCheck]:
-        checks = await self._on(cluster, what, partial(_check_and_consume, originals))
+        checks = await self._on(cluster, what, partial(self._check_and_consume, originals))
         self._count(checks)
         if self.subjects.twin and twins.JOBS in checks:
             if len({windows[name] for name in twins.QUEUES}) > 1:
@@ -162,6 +181,9 @@ class Judge:
     def _count(self, checks: Mapping[str, CopyCheck]) -> None:
         self.counters["copies checked"] += 1
         self.counters["messages in copies"] += sum(len(each.judged) for each in checks.values())
+        self.counters["limits reached in copies"] += sum(
+            each.has_reached_limit for each in checks.values()
+        )
 
     async def _check_users(self, client: AsyncClient) -> None:
         if self._history.users:
@@ -169,11 +191,12 @@ class Judge:
             if found != self._history.users:
                 raise ViolationError(f"it has the users {sorted(map(str, found))}")
 
-    async def _roll_back(self, site: Site, backups: Backups) -> None:
+    async def _roll_back(self, site: Cluster, backups: Backups) -> None:
         command, spare = Command(OPERATOR, site), self.subjects.spare
         with during(ROLL_BACK):
             manifest = await repeated(partial(command.run, backups.create))
             await command.run(lambda client: client.delete_queue(spare, force=True))
+            await await_metadata(site)
             await backups.begin_restore(site, manifest, spare, {spare: spare})
             await repeated(partial(command.run, backups.create))
         await backups.restore(site, manifest, {spare: spare})
@@ -186,47 +209,50 @@ class Judge:
         apart = {name: value for name, value in config.items() if name != "colocate_with"}
         return original._replace(expected=replace(original.expected, configs=[config, apart]))
 
-    async def _drill(self, site: Site, backups: Backups, original: Original) -> None:
+    async def _drill(self, site: Cluster, backups: Backups, original: Original) -> None:
         """If the messages reach the live dead-letter queue, the twin finds them there in the end."""
         name = f"{twins.JOBS}-drill"
+        self.counters["operation drill"] += 1
 
         async def check_and_delete(client: AsyncClient) -> None:
             expected = replace(original.expected, configs=())  # It has lost its links.
-            await CopyCheck(client, name, original.records, expected=expected).check()
+            await self._new_check(client, name, original.records, expected=expected).check()
             await client.delete_queue(name, force=True)
 
         with during(DRILL):
             manifest = await repeated(partial(Command(OPERATOR, site).run, backups.create))
         await backups.restore(site, manifest, {twins.JOBS: name})
+        await await_metadata(site)
         await self._on(site, "the copy beside its original", check_and_delete)
 
+    async def _check_and_write(
+        self,
+        originals: Mapping[str, Original],
+        ends: Mapping[str, Sequence[int]],
+        client: AsyncClient,
+    ) -> dict[str, CopyCheck]:
+        async def check_and_write(check: CopyCheck) -> None:
+            await check.check()
+            await check.write(_WRITTEN)
 
-async def _check_and_write(
-    originals: Mapping[str, Original], ends: Mapping[str, Sequence[int]], client: AsyncClient
-) -> dict[str, CopyCheck]:
-    async def check_and_write(check: CopyCheck) -> None:
-        await check.check()
-        await check.write(_WRITTEN)
+        checks = {
+            name: self._new_check(client, name, records, ends=ends.get(name), expected=expected)
+            for name, (records, expected) in originals.items()
+        }
+        await together(map(check_and_write, checks.values()))
+        return checks
 
-    checks = {
-        name: CopyCheck(client, name, records, ends=ends.get(name), expected=expected)
-        for name, (records, expected) in originals.items()
-    }
-    await together(map(check_and_write, checks.values()))
-    return checks
-
-
-async def _check_and_consume(
-    originals: Mapping[str, Original], client: AsyncClient
-) -> dict[str, CopyCheck]:
-    checks = {
-        name: CopyCheck(client, name, records, expected=expected)
-        for name, (records, expected) in originals.items()
-    }
-    # The twin needs every message of the pipeline, in the queue in which it ends up.
-    while twins.JOBS in checks and await client.dead_letters(twins.JOBS):  # noqa: ASYNC110
-        await asyncio.sleep(_POLL_SECONDS)
-    await together(
-        check.check(consumes=True, waits=name in twins.QUEUES) for name, check in checks.items()
-    )
-    return checks
+    async def _check_and_consume(
+        self, originals: Mapping[str, Original], client: AsyncClient
+    ) -> dict[str, CopyCheck]:
+        checks = {
+            name: self._new_check(client, name, records, expected=expected)
+            for name, (records, expected) in originals.items()
+        }
+        # The twin needs every message of the pipeline, in the queue in which it ends up.
+        while twins.JOBS in checks and await client.dead_letters(twins.JOBS):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_SECONDS)
+        await together(
+            check.check(consumes=True, waits=name in twins.QUEUES) for name, check in checks.items()
+        )
+        return checks

@@ -3,20 +3,35 @@
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Awaitable, Collection
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.backup.manifest import Manifest
 from raftq.client.client import AsyncClient
+from raftq.errors import QueueExists
+from raftq.ids import Micros
 from raftq.queue.machine import QueueMachine
 from raftq.sim.backups.backing_up import Backups
 from raftq.sim.backups.judging import DRILL, ROLL_BACK, Copy, Judge
-from raftq.sim.backups.sites import MIRROR, OPERATOR, Command, Sites, during, repeated
+from raftq.sim.backups.sites import (
+    MIRROR,
+    OPERATOR,
+    Cluster,
+    Command,
+    Sites,
+    during,
+    knows,
+    repeated,
+)
 from raftq.sim.backups.survivors import recover, survivor_of
 from raftq.sim.checks.coverage import PROMOTION, RECOVERY, RESTORE
+from raftq.sim.checks.replication import ViolationError
 from raftq.sim.checks.twin import Window
+from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import MICROS
+from raftq.sim.faults.nemesis import Nemesis
+from raftq.sim.faults.plan import Fault
 from raftq.sim.operators.site import Site
 from raftq.sim.workloads.side_load import watched
 from raftq.standby.mirror import StandbyMirror
@@ -37,12 +52,58 @@ MISHAPS: Final = {
 }
 """What may happen beside an action, and its chance. A killed backup delays the next by its lease."""
 
+FAULTY_TARGET: Final = "faulty target"
+"""The restore goes into a replicated cluster, which has faults meanwhile."""
+OLDER_BACKUP: Final = "older backup"
+"""The oldest backup that a prune has kept is restored."""
+LIVE_MIRROR: Final = "live mirror"
+"""The standby is promoted while its mirror runs, which must then exit."""
+BACK_UP_STANDBY: Final = "back up standby"
+OUTLAST_FAULTS: Final = "outlast faults"
+"""Backups or the mirror go on until the faults are over. Then a backup must end, or the standby catch up, in time."""
+FURTHER_MISHAPS: Final = {
+    FAULTY_TARGET: 0.5,
+    OLDER_BACKUP: 0.4,
+    LIVE_MIRROR: 0.5,
+    BACK_UP_STANDBY: 0.3,
+    OUTLAST_FAULTS: 0.4,
+}
+"""Only the runs of `--backups` draw these."""
+
+BACKUP_SECONDS_MAX: Final = 5.0
+CATCH_UP_SECONDS_MAX: Final = 10.0
+"""The bounds on fast hardware, once the primary has recovered from its faults."""
+
+_TARGET_FAULTS: Final = 3
+_TARGET_KINDS: Final = (
+    "kill",
+    "power_loss",
+    "power_loss_of_all",
+    "pause",
+    "isolate_leader",
+    "partition",
+    "one_way",
+)
+_TARGET_FAULT_MICROS: Final = (100_000, 2 * MICROS)
+_BACKUP_PAUSE_SECONDS: Final = 4
+
 _POLL_SECONDS: Final = 0.05
 _INSTANT_SECONDS: Final = 0.002
 """For waits on a state that lasts about one commit."""
 _SURVIVOR_SECONDS: Final = 20
 _BEYOND_CUT_SECONDS: Final = 2
 _DRIFT_MICROS: Final = 20_000
+
+
+class _Backup(NamedTuple):
+    """A backup, and the queues that it should have."""
+
+    manifest: Manifest
+    windows: dict[str, Window]
+
+    @property
+    def is_complete(self) -> bool:
+        return not set(self.windows).intersection(self.manifest.incomplete)
 
 
 class BackupOperator:
@@ -55,87 +116,166 @@ class BackupOperator:
         self._judge = judge
         self._choose = choose
         self._backups = Backups(choose)
-        self._newest: tuple[Manifest, dict[str, Window]] | None = None
-        """The last backup, and the queues that it should have."""
+        self._made: list[_Backup] = []
+        self._mirroring: list[asyncio.Task[None]] = []
+        self._is_promoting = False
 
-    async def perform(self, action: str, mishaps: Collection[str]) -> None:
-        """Get one copy, and judge it. Without a node to recover from, a restore replaces a recovery."""
+    async def perform(self, action: str, mishaps: Collection[str], *, recovered_at: int) -> None:
+        """Get one copy, and judge it. Without a node to recover from, a restore replaces a recovery.
+
+        By the virtual time `recovered_at`, the primary's faults have no more effect.
+        """
         self._loop.record(f"copy by {action}")
         with during(action):
             copy = await self._recover() if action == RECOVERY else None
             if action == PROMOTION:
-                copy = await self._fail_over(mishaps)
+                copy = await self._fail_over(mishaps, recovered_at)
             if copy is None:
-                copy = await self._back_up_and_restore(mishaps)
+                copy = await self._back_up_and_restore(mishaps, recovered_at)
         self.counters[f"copies by {copy.action}"] += 1
         if CRASH_SITE in mishaps:
             await self._crash(copy.site)
         await self._judge.judge_copy(copy, mishaps)
 
-    async def _crash(self, site: Site) -> None:
-        [node] = site.nodes
+    async def _crash(self, site: Cluster) -> None:
+        node = site.nodes[0]
         self._choose.choice((site.kill, site.power_loss))(node)
         await asyncio.sleep(self._choose.random() / 2)
-        site.start(node)
+        site.restart(node)
+
+    async def _in_time(self, what: str, seconds: float, work: Awaitable[object]) -> None:
+        began, task = self._loop.now, asyncio.ensure_future(work)
+        await asyncio.wait([task], timeout=seconds)
+        if not task.done():
+            raise ViolationError(
+                f"after the faults, timed out after {seconds} s waiting for {what}"
+            )
+        task.result()
+        self.counters[f"milliseconds for {what}"] = (self._loop.now - began) // 1_000
 
     # --- Backup and restore --------------------------------------------------------------------
 
-    async def _back_up_and_restore(self, mishaps: Collection[str]) -> Copy:
+    async def _back_up_and_restore(self, mishaps: Collection[str], recovered_at: int) -> Copy:
+        if OLDER_BACKUP in mishaps:
+            self._backups.keep = self._choose.randint(2, 3)
         if KILL_BACKUP in mishaps:
+            self.counters["operation kill_backup"] += 1
             until = self._loop.now + self._choose.randrange(MICROS // 10)
             command = Command(OPERATOR, self._primary)
             await command.interrupt(self._backups.create, lambda: self._loop.now >= until)
-        for _ in range(2 if MORE_BACKUPS in mishaps else 0):
+        earlier_backups = 2 if MORE_BACKUPS in mishaps else 0
+        if OLDER_BACKUP in mishaps:
+            earlier_backups = self._backups.keep  # The last prune must delete one.
+        for _ in range(earlier_backups):
             await repeated(self.back_up)
             await asyncio.sleep(self._choose.random())
+        while OUTLAST_FAULTS in mishaps and self._loop.now < recovered_at:
+            await repeated(self.back_up)
+            await asyncio.sleep(self._choose.random() * _BACKUP_PAUSE_SECONDS)
+        await self._back_up_completely()
+        if OUTLAST_FAULTS in mishaps:
+            # Only now can no lease of a failed command delay it.
+            await self._in_time("a backup", BACKUP_SECONDS_MAX, self._back_up_completely())
+        return await self.restore(mishaps)
+
+    async def _back_up_completely(self) -> None:
         while not await repeated(self.back_up):
             self.counters["partial backups"] += 1
-        return await self.restore(is_killed=KILL_RESTORE in mishaps)
 
     async def back_up(self) -> bool:
         """Returns whether the backup has all queues to judge. Raises: RaftqError."""
-        began, queues, phases = self._loop.now, self._judge.queues, list[str]()
+        began, queues = self._loop.now, self._judge.queues
+        has_progressed = False
+        self.counters["operation back_up"] += 1
 
         def count_cuts(phase: str, done: int, _total: int) -> None:
-            is_start = not done and "copying" in phase
-            self.counters["cuts repeated"] += is_start and any(phases)
-            phases.append(phase if done else "")
+            nonlocal has_progressed
+            if done:
+                has_progressed = True
+            elif has_progressed and "copying" in phase:  # The copying begins again.
+                self.counters["cuts repeated"] += 1
 
         create = partial(self._backups.create, progress=count_cuts)
         manifest = await Command(OPERATOR, self._primary).run(create)
-        self._newest = manifest, dict.fromkeys(queues, Window(began, self._loop.now))
+        backup = _Backup(manifest, dict.fromkeys(queues, Window(began, self._loop.now)))
+        self._made.append(backup)
         self.counters["backups"] += 1
-        return not set(queues).intersection(manifest.incomplete)
+        return backup.is_complete
 
-    async def restore(self, *, is_killed: bool = False) -> Copy:
-        """Restore the last backup into a new site."""
-        assert self._newest is not None, "a backup was made"
-        (manifest, windows), site = self._newest, self._sites.start()
-        if is_killed:
-            await self._backups.begin_restore(site, manifest, self._judge.subjects.spare)
-        await self._backups.restore(site, manifest)
-        return Copy(RESTORE, site, windows)
+    async def restore(self, mishaps: Collection[str] = ()) -> Copy:
+        """Restore a backup into a new cluster; by default the last one."""
+        self.counters["operation restore"] += 1
+        backup = self._made[-1]
+        if OLDER_BACKUP in mishaps:
+            kept = [each for each in self._made if self._backups.has(each.manifest)]
+            backup = next(each for each in kept if each.is_complete)
+            self.counters["backups pruned"] += len(self._made) - len(kept)
+            self.counters["restores of older backups"] += backup is not self._made[-1]
+        site = self._sites.start_replicated() if FAULTY_TARGET in mishaps else self._sites.start()
+        if KILL_RESTORE in mishaps:
+            await self._backups.begin_restore(site, backup.manifest, self._judge.subjects.spare)
+        if isinstance(site, SimCluster):
+            await self._restore_under_faults(site, backup.manifest)
+        else:
+            await self._backups.restore(site, backup.manifest)
+        return Copy(RESTORE, site, backup.windows)
+
+    async def _restore_under_faults(self, target: SimCluster, manifest: Manifest) -> None:
+        """A restore is brief, so the faults are aimed at it: each comes soon after it can go on."""
+        choose, nemesis = self._choose, Nemesis(self._loop, target, self._choose)
+        restoring = asyncio.ensure_future(self._backups.restore(target, manifest))
+        while not restoring.done() and not knows(target, self._judge.subjects.spare):
+            await asyncio.wait([restoring], timeout=_INSTANT_SECONDS)
+        for kind in choose.choices(_TARGET_KINDS, k=_TARGET_FAULTS):
+            await asyncio.wait([restoring], timeout=choose.random() * choose.choice((0.03, 0.3)))
+            if restoring.done():
+                break
+            duration = Micros(choose.randint(*_TARGET_FAULT_MICROS))
+            nemesis.start([Fault(Micros(0), duration, kind)])
+            await asyncio.wait([restoring], timeout=duration / MICROS)
+        await restoring
+        nemesis.heal()
+        self.counters["faults in restores"] += len(nemesis.begun)
 
     # --- The standby ---------------------------------------------------------------------------
 
-    async def _fail_over(self, mishaps: Collection[str]) -> Copy:
+    async def _fail_over(self, mishaps: Collection[str], recovered_at: int) -> Copy:
         """If it can, the mirror stops when the standby has batches that its last cut does not include."""
         await repeated(partial(Command(OPERATOR, self._primary).run, _list_standbys))
         site, queues = self._sites.start(beside_primary=True), self._judge.queues
         self.start_mirror(site, ",".join(queues))
         if KILL_MIRROR in mishaps:
+            self.counters["operation kill_mirror"] += 1
             await asyncio.sleep(self._choose.random() / 2)
             self.start_mirror(site, ",".join(queues))
         if CRASH_SITE in mishaps:
+            self.counters["operation crash_standby"] += 1
             await asyncio.sleep(self._choose.random() / 2)
             await self._crash(site)
-        while not self.standby_time(site, queues):  # noqa: ASYNC110 - no event announces that.
-            await asyncio.sleep(_POLL_SECONDS)
+        await self.catch_up(site, queues, since=0)
+        if BACK_UP_STANDBY in mishaps:
+            await self.back_up_standby(site)
+        if OUTLAST_FAULTS in mishaps:
+            await asyncio.sleep(max(recovered_at - self._loop.now, 0) / MICROS)
+            catching_up = self.catch_up(site, queues, since=self._loop.now)
+            await self._in_time("the standby to catch up", CATCH_UP_SECONDS_MAX, catching_up)
         await asyncio.sleep(self._choose.random() / 2)
         until = self._loop.now + _BEYOND_CUT_SECONDS * MICROS
         while self._loop.now < until and not _is_beyond_cut(site):  # noqa: ASYNC110
             await asyncio.sleep(_INSTANT_SECONDS)
+        if LIVE_MIRROR in mishaps:
+            return await self._promote_beside_mirror(site, queues)
         return await self.promote(site, queues)
+
+    async def catch_up(self, site: Site, queues: Collection[str], *, since: int) -> None:
+        """Wait until these standbys are of a cut after that virtual time."""
+        while self._standby_time(site, queues) <= since:  # noqa: ASYNC110 - no event announces that.
+            await asyncio.sleep(_POLL_SECONDS)
+
+    async def back_up_standby(self, site: Site) -> None:
+        """The nightly job goes on at a site, whatever its role."""
+        self.counters["operation back_up_standby"] += 1
+        await repeated(partial(Command(OPERATOR, site).run, Backups(self._choose).create))
 
     def start_mirror(self, site: Site, patterns: str) -> None:
         """A service manager restarts it if a cluster is unavailable. Any other exit fails the run."""
@@ -143,11 +283,15 @@ class BackupOperator:
         async def follow(primary: AsyncClient, standby: AsyncClient) -> None:
             self.mirror = StandbyMirror(primary, standby, patterns)
             with during("mirroring"):
-                await repeated(self.mirror.run)
+                try:
+                    await repeated(self.mirror.run)
+                except QueueExists:  # It has no queue left to follow.
+                    if not self._is_promoting:
+                        raise
 
-        watched(Command(MIRROR, self._primary, site).spawn(follow))
+        self._mirroring.append(watched(Command(MIRROR, self._primary, site).spawn(follow)))
 
-    def standby_time(self, site: Site, queues: Collection[str]) -> int:
+    def _standby_time(self, site: Site, queues: Collection[str]) -> int:
         """The virtual time at which the primary was as the oldest of these standbys is; 0 if one has no copy."""
         server = site.servers.get(site.nodes[0])
         if server is None or (metadata := server.metadata.machine) is None:
@@ -164,10 +308,24 @@ class BackupOperator:
     async def promote(self, site: Site, queues: list[str]) -> Copy:
         """Kill the mirror, as a disaster would, and promote these queues."""
         Command(MIRROR, self._primary).kill()
-        killed_at, command = self._loop.now, Command(OPERATOR, site)
+        return await self._promote(site, queues, killed_at=self._loop.now)
+
+    async def _promote_beside_mirror(self, site: Site, queues: list[str]) -> Copy:
+        """The copy is judged after the mirror's exit, so it shows whatever that has written too late."""
+        copy = await self._promote(site, queues)
+        await self._mirroring[-1]
+        Command(MIRROR, self._primary).kill()
+        self.counters["promotions beside a mirror"] += 1
+        return copy
+
+    async def _promote(self, site: Site, queues: list[str], killed_at: int | None = None) -> Copy:
+        self.counters["operation promote"] += 1
+        self._is_promoting = True
+        command = Command(OPERATOR, site)
         rows = await repeated(partial(command.run, lambda client: client.cluster.promote(queues)))
         firsts = {row["cut_at"]: self._virtual_time(site, row["cut_at"]) for row in rows}
-        windows = {row["name"]: Window(firsts[row["cut_at"]], killed_at) for row in rows}
+        last = killed_at or self._loop.now
+        windows = {row["name"]: Window(firsts[row["cut_at"]], last) for row in rows}
         return Copy(PROMOTION, site, windows, {row["name"]: row["ends"] for row in rows})
 
     # --- Forced recovery -----------------------------------------------------------------------

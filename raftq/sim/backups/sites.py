@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError, UnsupportedVersion
 from raftq.host.tuning import Tuning
+from raftq.ids import METADATA_GROUP
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.encryption import KEYS
@@ -28,22 +29,25 @@ _SEED_STEP: Final = 1 << 32
 
 
 class Sites:
-    """Each site has one node, and no checker watches it."""
+    """A site has one node, and no checker watches it. Only `start_replicated` differs."""
 
     def __init__(self, primary: SimCluster, seed: int, tuning: Tuning) -> None:
         self.primary, self.loop = primary, primary.loop
         self._seed = seed
         self._tuning = tuning
+        self._setup = Setup(primary.setup.has_users)
         self._sites = 0
         for host in (OPERATOR, MIRROR, JUDGE):
             primary.add_machine(host)
 
     def new(self, tuning: Tuning | None = None) -> Site:
         """A site without nodes, on a network of its own. By default it has the primary's tuning."""
+        return Site(self.loop, self._next_seed(), tuning or self._tuning, self._setup)
+
+    def _next_seed(self) -> int:
+        """With the primary's seed, a recovered node would draw the ids of its former self again."""
         self._sites += 1
-        # With the primary's seed, a recovered node would draw the ids of its former self again.
-        seed = self._seed + self._sites * _SEED_STEP
-        return Site(self.loop, seed, tuning or self._tuning, Setup(self.primary.setup.has_users))
+        return self._seed + self._sites * _SEED_STEP
 
     def start(self, tuning: Tuning | None = None, *, beside_primary: bool = False) -> Site:
         """An empty cluster, which may be on the primary's network."""
@@ -53,6 +57,42 @@ class Sites:
         site.bootstrap([f"w{self._sites}"], groups=2)
         site.start(*site.nodes)
         return site
+
+    def start_replicated(self) -> SimCluster:
+        """An empty cluster of three nodes, which the Raft checkers watch and a nemesis can disturb."""
+        cluster = SimCluster(
+            self.loop,
+            self._next_seed(),
+            nodes=3,
+            clients=0,
+            groups=2,
+            tuning=self._tuning,
+            setup=self._setup,
+            prefix="r",
+        )
+        cluster.monitor.has_queue_models = False  # They cannot follow a restore.
+        for host in (OPERATOR, JUDGE):
+            cluster.add_machine(host)
+        cluster.start()
+        return cluster
+
+
+def knows(cluster: Cluster, queue: str) -> bool:
+    """Whether some node has the queue in its metadata."""
+    machines = (each.metadata.machine for each in cluster.servers.values())
+    return any(each and each.queue_by_name(queue) for each in machines)
+
+
+async def await_metadata(cluster: Cluster) -> None:
+    """Wait until all nodes have the newest metadata. Each describes queues from its own copy, which may lag."""
+    if isinstance(cluster, Site):
+        return
+    newest = cluster.monitor.applied_index[METADATA_GROUP]
+    while True:
+        replicas = cluster.replicas(METADATA_GROUP).values()
+        if sum(each.applied_index >= newest for each in replicas) == len(cluster.nodes):
+            return
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 class Command:

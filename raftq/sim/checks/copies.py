@@ -9,8 +9,14 @@ Rules
 3. A log has every retained message of it, and another queue every message that it still owes.
 4. A subscription delivers each message that it owes once, or still counts it as waiting.
 5. The default subscription delivers nothing that it had settled, and none delivers during a pause.
+
+A thorough check has two more rules, which take further calls:
+
+6. The first receive stays within the delivery limits.
+7. A ready message is delivered, unless it waits for an earlier one of its key.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
@@ -19,9 +25,17 @@ from typing import Any, Final, NamedTuple
 
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
-from raftq.client.results import DEFAULT_SUBSCRIPTION, DeadLetter, QueueDescription
+from raftq.client.results import (
+    DEFAULT_SUBSCRIPTION,
+    DeadLetter,
+    QueueDescription,
+    SubscriptionCounts,
+)
 from raftq.errors import Conflict, OffsetOutOfRange
-from raftq.queue.config import BY_TIME, QueueConfig
+from raftq.ids import Partition
+from raftq.queue.config import BY_KEY, BY_TIME, QueueConfig
+from raftq.queue.delivery_limits import DeliveryLimits, KeyLimits, limits_of
+from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue_options import DELIVERY_OPTIONS, OPTIONS
 from raftq.sim.checks.replication import ViolationError
 from raftq.wire.control import LETTERS_MAX
@@ -29,6 +43,8 @@ from raftq.wire.control import LETTERS_MAX
 _SUBSCRIPTION: Final = "copy-check"
 _LIMITS: Final = (*DELIVERY_OPTIONS, "max_messages", "max_bytes")
 """The check lifts these, because they would hold up its own subscription and sends."""
+_THROTTLES: Final = tuple(name for name in DELIVERY_OPTIONS if name != "paused")
+"""A thorough check lifts these only after its first receive."""
 _WRITTEN_KEYS: Final = 3
 _VISIBILITY_SECONDS: Final = 3_600
 _WAIT_SECONDS: Final = 0.25
@@ -71,6 +87,8 @@ class Expected:
     """Those whose delay outlasts the check."""
     arrivals: AbstractSet[bytes] = frozenset()
     """Bodies that may follow the prefix, because the copy of another queue forwards its dead letters here."""
+    knows_all_keys: bool = False
+    """Whether it has always been fair or limited per key. An earlier backlog counts as having no key."""
 
 
 def ends_messages(config: QueueConfig) -> bool:
@@ -78,6 +96,10 @@ def ends_messages(config: QueueConfig) -> bool:
     has_retention = config.retain_seconds_us or config.retain_bytes
     drops = config.overflow != "reject" and (config.max_messages or config.max_bytes)
     return bool(config.message_ttl_us or has_retention or drops)
+
+
+def _most_at_once(limits: DeliveryLimits | KeyLimits) -> int:
+    return min(limits.in_flight, limits.rate.burst) if limits.rate else limits.in_flight
 
 
 class CopyCheck:
@@ -90,6 +112,7 @@ class CopyCheck:
         ends: The offset at which each partition's prefix ends, as a promotion reports it. By default
             that is the copy's next offset.
         expected: What else is known of the original.
+        is_thorough: Whether to apply rules 6 and 7.
     """
 
     def __init__(
@@ -100,8 +123,12 @@ class CopyCheck:
         *,
         ends: Sequence[int] | None = None,
         expected: Expected | None = None,
+        is_thorough: bool = True,
     ) -> None:
         self._client, self._queue, self._ends = client, queue, ends
+        self._is_thorough = is_thorough
+        self.has_reached_limit = False
+        """Whether a receive has got just as many messages as a delivery limit allows."""
         self.history = sorted(committed)
         """After `check`, the copy's own history. Pass it to the check of a copy of this copy."""
         self.expected = expected or Expected()
@@ -131,15 +158,15 @@ class CopyCheck:
             letters = await self._client.dead_letters(self._queue, limit=LETTERS_MAX)
         keys = self._keys if config.index_keys else []
         read_by_key = {key: await self._client.read_key(self._queue, key) for key in keys}
-        await self._lift_limits(config)
+        if config.paused and await self._client.receive(self._queue):
+            raise ViolationError(f"{self._queue!r} has delivered a message although it is paused")
         subscription = DEFAULT_SUBSCRIPTION if consumes else _SUBSCRIPTION
-        after = await self._receive(subscription, waits=waits)
+        after = await self._consume(subscription, waits=waits)
 
         # Retention goes on meanwhile. So the start before the check bounds what a source may show,
         # and the start after it bounds what a source must show.
         retained = self._retained(before)
-        owed = expected.owed & set(self.history)
-        needed = self._retained(after) if config.is_log else owed
+        needed = self._owed(_SUBSCRIPTION, after)
         if config.is_log:
             self._check_start(after, config)
         self._compare("a reader", read, retained if config.is_log else self.history, needed)
@@ -156,7 +183,7 @@ class CopyCheck:
                 )
         # A dead letter that was redriven may lie below the start of a log.
         self._compare("a subscription", self.delivered, self.history if consumes else retained, ())
-        self._check_deliveries(subscription, after, owed if consumes else needed)
+        self._check_deliveries(subscription, after)
         ends = {each.partition: each.next_offset for each in after.partitions}
         self.expected = replace(expected, configs=[after.config], least_ends=ends, most_ends={})
 
@@ -196,53 +223,71 @@ class CopyCheck:
         config, found = QueueConfig.from_map(self.config), list[Record]()
         allows_gaps = not is_log or config.retain_seconds_us or config.retain_bytes
         for each in described.partitions:
+            if each.next_offset == 0:
+                continue
             reader = self._client.reader(
                 self._queue, partition=each.partition, follow=False, skip_duplicates=True
             )
-            is_read = not each.next_offset
-            while not is_read:
+            while True:  # A reader goes on after the gap that it has reported.
                 try:
                     async for message in reader:
                         found.append(Record.of(message))
-                    is_read = True
+                    break
                 except OffsetOutOfRange as gap:
                     if not allows_gaps:
                         raise ViolationError(f"a reader of a log has met a gap: {gap}") from gap
         return found
 
-    async def _lift_limits(self, config: QueueConfig) -> None:
-        if config.paused and await self._client.receive(self._queue):
-            raise ViolationError(f"{self._queue!r} has delivered a message although it is paused")
-        lifted = {name: OPTIONS[name].default for name in _LIMITS if name in self.config}
+    async def _lift(self, limits: Iterable[str]) -> None:
+        lifted = {name: OPTIONS[name].default for name in limits if name in self.config}
         if lifted:
             await self._client.update_queue(self._queue, **lifted)
 
-    async def _receive(self, subscription: str, *, waits: bool) -> QueueDescription:
-        """Acknowledge what the subscription can deliver. Returns the queue as it is then."""
-        client, queue, found = self._client, self._queue, list[Record]()
+    async def _consume(self, subscription: str, *, waits: bool) -> QueueDescription:
+        """Lift the limits, and acknowledge what the subscription can deliver. Returns the queue as it is then."""
+        self.delivered = []
+        throttles = [name for name in _THROTTLES if self._is_thorough and name in self.config]
+        await self._lift(name for name in _LIMITS if name not in throttles)
         if subscription == _SUBSCRIPTION:
-            await client.subscribe(queue, subscription, start="earliest")
-        for attempt in range(_WAITS_MAX):
-            while messages := await client.receive(
-                queue,
-                subscription=subscription,
-                max_messages=1_000,
-                wait=_WAIT_SECONDS if attempt else 0,
-                visibility_timeout=_VISIBILITY_SECONDS,
-            ):
-                found += map(Record.of, messages)
-                await client.ack(messages)
-            described = await client.describe_queue(queue, subscription=subscription)
-            counts = [each.subscriptions[subscription] for each in described.partitions]
-            # A ready message may wait for an earlier one of its key, which is delayed or in flight.
-            if not any(each.depth and (waits or each.ready == each.depth) for each in counts):
-                break
-        else:
-            raise ViolationError(f"in {queue!r}, a subscription does not deliver: {counts}")
+            await self._client.subscribe(self._queue, subscription, start="earliest")
+        if throttles:
+            self._check_limits(await self._receive(subscription, wait=_WAIT_SECONDS))
+            await self._lift(throttles)
+        described = await self._drain(subscription, waits=waits)
         if subscription == _SUBSCRIPTION:
-            await client.unsubscribe(queue, subscription)
-        self.delivered = sorted(found)
+            await self._client.unsubscribe(self._queue, subscription)
+        self.delivered.sort()
         return described
+
+    async def _drain(self, subscription: str, *, waits: bool) -> QueueDescription:
+        for attempt in range(_WAITS_MAX):
+            while await self._receive(subscription, wait=_WAIT_SECONDS if attempt else 0):
+                pass
+            described = await self._client.describe_queue(self._queue, subscription=subscription)
+            unfinished = []
+            for each in described.partitions:
+                counts = each.subscriptions[subscription]
+                undelivered = self._undelivered(subscription, described, each.partition)
+                if (waits and counts.depth) or self._can_deliver(counts, undelivered):
+                    unfinished.append(counts)
+            if not unfinished:
+                return described
+        raise ViolationError(f"in {self._queue!r}, a subscription does not deliver: {unfinished}")
+
+    async def _receive(self, subscription: str, *, wait: float) -> list[Record]:
+        """Receive once, and acknowledge."""
+        messages = await self._client.receive(
+            self._queue,
+            subscription=subscription,
+            max_messages=1_000,
+            wait=wait,
+            visibility_timeout=_VISIBILITY_SECONDS,
+        )
+        received = list(map(Record.of, messages))
+        self.delivered += received
+        if messages:
+            await self._client.ack(messages)
+        return received
 
     # --- Judging its answers -------------------------------------------------------------------
 
@@ -254,11 +299,12 @@ class CopyCheck:
             )
         ends = dict(enumerate(self._ends or [each.next_offset for each in described.partitions]))
         for partition, least in expected.least_ends.items():
-            end = ends.get(partition, 0)
-            if not least <= end <= expected.most_ends.get(partition, end):
+            end, most = ends.get(partition, 0), expected.most_ends.get(partition)
+            is_too_long = most is not None and end > most
+            if end < least or is_too_long:
                 raise ViolationError(
                     f"partition {partition} of {self._queue!r} ends at offset {end}, but the "
-                    f"original had {least} to {expected.most_ends.get(partition)} at the cut"
+                    f"original had {least} to {most} at the cut"
                 )
         self.history = [each for each in self.history if each.offset < ends.get(each.partition, 0)]
         self._ends = None
@@ -266,6 +312,55 @@ class CopyCheck:
     def _retained(self, described: QueueDescription) -> set[Record]:
         firsts = [each.first_offset for each in described.partitions]
         return {each for each in self.history if each.offset >= firsts[each.partition]}
+
+    def _owed(self, subscription: str, described: QueueDescription) -> set[Record]:
+        """What the subscription had to deliver, including what it has delivered by now."""
+        is_log = QueueConfig.from_map(self.config).is_log
+        if is_log and subscription != DEFAULT_SUBSCRIPTION:
+            return self._retained(described)
+        return set(self.history) & self.expected.owed
+
+    def _undelivered(
+        self, subscription: str, described: QueueDescription, partition: int
+    ) -> list[Record]:
+        """What the subscription must still have in that partition."""
+        left = self._owed(subscription, described) - self.expected.transient - set(self.delivered)
+        return [each for each in left if each.partition == partition]
+
+    def _can_deliver(self, counts: SubscriptionCounts, undelivered: Iterable[Record]) -> bool:
+        """Whether a partition has a ready message that nothing may hold up, once the limits are lifted."""
+        if not counts.ready:
+            return False
+        blocking = counts.in_flight + counts.delayed
+        if not blocking:
+            return True
+        if not self._is_thorough:
+            # A timer may have made a message ready since the last receive. Only another one would tell.
+            return False
+        if QueueConfig.from_map(self.config).ordering != BY_KEY:
+            return True
+        # A message holds up only its own key, unless those behind it fill the window that is scanned.
+        keys = {each.key or None for each in undelivered}
+        return len(keys) > blocking and counts.depth < WINDOW
+
+    def _check_limits(self, received: Sequence[Record]) -> None:
+        config = QueueConfig.from_map(self.config)
+        for partition in sorted({each.partition for each in received}):
+            limits = limits_of(config, Partition(partition))
+            by_key = Counter(each.key for each in received if each.partition == partition)
+            most_of_key = _most_at_once(limits.key)
+            if not self.expected.knows_all_keys:
+                most_of_key += _most_at_once(limits.keyless)
+            for what, count, most in (
+                ("messages", by_key.total(), _most_at_once(limits)),
+                ("messages of one key", max(by_key.values()), most_of_key),
+            ):
+                if count > most:
+                    raise ViolationError(
+                        f"partition {partition} of {self._queue!r} has delivered {count} {what} "
+                        f"at once, but its limits allow {most}"
+                    )
+                self.has_reached_limit |= count == most
 
     def _version(self, key: bytes) -> int | None:
         return max((each.offset for each in self.history if each.key == key), default=None)
@@ -281,18 +376,15 @@ class CopyCheck:
                     f"{each.first_offset}, but was trimmed only to {trimmed}"
                 )
 
-    def _check_deliveries(
-        self, subscription: str, described: QueueDescription, owed: AbstractSet[Record]
-    ) -> None:
+    def _check_deliveries(self, subscription: str, described: QueueDescription) -> None:
         where, expected = f"in {self._queue!r}, a subscription", self.expected
         if early := expected.not_due & set(self.delivered):
             raise ViolationError(f"{where} has delivered {min(early)!r:.200} before it was due")
         again = expected.settled & set(self.delivered)
         if again and subscription == DEFAULT_SUBSCRIPTION:
             raise ViolationError(f"{where} has delivered {min(again)!r:.200}, which it had settled")
-        undelivered = owed - expected.transient - set(self.delivered)
         for partition in described.partitions:
-            lacking = [each for each in undelivered if each.partition == partition.partition]
+            lacking = self._undelivered(subscription, described, partition.partition)
             counts = partition.subscriptions[subscription]
             if len(lacking) > counts.depth:
                 raise ViolationError(

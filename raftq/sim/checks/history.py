@@ -152,7 +152,8 @@ class CommittedHistory:
             for number in map(Partition, partitions)
             if (queue.queue, number) in self._homes.partitions
         }
-        fates = _Fates(window, [QueueConfig.from_map(config) for _, config in configs])
+        all_configs = [QueueConfig.from_map(config) for _, config in configs]
+        fates = _Fates(window, all_configs)
         for record in records:
             fates.add(record, models[Partition(record.partition)])
         expected = Expected(
@@ -166,6 +167,7 @@ class CommittedHistory:
             dead=fates.dead,
             not_due=fates.not_due,
             arrivals=arrivals,
+            knows_all_keys=all(each.needs_keys for each in all_configs),
         )
         return Original(records, expected)
 

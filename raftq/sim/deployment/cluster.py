@@ -132,12 +132,13 @@ class SimCluster:
         groups: int,
         tuning: Tuning = DEFAULT_TUNING,
         setup: Setup = OPEN,
+        prefix: str = "n",
     ) -> None:
         self.setup = setup
         self.loop = loop
         self.fabric = Fabric(loop, seed=seed)
         self.monitor = Monitor(loop)
-        self.nodes: Sequence[str] = tuple(f"n{number + 1}" for number in range(nodes))
+        self.nodes: Sequence[str] = tuple(f"{prefix}{number + 1}" for number in range(nodes))
         self.clients: Sequence[str] = tuple(f"c{number + 1}" for number in range(clients))
         self.corrupter = Corrupter()
         self.servers: dict[str, Node] = {}

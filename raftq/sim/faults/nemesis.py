@@ -20,7 +20,7 @@ from raftq.ids import Micros
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.faults.clock_jumps import jump_all_clocks
 from raftq.sim.faults.links import LinkFaults
-from raftq.sim.faults.plan import JUMP_ALL, SCALING_KINDS, Fault
+from raftq.sim.faults.plan import SCALING_KINDS, SINGLE_NODE_KINDS, Fault
 from raftq.sim.faults.target import FaultTarget
 
 JUMP_MICROS_MAX = 365 * 24 * 3_600 * MICROS
@@ -74,7 +74,7 @@ class Nemesis:
 
     def start(self, plan: Sequence[Fault]) -> None:
         """Schedule the plan's faults. Their times are relative to now."""
-        needs_no_link = all(fault.kind in {*SCALING_KINDS, JUMP_ALL} for fault in plan)
+        needs_no_link = all(fault.kind in SINGLE_NODE_KINDS for fault in plan)
         assert needs_no_link or len(self._cluster.nodes) > 1, "links need two nodes"
         for fault in plan:
             self._loop.call_after(fault.at, self._begin, fault)

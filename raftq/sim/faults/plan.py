@@ -75,6 +75,9 @@ JUMP_ALL = "jump_all"
 
 ALL_KINDS = KINDS | SCALING_KINDS | {JUMP_ALL: FaultShape(2, 500_000, BRIEF_MICROS_MAX)}
 
+SINGLE_NODE_KINDS = (*SCALING_KINDS, JUMP_ALL)
+"""The other kinds may need a link between nodes, or a second copy of the data."""
+
 DESTRUCTIVE_KINDS = ("rot", "lose_disk")
 """A plan has at most one of these kinds and one lost disk, so that a copy of all data survives."""
 

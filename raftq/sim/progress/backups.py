@@ -4,20 +4,21 @@
           -> the standby is backed up -> the load stops -> a promoted and a restored copy are judged
 
 The `ending` of the conditions names one failure of a leader, which comes while the hardware is still slow.
+With several groups, partitions of the pipeline move now and then.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
 from raftq import levels
 from raftq.client.client import AsyncClient
+from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.host.tuning import DEFAULT_TUNING
-from raftq.ids import Micros
+from raftq.ids import GroupId, Micros
 from raftq.limits import MAX_MESSAGE_BYTES, MIB
-from raftq.sim.backups.backing_up import Backups
 from raftq.sim.backups.judging import Judge, Subjects
 from raftq.sim.backups.operations import BackupOperator
 from raftq.sim.backups.sites import MIRROR, OPERATOR, Command, Sites, during, repeated
@@ -34,7 +35,9 @@ from raftq.sim.progress.phases import FAILURE_SECONDS
 from raftq.sim.progress.testbed import SimTestbed, set_client_link
 from raftq.sim.run import UNAVAILABLE_SECONDS_MAX, Result, simulation, violations_of
 from raftq.sim.workloads.pipeline import PipelineLoad
+from raftq.sim.workloads.side_load import watched
 from raftq.sim.workloads.workload import EXPECTED
+from raftq.wire import operations as ops
 
 Outcome = TypeVar("Outcome")
 
@@ -44,9 +47,12 @@ SECONDS: Final = 7
 """An upgrade comes within this time, and a failure after it."""
 BUSY_CHURNERS: Final = 3
 BUSY_BACKUPS: Final = 4
+MOVER: Final = "mover"
+MOVE_PAUSE_SECONDS: Final = 4.0
+"""The longest pause between two moves on fast hardware."""
 
 BACKUP: Final = Cost(trips=40, commits=20)
-"""The lease, the cuts that find the right hold, and each partition's requests."""
+"""The lease, the moves before it, the cuts that find the right hold, and each partition's requests."""
 CATCH_UP: Final = Cost(trips=50, commits=40)
 """The step that is under way, the pause after it, and one that creates standbys and saves a generation."""
 OTHER: Final = Cost(trips=300, commits=150)
@@ -74,15 +80,18 @@ class _Run:
         self._choose = choose = generator(seed, "backups")
         self._testbed = SimTestbed(loop, seed, conditions, draw_setup(seed, levels.BACKUPS))
         self.primary = primary = self._testbed.cluster
+        self._pace = max(1.0, 4 * conditions.need(Cost()))
+        self._moves = 0
+        self._is_ending = False
         self._load = PipelineLoad(
             primary,
             generator(seed, "pipeline"),
-            pace=max(1.0, 4 * conditions.need(Cost())),
+            pace=self._pace,
             churners=BUSY_CHURNERS if is_busy else 1,
         )
         self._sites = Sites(primary, seed, DEFAULT_TUNING)
         subjects = Subjects(dict.fromkeys((*QUEUES, BALLAST), ()), DEAD, self._load.twin)
-        self._judge = Judge(self._sites, listen_to(primary), subjects, choose)
+        self._judge = Judge(self._sites, listen_to(primary), subjects, choose, is_thorough=True)
         self._operator = BackupOperator(self._sites, self._judge, choose)
         self._standby = self._sites.start(beside_primary=True)
         self._seconds: dict[str, float] = {}
@@ -98,22 +107,25 @@ class _Run:
         self._slow_down()
         self._loop.call_later(self._choose.uniform(0, SECONDS), primary.upgrade)
         operator.start_mirror(self._standby, "*")
+        if self._conditions.groups > 1 and not self._is_busy:
+            primary.add_machine(MOVER)
+            watched(Command(MOVER, primary).spawn(self._move_partitions))
         if self._conditions.ending != "none":
             await self._finish("backups beside a failure", self._fail_leader())
         # The lease of a command that could not end it delays the next.
         await self._finish("the first backup", repeated(operator.back_up))
         for _ in range(BUSY_BACKUPS if self._is_busy else 1):
             await self._finish("a backup", operator.back_up(), BACKUP)
-        catching_up = self._until(partial(self._has_caught_up, self._loop.now))
+        catching_up = operator.catch_up(self._standby, judge.queues, since=self._loop.now)
         await self._finish(
             "the standby to catch up", catching_up, CATCH_UP, UNAVAILABLE_SECONDS_MAX
         )
-        nightly = partial(Command(OPERATOR, self._standby).run, Backups(self._choose).create)
-        await self._finish("a backup of the standby", repeated(nightly))
+        await self._finish("a backup of the standby", operator.back_up_standby(self._standby))
         promoted = await self._finish(
             "the promotion", operator.promote(self._standby, judge.queues)
         )
         load.stop()
+        self._is_ending = True
         await self._finish("the load's end", load.check())
         await self._finish("the promoted copy", judge.judge_copy(promoted))
         restored = await self._finish("the restore", operator.restore())
@@ -149,12 +161,20 @@ class _Run:
         with suppress(*EXPECTED):
             await backing_up
 
-    def _has_caught_up(self, since: int) -> bool:
-        return self._operator.standby_time(self._standby, self._judge.queues) > since
-
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        while not condition():  # noqa: ASYNC110 - no event announces that.
-            await asyncio.sleep(_POLL_SECONDS / 5)
+    async def _move_partitions(self, client: AsyncClient) -> None:
+        choose = self._choose
+        while not self._is_ending:
+            with suppress(*EXPECTED, InvalidArgument, UnsupportedVersion):
+                queue = await client.describe_queue(choose.choice(QUEUES))
+                moved = choose.choice(queue.partitions)
+                groups = range(1, self._conditions.groups + 1)
+                target = GroupId(choose.choice([each for each in groups if each != moved.group]))
+                request = ops.MOVE_PARTITION(
+                    name=queue.name, partition=moved.partition, group=target
+                )
+                if (await client._call(request))["move"]:  # noqa: SLF001
+                    self._moves += 1
+            await asyncio.sleep(choose.random() * MOVE_PAUSE_SECONDS * self._pace)
 
     async def _finish(
         self, what: str, work: Awaitable[Outcome], cost: Cost = OTHER, extra: float = 0
@@ -190,6 +210,7 @@ class _Run:
         return {
             "operations": load.total(),
             "acknowledged": load["sends"],
+            "moves": self._moves,
             **self.primary.setup.counters(),
             **self.primary.monitor.kept.counters,
             **count_faults(self._failures),

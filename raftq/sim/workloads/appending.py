@@ -21,7 +21,7 @@ from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.probes import CallTimer
-from raftq.sim.workloads.side_load import SideLoad
+from raftq.sim.workloads.side_load import SideLoad, watched
 from raftq.sim.workloads.workload import EXPECTED
 from raftq.sim.workloads.writers import (
     ACCOUNTS,
@@ -42,19 +42,33 @@ IMPATIENT_SECONDS: Final = 0.4
 VISIBILITY_SECONDS: Final = 1
 DEDUP_SECONDS: Final = 3
 RESET_ONE_IN: Final = 4
+CRASH_ONE_IN: Final = 3
 RETRY_SECONDS: Final = 0.25
+
+CRASH_IN_BURSTS: Final = "crash in bursts"
+"""The mishap of `--appends`: leaders crash while the calls of a burst are in flight."""
+CRASHES: Final = "crashes in bursts"
 
 
 class AppendLoad(SideLoad):
-    """Three clients. The first one's calls are timed, and the third gives up early and cancels calls."""
+    """Three clients. The first one's calls are timed, and the third gives up early and cancels calls.
+
+    With `crash`, some bursts meet a crash of a log's leader.
+    """
 
     name = APPENDS
     queues = (JOBS, JOURNAL, BOOKINGS, ACCOUNTS)
 
     def __init__(
-        self, cluster: SimCluster, choose: random.Random, *, burst_seconds: float = BURST_SECONDS
+        self,
+        cluster: SimCluster,
+        choose: random.Random,
+        *,
+        burst_seconds: float = BURST_SECONDS,
+        crash: Callable[[str], bool] | None = None,
     ) -> None:
         super().__init__(cluster, choose)
+        self._crash = crash
         self._burst_seconds = burst_seconds
         self._history = LogHistory()
         self.writers = Writers(self._history, choose)
@@ -76,6 +90,9 @@ class AppendLoad(SideLoad):
         for process, client, call in callers * CALLERS_PER_HOST:
             self._spawn(process, self._each_burst(partial(call, client)))
         self._spawn(self.process, self._each_burst(self._interrupt))
+        if self._crash:
+            crashing = self._each_burst(partial(self._crash_leader, self._crash))
+            self._tasks.append(watched(self._cluster.loop.create_task(crashing)))
         self._timer.start()
 
     async def create(self, *names: str) -> None:
@@ -148,6 +165,19 @@ class AppendLoad(SideLoad):
             for node in self._cluster.nodes:
                 for host in self._hosts:
                     self._cluster.fabric.reset_connections(node, host)
+
+    async def _crash_leader(self, crash: Callable[[str], bool]) -> None:
+        await asyncio.sleep(self._choose.uniform(0, CALL_SECONDS))
+        if self._choose.randrange(CRASH_ONE_IN):
+            return
+        groups = [
+            group
+            for group, model in self._cluster.monitor.models.items()
+            if any(queue in self._logs for queue, _ in model.partitions)
+        ]
+        leaders = list(filter(None, map(self._cluster.leader, groups)))
+        if leaders and crash(self._choose.choice(leaders)):
+            self.counters[CRASHES] += 1
 
     async def _check_end(self) -> None:
         await self.process.spawn(self._read_everything())
