@@ -29,7 +29,7 @@ from raftq.storage.imported import PublishTimes
 from raftq.storage.index import Hole
 from raftq.storage.kept.copying import Copier, Live, live_batches
 from raftq.storage.kept.format import Key
-from raftq.storage.kept.lookup import KeptLookup
+from raftq.storage.kept.lookup import NO_END, KeptLookup
 from raftq.storage.kept.store import KeptStore
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patch import Patch
@@ -478,6 +478,20 @@ class GroupLog(LogWriter):
     def offsets(self, queue: QueueId, partition: Partition) -> tuple[Offset, Offset] | None:
         """The first stored offset, and the one after the last written."""
         return self.below.bounds(queue, partition)
+
+    def first_offset(self, queue: QueueId, partition: Partition) -> Offset | None:
+        """The first offset that `batches` can return, whether it is written or not."""
+        written = self.offsets(queue, partition)
+        if written is not None:
+            return written[0]
+        return next((each.base_offset for each in self.unwritten_batches(queue, partition)), None)
+
+    def unwritten_batches(self, queue: QueueId, partition: Partition) -> Iterator[StoredBatch]:
+        """Those that still wait for the disk. Followers can commit them while a leader's disk stalls."""
+        waiting = list(self.pending.values())
+        _, _, written_arrival = self.below.key(queue, partition)
+        arrival = max(written_arrival, highest_arrival(waiting, queue, partition))
+        return batches_in(waiting, queue, partition, Offset(0), NO_END, arrival)
 
     # --- Snapshots ----------------------------------------------------------------------------
 

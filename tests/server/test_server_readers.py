@@ -1,9 +1,11 @@
 """The contract of readers, on a simulated cluster."""
 
 import asyncio
+from datetime import UTC, datetime
 
 import pytest
 from secured_world import SecuredWorld
+from server_world import World
 
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.requests import QueueReads
@@ -379,3 +381,29 @@ def test_a_request_ahead_does_not_prolong_the_timeout(world, monkeypatch):
         assert await bodies(reader) == KEYS[2:5]
 
     world.carry_out(scenario, timeout=5)
+
+
+@pytest.mark.parametrize("written_before", [0, 1])
+def test_readers_find_what_a_stalled_leader_has_committed_and_not_yet_written(written_before):
+    async def scenario(client):
+        await client.create_queue("log", retain="log")
+        for _ in range(written_before):
+            await client.send("log", b"old")
+        await client.create_queue("other")
+        await asyncio.sleep(1)
+        since = datetime.fromtimestamp(world.client_environment.clock.wall() / 1e6 - 0.5, UTC)
+        world.machines[leader].disk.stall(400_000, times=10)
+        log = world.group(leader, 1).log
+        while not log.pending:  # Entries wait in memory once enough syncs are outstanding.
+            await client.send("other", b"x")
+        await client.send("log", b"new")
+        found = [
+            await bodies(client.reader("log", start=start, follow=False))
+            for start in ("earliest", since)
+        ]
+        assert log.pending
+        assert found == [[b"old"] * written_before + [b"new"], [b"new"]]
+
+    with World(groups=1) as world:
+        leader = world.leader(1)
+        world.carry_out(scenario)

@@ -154,8 +154,8 @@ class ReadHandler:
 
 def first_readable(group: Group, queue: QueueId, partition: Partition, end: Offset) -> Offset:
     """The first readable offset; `end` if the log holds no message."""
-    held = group.log.offsets(queue, partition)
-    first = min(held[0], end) if held is not None else end
+    held = group.log.first_offset(queue, partition)
+    first = end if held is None else min(held, end)
     return max(first, Offset(machine_of(group).readable_from(queue, partition)))
 
 
@@ -179,10 +179,14 @@ def offset_at(
     if since is None:
         raise ReplicaDamaged("the leader is repairing lost entries; retry shortly")
     first = first_readable(group, queue, partition, Offset(end))
-    offset = Offset(min(max(first, end if since.offset is None else since.offset), end))
+    found = since.offset
+    if found is None:
+        unwritten = group.log.unwritten_batches(queue, partition)
+        found = next((each.base_offset for each in unwritten if each.log_time >= time), None)
+    offset = Offset(min(max(first, end if found is None else found), end))
     if not offset or since.entry > group.log.last_index:
         return offset, True
-    if since.offset is not None and since.offset < first:
+    if found is not None and found < first:
         return offset, False
     return offset, _follows_older(group, queue, partition, offset, since.entry)
 
