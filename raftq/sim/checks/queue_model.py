@@ -102,6 +102,7 @@ class QueueModel:
             commands.Unsubscribe: self._unsubscribe,
             commands.Redrive: self._redrive,
             commands.Purge: self._purge,
+            commands.PurgeDead: self._purge_dead,
             sweep.Sweep: self._sweep,
             leases.TakeLeases: self._lease,
             leases.SettleLeases: self._settle_leases,
@@ -466,6 +467,10 @@ class QueueModel:
         config, partition.was_swept = partition.config, True
         if config.is_sqs and config.ordering == BY_KEY and len(partition.subscriptions) == 1:
             partition.forget_dedup_ids()
+
+    def _purge_dead(self, _: Meta, command: commands.PurgeDead, _reply: object) -> None:
+        """A group at an old feature level gets this command in place of a sweep."""
+        self.partitions[command.queue, command.partition].was_swept = True
 
     def _cancel(self, _: Meta, command: Cancel, reply: Any) -> None:
         where = (command.queue, command.partition)
