@@ -34,6 +34,7 @@ def _has_everything(cluster: SimCluster, node: str) -> bool:
         and not each.repair.health
         and each.applied_index == monitor.applied_index.get(group)
         and each.applied_index == each.raft.last_index == each.log.last_index
+        and not each.log.pending  # A stalled disk lacks entries that the node has already applied.
         for group, each in replicas.items()
     )
 
