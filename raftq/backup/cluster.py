@@ -130,7 +130,7 @@ class ClusterRequests:
 
 @contextmanager
 def renewing(renew: Callable[[], Coroutine[Any, Any, object]]) -> Iterator[None]:
-    """Renews a lease in the background. A failure is noticed by whatever needs the lease.
+    """Calls `renew` periodically in the background. A failure is noticed by whatever needs the renewal.
 
     A renewal does not wait for the response to the last one, which may be behind large transfers.
     """

@@ -75,7 +75,7 @@ async def create(
         await offload(lock.renew)
         earlier = await offload(_earlier_pieces, repository, catalog["cluster"], damaged)
         run = _Run(cluster, uploads, protector, {} if is_full else earlier, progress)
-        return await run.leased(lock, needs)
+        return await run.under_backup_lease(lock, needs)
     finally:
         uploads.cancel()
         await offload(lock.release)
@@ -155,16 +155,16 @@ class _Run:
         """Queues with this id or a higher one were created after the backup began."""
         self._cuts_during_forwarding = 0
 
-    def _lease(self, *, is_running: bool, cut_at: int = 0) -> ops.Call[ops.Empty]:
+    def _backup_lease(self, *, is_running: bool, cut_at: int = 0) -> ops.Call[ops.Empty]:
         return ops.BACKUP_LEASE(run=self._number, is_running=is_running, cut_at=cut_at)
 
-    async def leased(self, lock: Lock, needs: Needs) -> Manifest:
-        # Long enough for the lease of a command that was killed to expire.
+    async def under_backup_lease(self, lock: Lock, needs: Needs) -> Manifest:
+        # Long enough for the backup lease of a command that was killed to expire.
         patience = self._cluster.client.timeout + ops.BACKUP_LEASE_MICROS / SECOND
-        await self._cluster.call(self._lease(is_running=True), patience)
+        await self._cluster.call(self._backup_lease(is_running=True), patience)
         locking, cut_at = asyncio.ensure_future(_keep_locked(lock)), 0
         try:
-            with renewing(lambda: self._cluster.call(self._lease(is_running=True))):
+            with renewing(lambda: self._cluster.call(self._backup_lease(is_running=True))):
                 manifest = await self._save()
                 check_complete(manifest, needs, "no backup was made, because it would lack")
                 await self._uploads.finish()
@@ -179,8 +179,8 @@ class _Run:
             return manifest
         finally:
             locking.cancel()
-            with suppress(RaftqError):  # The lease expires.
-                ended = self._lease(is_running=False, cut_at=cut_at)
+            with suppress(RaftqError):  # The backup lease expires.
+                ended = self._backup_lease(is_running=False, cut_at=cut_at)
                 await self._cluster.call(ended, None if cut_at else RENEW_SECONDS)
 
     async def _save(self) -> Manifest:

@@ -106,12 +106,12 @@ class NodeCollector(Collector):
         )
         yield GaugeMetricFamily(
             "raftq_log_leases",
-            "Leases by which audits and other readers keep parts of this node's logs.",
+            "Log leases, by which audits and other readers keep parts of this node's logs.",
             value=len(node.context.log_leases.describe()),
         )
         yield GaugeMetricFamily(
             "raftq_log_leased_bytes",
-            "Size of the compacted files that stay on disk until a lease ends.",
+            "Size of the compacted files that stay on disk until a log lease ends.",
             value=sum(group.log.listings.deferred_bytes for group in node.host.groups.values()),
         )
         yield CounterMetricFamily(

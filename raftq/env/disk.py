@@ -397,9 +397,9 @@ class RealDisk:
 def _is_last_reference(fd: int) -> bool:
     """Whether a file has no other link and no other open descriptor; False if unknown.
 
-    Only then does the kernel grant a write lease (fcntl(2)), and some file systems never do. The
-    lease is released at once, because another open of the file would wait for it. That open also signals
-    this process, with SIGURG, which is ignored, instead of SIGIO, which would kill it.
+    Only then does the kernel grant a write lease (fcntl(2)), and some file systems never do. That
+    file lease is given up at once, because another open of the file would wait for it. That open also
+    signals this process, with SIGURG, which is ignored, instead of SIGIO, which would kill it.
     """
     if os.fstat(fd).st_nlink > 1 or not hasattr(fcntl, "F_SETLEASE"):
         return False

@@ -1,4 +1,4 @@
-"""The lease of a running backup."""
+"""The backup lease, by which a running backup keeps moves and other backups from starting."""
 
 from msgspec.structs import replace
 
@@ -7,7 +7,7 @@ from raftq.metadata import commands
 from raftq.metadata.tables import Tables
 
 
-def lease(tables: Tables, command: commands.LeaseBackup) -> None:
+def set_backup_lease(tables: Tables, command: commands.LeaseBackup) -> None:
     row = tables.backup
     if row.run != command.run and command.until:
         check_none_running(tables, command.now)
@@ -18,5 +18,5 @@ def lease(tables: Tables, command: commands.LeaseBackup) -> None:
 
 def check_none_running(tables: Tables, now: int) -> None:
     """Raises: Busy."""
-    if tables.backup.is_leased(now):
+    if tables.backup.is_running(now):
         raise Busy("a backup is running; retry when it has finished", retry_after=1)

@@ -739,7 +739,7 @@ class _BackupCommand(Command, frozen=True):
 
 
 class LeaseBackup(_BackupCommand, frozen=True, tag="lease_backup"):
-    """Take or renew the lease of a backup, or end it with an `until` of 0."""
+    """Take or renew the backup lease, or end it with an `until` of 0."""
 
     run: Version
     now: Amount

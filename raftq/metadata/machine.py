@@ -122,7 +122,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.CreateAccessKey: users.create_access_key,
     commands.DeleteCredential: users.delete_credential,
     commands.SetQuota: users.set_quota,
-    commands.LeaseBackup: backups.lease,
+    commands.LeaseBackup: backups.set_backup_lease,
     commands.RestoreUser: users.restore,
     commands.CreateStandby: standbys.create,
     commands.ClaimStandby: standbys.claim,

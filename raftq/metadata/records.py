@@ -91,12 +91,12 @@ class Backup(Struct, frozen=True, array_like=True):
     key: int = 0
     run: int = 0
     until: int = 0
-    """The end of the lease of the backup `run`; 0 once that has ended."""
+    """The end of the backup lease that `run` holds; 0 once that has ended."""
     cut_at: int = 0
     """The time of the last complete backup; 0 if there is none."""
 
-    def is_leased(self, now: int) -> bool:
-        """A lease that ends more than an hour from now was taken on a wrong clock, and is void."""
+    def is_running(self, now: int) -> bool:
+        """A backup lease that ends more than an hour from now was taken on a wrong clock, and is void."""
         return now < self.until <= now + 3_600 * SECOND
 
 

@@ -45,7 +45,7 @@ Rules
 9.  Fast failover: a follower that loses the leader's link campaigns within tens of milliseconds,
     with a pre-vote. Any message from the current leader cancels that. See `election.py`.
 10. A read gets the commit index of a leader that has committed in its term, once a quorum has
-    responded to a heartbeat round that began after the request. There are no leases.
+    responded to a heartbeat round that began after the request. There are no leader leases.
 11. A follower that needs entries which the leader no longer has in full gets a snapshot, in chunks.
     Only chunks of the same snapshot are joined, even from different leaders. A snapshot at or below
     the receiver's commit index is acknowledged, not installed. Catch-up of a follower that the

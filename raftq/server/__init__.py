@@ -26,7 +26,7 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     context.py           configuration and shared state
     events.py            what components can listen for
     metadata_view.py     cached metadata for the data path
-    skip_leases.py       the backlogs that workers skip, for which a purge waits
+    skip_notices.py      the backlogs that workers skip, for which a purge waits
     connection_limit.py  the limit on client connections
 
 Invariants:

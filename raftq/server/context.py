@@ -15,7 +15,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.server.events import Events
 from raftq.server.log_leases import LogLeases
 from raftq.server.metadata_view import MetadataView
-from raftq.server.skip_leases import SkipLeases
+from raftq.server.skip_notices import SkipNotices
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class NodeContext:
     stopping: bool = False
     """A graceful shutdown has begun."""
     stopped: bool = False
-    skip_leases: SkipLeases = field(default_factory=SkipLeases)
+    skip_notices: SkipNotices = field(default_factory=SkipNotices)
     log_leases: LogLeases = field(init=False)
 
     def __post_init__(self) -> None:

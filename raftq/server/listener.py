@@ -447,7 +447,7 @@ class ClientConnection(BufferedProtocol):
             return
         self._held[frame.stream] = False
         self._held_bytes += len(frame.body)
-        self._access.lease.confirm(partial(self._resume, frame))
+        self._access.confirmation.confirm(partial(self._resume, frame))
 
     def _resume(self, frame: Frame, confirmed: bool) -> None:
         is_cancelled = self._held.pop(frame.stream)
@@ -472,7 +472,11 @@ class ClientConnection(BufferedProtocol):
         if self._wire.state != OPEN or self._policy.is_open:
             return
         now = self._context.now()
-        if self._guard.review() or self._guard.is_revoked or now >= self._access.lease.expires_at:
+        if (
+            self._guard.review()
+            or self._guard.is_revoked
+            or now >= self._access.confirmation.confirmed_until
+        ):
             for request in list(self._requests.values()):
                 if request.kind in CANCELLABLE:
                     request.cancel()
@@ -632,7 +636,7 @@ class ClientConnection(BufferedProtocol):
     # --- Sessions -----------------------------------------------------------------------------
 
     def _session_operation(self, frame: Frame) -> dict[str, object] | None:
-        """The decoded request, if it opens or attaches a session. An old client's lease is noted."""
+        """The decoded request, if it opens or attaches a session. An old client's lease request is noted."""
         if len(frame.body) > _SESSION_OPERATION_BYTES_MAX:
             return None
         try:

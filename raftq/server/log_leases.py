@@ -1,9 +1,9 @@
-"""The leases by which readers of logs keep what they need on this node.
+"""The log leases by which readers keep what they need on this node.
 
-A lease keeps the entries after an index whole, by lowering compaction's bound, and keeps the files that
-were listed under it (`raftq.storage.listings`). All leases end when the disk is nearly full.
+A log lease keeps the entries after an index whole, by lowering compaction's bound, and keeps the files
+that were listed under it (`raftq.storage.listings`). All log leases end when the disk is nearly full.
 
-A lease on all groups, which is an archiver's, survives a restart: the node would otherwise compact
+A log lease on all groups, which is an archiver's, survives a restart: the node would otherwise compact
 before the next renewal. Its positions are not stored, so it then keeps everything until that renewal.
 """
 
@@ -27,12 +27,12 @@ PATH: Final = "log-leases"
 LEASES_MAX: Final = 256
 _CHECK_SECONDS: Final = 0.5
 
-LeaseKey = tuple[int, int]
+LogLeaseKey = tuple[int, int]
 """The user, and the number that the reader chose."""
 
 
 @dataclass
-class _Lease:
+class _LogLease:
     began: int
     holder: str = ""
     used: int = 0
@@ -44,7 +44,7 @@ class _Lease:
 
 
 class LogLeases:
-    """One node's leases."""
+    """One node's log leases."""
 
     def __init__(
         self, host: Host, environment: Environment, loop: AbstractEventLoop, sizes: Sizes
@@ -53,9 +53,9 @@ class LogLeases:
         self._disk = environment.disk
         self._now = environment.clock.monotonic
         self._loop = loop
-        # Leases end a little before compaction starts to drop history whatever its age.
+        # Log leases end a little before compaction starts to drop history whatever its age.
         self._free_bytes_min = sizes.pressed_bytes * 5 // 4
-        self._leases: dict[LeaseKey, _Lease] = {}
+        self._leases: dict[LogLeaseKey, _LogLease] = {}
         self._timer: TimerHandle | None = None
         self._load()
         self._saved = self._lasting()
@@ -68,7 +68,7 @@ class LogLeases:
             return
         now = self._now()
         for user, number, holder, ttl_us in cbor.decode(stored)["leases"] if stored else ():
-            self._leases[user, number] = _Lease(now, holder, now, ttl_us, hold_others=True)
+            self._leases[user, number] = _LogLease(now, holder, now, ttl_us, hold_others=True)
 
     def _lasting(self) -> list[tuple[int, int, str, int]]:
         return [(*key, it.holder, it.ttl_us) for key, it in self._leases.items() if it.hold_others]
@@ -88,8 +88,8 @@ class LogLeases:
             self._hold_entries(group)
             self._check_later()
 
-    def set(self, key: LeaseKey, fields: ops.SetLease) -> str | None:
-        """Take, replace or end a lease. Returns the reason if it is refused."""
+    def set(self, key: LogLeaseKey, fields: ops.SetLease) -> str | None:
+        """Take, replace or end a log lease. Returns the reason if it is refused."""
         if not fields["ttl_us"]:
             self._leases.pop(key, None)
         elif self._is_short_of_space():
@@ -97,7 +97,7 @@ class LogLeases:
         elif key not in self._leases and len(self._leases) >= LEASES_MAX:
             return f"the node has {LEASES_MAX} leases already"
         else:
-            lease = self._leases.setdefault(key, _Lease(self._now()))
+            lease = self._leases.setdefault(key, _LogLease(self._now()))
             lease.holder, lease.used, lease.ttl_us = fields["holder"], self._now(), fields["ttl_us"]
             lease.after = dict(fields.get("after") or ())
             lease.hold_others = bool(fields.get("hold_others"))
@@ -105,8 +105,8 @@ class LogLeases:
         self._save()
         return None
 
-    def use(self, key: LeaseKey) -> bool:
-        """Renew a lease. Returns whether it exists."""
+    def use(self, key: LogLeaseKey) -> bool:
+        """Renew a log lease. Returns whether it exists."""
         if lease := self._leases.get(key):
             lease.used = self._now()
         return lease is not None
@@ -157,7 +157,7 @@ class LogLeases:
 
     def _hold_entries(self, group: Group) -> None:
         log, positions, snapshots = group.log, list[Index](), list[Index]()
-        # Damage to entries that the peers have released heals only by releasing them too.
+        # Damage to entries that the peers have truncated heals only by removing them here too.
         for lease in () if log.holes and log.damage else self._leases.values():
             if group.group in lease.after or lease.hold_others:
                 after = max(lease.after.get(group.group, Index(0)), log.extent.gone_through)

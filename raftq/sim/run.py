@@ -69,7 +69,7 @@ FINISH_SECONDS_MAX = 60
 """The limit for each step after the faults: remaining operations, scaling, and draining."""
 
 COPY_SECONDS_MAX = 120
-"""The limit for the copy after the drain. It may have to wait for the leases of killed commands."""
+"""The limit for the copy after the drain. It may have to wait for the backup leases of killed commands."""
 
 CONVERGE_SECONDS_MAX = 10
 SCENARIO_SECONDS_MAX = 60

@@ -304,7 +304,7 @@ def _opened_logs(request: _Request) -> Iterator[_Audit]:
     """The nodes of a running cluster keep their files until the block ends."""
     from raftq.spark.audits.log_audit import LogAudit  # noqa: PLC0415 - optional dependencies.
     from raftq.spark.audits.runner import AuditOptions  # noqa: PLC0415
-    from raftq.spark.files.remote import leased, remote_nodes  # noqa: PLC0415
+    from raftq.spark.files.remote import remote_nodes, renewing_log_leases  # noqa: PLC0415
     from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
 
     chosen = _chosen(request.only)
@@ -325,5 +325,5 @@ def _opened_logs(request: _Request) -> Iterator[_Audit]:
     else:
         sources = tuple(str(Path(local_path(path)).resolve()) for path in request.directories)
         nodes = local_nodes(data_directories(sources, keep_empty=True))
-    with leased(nodes):
+    with renewing_log_leases(nodes):
         yield LogAudit(sources, nodes, options, request.logs)

@@ -9,5 +9,5 @@
     progress     what it reports
     metrics      that progress for Prometheus
 
-The mirror stores nothing, and leaves nothing on the primary but a lease that expires.
+The mirror stores nothing, and leaves nothing on the primary but a backup lease that expires.
 """

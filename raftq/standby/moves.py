@@ -12,10 +12,10 @@ _LOSSES_MIN: Final = 2
 
 
 class MovePause:
-    """Takes the lease of a backup, which also delays backups.
+    """Takes the backup lease, which also delays backups.
 
-    It never renews the lease, because a backup waits for only one to expire. While cuts keep
-    failing, it leaves half of the time to moves and backups.
+    It never renews the backup lease, because a backup waits for only one to expire. While cuts
+    keep failing, it leaves half of the time to moves and backups.
     """
 
     def __init__(self, primary: ClusterRequests) -> None:
@@ -29,15 +29,15 @@ class MovePause:
             return
         self._run = self._run or 1 + outside.entropy.bits(62)
         with suppress(RaftqError):  # A running backup keeps moves from starting too.
-            await self._lease(is_running=True)
+            await self._set_backup_lease(is_running=True)
             self._next_at = outside.clock.monotonic() + 2 * ops.BACKUP_LEASE_MICROS
 
     async def end(self) -> None:
         if self._run:
-            with suppress(RaftqError):  # The lease expires.
-                await self._lease(is_running=False)
+            with suppress(RaftqError):  # The backup lease expires.
+                await self._set_backup_lease(is_running=False)
         self._run = self._losses = self._next_at = 0
 
-    async def _lease(self, *, is_running: bool) -> None:
+    async def _set_backup_lease(self, *, is_running: bool) -> None:
         request = ops.BACKUP_LEASE(run=self._run, is_running=is_running, cut_at=0)
         await self._primary.call(request, RENEW_SECONDS)

@@ -9,7 +9,8 @@ preceded by a copy of them (`kept/`).
 Rules
 
 1. Nothing above `bound` is compacted. Those entries may be applied again from the older snapshot if
-   the newer one is corrupted, or sent to a peer after a snapshot that is in flight, or leased.
+   the newer one is corrupted, or sent to a peer after a snapshot that is in flight, or kept for a
+   log lease.
 2. The patches are made durable first, then the horizon that lists the segment, and then the segment
    is deleted. A crash in between leaves an extra file, which `sweep` deletes.
 3. The active segment and the one before it are kept, so that term and vote come from units known to
@@ -387,7 +388,7 @@ class Compaction:
                 if index <= self._contents.base.index + 1:
                     return  # It was released meanwhile.
                 if buffered[0].index == file.first and file.last > self.bound:
-                    return  # It was leased meanwhile.
+                    return  # A log lease has claimed it meanwhile.
                 yield from self._write(Patch(previous, tuple(buffered)))
                 if not self._is_read_from_patch(buffered[0].index):
                     return

@@ -331,7 +331,7 @@ class SnapshotStore:
         """The highest index that may be compacted.
 
         It is the older of the newest two snapshots, or an older one that is being sent to a peer,
-        or the position of a lease.
+        or the position of a log lease.
         """
         kept = [meta.index for meta in self.good if meta.index in self._pinned]
         if self.held_after is not None:
@@ -407,7 +407,7 @@ class SnapshotStore:
         self._remove_old()
 
     def hold(self, after: Index | None, snapshots: Iterable[Index]) -> None:
-        """Keep the entries after an index, and these snapshots, for leases. Replaces the last call."""
+        """Keep the entries after an index, and these snapshots, for log leases. Replaces the last call."""
         before, self._held, self.held_after = self._held, set(snapshots), after
         if before - self._held:
             self._remove_old()

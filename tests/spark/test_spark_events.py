@@ -32,7 +32,7 @@ from raftq.spark.audits.activity import Activity
 from raftq.spark.audits.html_report import render_html
 from raftq.spark.audits.lifecycle import NAMES, EventSummary
 from raftq.spark.audits.scanned_logs import read_logs
-from raftq.spark.files.remote import leased, remote_nodes
+from raftq.spark.files.remote import remote_nodes, renewing_log_leases
 from raftq.spark.logs.plan import plan
 from raftq.spark.pipeline.connection import Connection, loop_thread
 from raftq.spark.report import AUDITS, AuditReport
@@ -153,7 +153,7 @@ def test_a_scan_by_url_can_be_divided(cluster, monkeypatch):
         return [pickle.loads(pickle.dumps(task))() for task in tasks]
 
     nodes, counts = remote_nodes(Connection(cluster.url)), []
-    with leased(nodes):
+    with renewing_log_leases(nodes):
         whole = scan(nodes[0], 1).replica
         monkeypatch.setattr("raftq.past.steps.TASK_BYTES", 1)
         [divided] = scan_all([(nodes[0], 1)], elsewhere, keep_snapshots=True)

@@ -113,7 +113,7 @@ class Lookahead:
             known.drop_below(ready[0].start)
         for each in ready:
             while (offset := known.after(each.start)) < each.stop:
-                if self._feed.skipped.count:  # A search has begun, and its lease is due.
+                if self._feed.skipped.count:  # A search has begun, and its skip notice is due.
                     return False
                 batches = (await reads.read(partition, Offset(offset))).batches
                 for stored in batches:

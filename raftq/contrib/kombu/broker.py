@@ -145,7 +145,7 @@ class Broker:
     def close(self) -> None:
         try:
             if self.is_open:
-                # Leases and visibility timeouts do whatever is left.
+                # The expiry of temporary queues and visibility timeouts do whatever is left.
                 with suppress(ChannelError, NotFound, RecoverableConnectionError, Unavailable):
                     self.run(self._finish(), CLOSE_SECONDS)
         finally:

@@ -1,7 +1,7 @@
 """Declares and deletes queues, and expires temporary ones.
 
-A temporary queue has a lease in the topology. Connections that declared it renew the lease, and any
-connection deletes the queue once the lease has ended.
+A temporary queue has an expiry time in the topology, stored in a "lease" record. Connections that declared
+the queue keep postponing that time, and any connection deletes the queue once it has passed.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ from raftq.redaction import printable
 
 log = logging.getLogger("raftq.kombu")
 
-MIN_LEASE_SECONDS: Final = 300.0
-UNCONSUMED_LEASE_SECONDS: Final = 86_400.0
+MIN_EXPIRY_SECONDS: Final = 300.0
+UNCONSUMED_EXPIRY_SECONDS: Final = 86_400.0
 MAINTAIN_SECONDS: Final = 60.0
 SETTINGS_SECONDS: Final = 2.0
 """How long a queue's settings are cached."""
@@ -45,13 +45,13 @@ class Declaration:
     was_consumed: bool = False
 
     @property
-    def lease_seconds(self) -> float | None:
+    def expiry_seconds(self) -> float | None:
         """How long the queue outlives its users; None for a permanent queue."""
         if self.exclusive or (self.auto_delete and self.was_consumed):
-            return MIN_LEASE_SECONDS
+            return MIN_EXPIRY_SECONDS
         if expires := self.arguments.get("x-expires"):
-            return max(float(expires) / 1000, MIN_LEASE_SECONDS)
-        return UNCONSUMED_LEASE_SECONDS if self.auto_delete else None
+            return max(float(expires) / 1000, MIN_EXPIRY_SECONDS)
+        return UNCONSUMED_EXPIRY_SECONDS if self.auto_delete else None
 
 
 def has_consumers(found: QueueDescription) -> bool:
@@ -95,7 +95,7 @@ class Queues:
             log.warning("queue %r: x-single-active-consumer is not supported", queue)
         if declaration.exclusive and known is None:
             await self._locks.check(queue)
-        # The lease comes first, so that a crash cannot leave a temporary queue without one.
+        # The expiry time comes first, so that a crash cannot leave a temporary queue without one.
         await self._renew(queue, known or declaration)
         try:
             found = await self.describe(queue)
@@ -122,7 +122,7 @@ class Queues:
         return declaration is not None
 
     def _overrides(self, declaration: Declaration) -> QueueOptions:
-        return self._options if declaration.lease_seconds is None else {}
+        return self._options if declaration.expiry_seconds is None else {}
 
     async def _create(self, queue: str, declaration: Declaration) -> None:
         given = declaration.arguments
@@ -137,7 +137,7 @@ class Queues:
         options, conflicts = arguments.changed_options(
             queue, declaration.arguments, self._overrides(declaration), self.outbox, config
         )
-        if conflicts and declaration.lease_seconds is None:
+        if conflicts and declaration.expiry_seconds is None:
             problem = f"queue {queue!r} exists with another {' and '.join(conflicts)}"
             if arguments.was_declared(config):
                 raise PreconditionFailed(f"{problem}; delete it, or use another name")
@@ -187,22 +187,22 @@ class Queues:
 
     async def _renew(self, queue: str, declaration: Declaration) -> None:
         until = (await self.topology.read()).leases.get(queue)
-        seconds, now = declaration.lease_seconds, time.time()
+        seconds, now = declaration.expiry_seconds, time.time()
         if seconds is None:
             if until is not None:
                 await self.topology.write("lease", queue, None)
-        elif until is None or not 0 < until - now - seconds < 2 * MIN_LEASE_SECONDS:
-            await self.topology.write("lease", queue, now + seconds + MIN_LEASE_SECONDS)
+        elif until is None or not 0 < until - now - seconds < 2 * MIN_EXPIRY_SECONDS:
+            await self.topology.write("lease", queue, now + seconds + MIN_EXPIRY_SECONDS)
 
     async def maintain(self) -> None:
-        """Renew this connection's leases and delete expired queues, until cancelled."""
+        """Postpone the expiry of this connection's queues and delete expired ones, until cancelled."""
         suspected: set[str] = set()
         while True:
             await asyncio.sleep(MAINTAIN_SECONDS)
             self._settings.clear()
             try:
                 for queue, declaration in list(self._declared.items()):
-                    if declaration.lease_seconds is not None:
+                    if declaration.expiry_seconds is not None:
                         await self._renew(queue, declaration)
                 # Only on the second look: after an outage, owners need time to renew.
                 for queue in suspected:
@@ -214,8 +214,8 @@ class Queues:
                 log.info("cannot maintain temporary queues: %s", printable(error))
 
     async def _expired(self) -> set[str]:
-        leases = (await self.topology.read()).leases
-        return {queue for queue, until in leases.items() if until < time.time()}
+        expiries = (await self.topology.read()).leases
+        return {queue for queue, until in expiries.items() if until < time.time()}
 
     async def delete_exclusive(self) -> None:
         for queue, declaration in list(self._declared.items()):

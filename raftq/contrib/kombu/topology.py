@@ -1,4 +1,4 @@
-"""Exchanges, bindings and leases of temporary queues, shared by all processes through a log.
+"""Exchanges, bindings and the expiry times of temporary queues, shared by all processes through a log.
 
 A record is a JSON list: an operation and its arguments. Every lookup first reads the log to its
 end, so a binding applies to all later publishes. A checkpoint holds the tables as of an offset,
@@ -31,7 +31,7 @@ class RoutingTables:
     bindings: dict[str, list[list[str]]] = field(default_factory=dict)
     """Exchange -> pairs of routing key and queue."""
     leases: dict[str, float] = field(default_factory=dict)
-    """Temporary queue -> when it expires, in seconds since 1970."""
+    """Temporary queue -> when it expires, in seconds since 1970. The log stores each as a "lease" record."""
 
     def apply(self, record: list[Any]) -> None:
         match record:

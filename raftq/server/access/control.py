@@ -7,8 +7,8 @@ from typing import Final
 from raftq.env.network import Address, parse_ip
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
+from raftq.server.access.confirmation import AccessConfirmation
 from raftq.server.access.guard import Services
-from raftq.server.access.lease import MetadataLease
 from raftq.server.access.login import Authenticator
 from raftq.server.access.master_keys import MasterKeys
 from raftq.server.access.ownership import Ownership
@@ -39,15 +39,15 @@ class AccessControl:
         self._calls = calls
         add = dispatcher.add
         policy = self._policy = Policy(context)
-        lease, trail = add(MetadataLease(context, calls)), AuditTrail(context, calls)
-        self._securing = add(Securing(context, router, calls, policy, lease, trail))
+        confirmation, trail = add(AccessConfirmation(context, calls)), AuditTrail(context, calls)
+        self._securing = add(Securing(context, router, calls, policy, confirmation, trail))
         self.master_keys = add(MasterKeys(context, calls))
-        add(UserOperations(context, calls, policy, lease, self._securing, self.master_keys))
+        add(UserOperations(context, calls, policy, confirmation, self._securing, self.master_keys))
         self.services = Services(
             context,
             router,
             policy,
-            lease,
+            confirmation,
             Authenticator(context, policy, self._securing, trail),
             Ownership(context, router, policy),
             add(Quotas(context, calls, add(StoredBytes(context, calls)))),
@@ -83,16 +83,16 @@ class AccessControl:
             self._revision = policy.revision
             self.services.quotas.configure(policy.directory.quotas)
             self._review()
-        self.services.lease.metadata_changed()
+        self.services.confirmation.metadata_changed()
         self._warn()
-        if self._timer is None and policy.needs_lease:
+        if self._timer is None and policy.needs_confirmation:
             self._timer = self._context.loop.call_later(_TICK_SECONDS, self._tick)
 
     def _tick(self) -> None:
         self._timer, services, now = None, self.services, self._context.now()
         self._update()
         if self._review():
-            services.lease.renew(now)
+            services.confirmation.renew(now)
         services.quotas.tick()
         services.trail.tick(now)
         services.usage.tick(now)

@@ -3,8 +3,8 @@
 from raftq.errors import AccessDenied, Busy
 from raftq.metadata import Queue, forwarding
 from raftq.metadata.records import Source
+from raftq.server.access.confirmation import unconfirmed
 from raftq.server.access.guard import Services, denied
-from raftq.server.access.lease import unconfirmed
 from raftq.server.access.trail import SENT
 from raftq.server.dead_letters.rights import Charge
 from raftq.server.routing.dispatcher import serves
@@ -21,9 +21,9 @@ class ForwardingAccess:
 
     async def confirm(self, source: Queue) -> None:
         """Make sure that this node would know of a revocation. Raises: Busy."""
-        lease = self._services.lease
-        is_stale = self._services.context.now() >= lease.expires_at
-        if source.forwarder is not None and is_stale and not await lease.confirmed():
+        confirmation = self._services.confirmation
+        is_stale = self._services.context.now() >= confirmation.confirmed_until
+        if source.forwarder is not None and is_stale and not await confirmation.confirmed():
             raise unconfirmed()
 
     def check(self, source: Queue, target: str) -> str | None:

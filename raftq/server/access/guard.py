@@ -11,7 +11,7 @@ from raftq.machine import Buffer
 from raftq.security.permissions import NOBODY, REGISTRY_USER, SYSTEM_QUEUES, UNRESTRICTED
 from raftq.security.scram import TOKEN_LOGIN, ServerExchange
 from raftq.server.access import metering
-from raftq.server.access.lease import MetadataLease, unconfirmed
+from raftq.server.access.confirmation import AccessConfirmation, unconfirmed
 from raftq.server.access.login import Authenticator
 from raftq.server.access.ownership import Ownership
 from raftq.server.access.policy import Login, Policy
@@ -30,7 +30,7 @@ _LOG_READS_MAX: Final = 1_000
 
 
 class NeedsConfirmation(Exception):
-    """Repeat the call with the outcome of `MetadataLease.confirm`."""
+    """Repeat the call with the outcome of `AccessConfirmation.confirm`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class Services:
     context: NodeContext
     router: Router
     policy: Policy
-    lease: MetadataLease
+    confirmation: AccessConfirmation
     authenticator: Authenticator
     ownership: Ownership
     quotas: Quotas
@@ -89,7 +89,7 @@ class Guard:
         policy, authenticator = self._services.policy, self._services.authenticator
         policy.refresh()
         if self._confirmed is None:
-            if policy.needs_lease and confirmed is None:
+            if policy.needs_confirmation and confirmed is None:
                 raise NeedsConfirmation
             if not policy.requires_login:
                 if confirmed is False:
@@ -174,7 +174,11 @@ class Guard:
         if self.user.name is None:
             self._check_anonymous(frame, confirmed)
             return
-        if not confirmed and self._now() >= services.lease.expires_at and not _is_status(frame):
+        if (
+            not confirmed
+            and self._now() >= services.confirmation.confirmed_until
+            and not _is_status(frame)
+        ):
             raise NeedsConfirmation if confirmed is None else unconfirmed()
         pending = self._pending[frame.stream] = _Pending()
         try:
@@ -190,7 +194,7 @@ class Guard:
         self.user = NOBODY
         if policy.requires_login:
             raise ConnectionFailed("this connection is no longer authenticated; log in again")
-        if policy.is_open or confirmed or self._now() < self._services.lease.expires_at:
+        if policy.is_open or confirmed or self._now() < self._services.confirmation.confirmed_until:
             self.user = UNRESTRICTED
         elif not _is_status(frame):
             self._services.router.metadata()  # Raises a more specific error if this node has no metadata.
@@ -376,5 +380,5 @@ def denied(user: str | None, permission: str, queue: str | int | None = None) ->
 
 
 def _is_status(frame: Frame) -> bool:
-    """The cluster status needs no lease: it is how an operator sees why there is none."""
+    """The cluster status needs no access confirmation: it is how an operator sees why there is none."""
     return frame.kind == FrameKind.CONTROL and cbor.decode(frame.body).get("do") == ops.STATUS.name

@@ -7,7 +7,7 @@ from raftq.errors import AccessDenied, AuthenticationFailed, Busy, RaftqError, T
 from raftq.security import scram
 from raftq.security.permissions import ADMIN
 from raftq.security.rate import FailureLimit
-from raftq.server.access.lease import unconfirmed
+from raftq.server.access.confirmation import unconfirmed
 from raftq.server.access.login_throttle import (
     ROUND_SECONDS,
     LoginAttempt,

@@ -2,8 +2,8 @@
 
 A node with stale metadata must not take a secured cluster for an open one, yet an open cluster must
 work without the metadata leader. So the first user is created only after every member has stored a
-marker file, and a node with the marker needs a lease. A node that joins later trusts its copy once that
-contains its own admission, which comes after the first user.
+marker file, and a node with the marker needs an access confirmation. A node that joins later trusts its
+copy once that contains its own admission, which comes after the first user.
 """
 
 from collections.abc import Callable
@@ -49,7 +49,7 @@ class Policy:
         return self.is_secured or self._context.config.admin_verifier is not None
 
     @property
-    def needs_lease(self) -> bool:
+    def needs_confirmation(self) -> bool:
         return self._has_marker or self.requires_login
 
     @property
@@ -72,7 +72,7 @@ class Policy:
             identity.state == "active"
             and (identity.name, identity.incarnation) in identity.first_members()
         )
-        self.is_open = is_admitted and not self.needs_lease
+        self.is_open = is_admitted and not self.needs_confirmation
 
     def store_marker(self) -> None:
         """Raises: OSError."""

@@ -13,7 +13,7 @@ from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
 from raftq.queue.config import QueueConfig
 from raftq.security.permissions import SYSTEM_QUEUES
-from raftq.server.access.lease import MetadataLease
+from raftq.server.access.confirmation import AccessConfirmation
 from raftq.server.access.policy import Policy
 from raftq.server.access.trail import AuditTrail
 from raftq.server.context import NodeContext
@@ -44,14 +44,14 @@ class Securing:
         router: Router,
         calls: Calls,
         policy: Policy,
-        lease: MetadataLease,
+        confirmation: AccessConfirmation,
         trail: AuditTrail,
     ) -> None:
         self._context = context
         self._router = router
         self._calls = calls
         self._policy = policy
-        self._lease = lease
+        self._confirmation = confirmation
         self._trail = trail
         self.pending = "the node is starting" if context.config.admin_verifier else None
         """Why the configured admin password has not been applied yet."""
@@ -85,7 +85,7 @@ class Securing:
         self._trail.record(
             "reset_admin_password" if mode == "reset" else "secure_cluster", user=name
         )
-        await self._lease.confirmed()
+        await self._confirmation.confirmed()
         await self._create_system_queues()
 
     async def apply_admin_password(self, verifier: str) -> None:

@@ -13,8 +13,8 @@ from raftq.metadata import commands
 from raftq.metadata.users import no_such_user
 from raftq.security import scram
 from raftq.security.permissions import User, check_revocable, check_user_name, make_grants
+from raftq.server.access.confirmation import AccessConfirmation, unconfirmed
 from raftq.server.access.guard import denied
-from raftq.server.access.lease import MetadataLease, unconfirmed
 from raftq.server.access.master_keys import MasterKeys
 from raftq.server.access.policy import Policy
 from raftq.server.access.securing import Securing
@@ -40,14 +40,14 @@ class UserOperations:
         context: NodeContext,
         calls: Calls,
         policy: Policy,
-        lease: MetadataLease,
+        confirmation: AccessConfirmation,
         securing: Securing,
         master_keys: MasterKeys,
     ) -> None:
         self._context = context
         self._calls = calls
         self._policy = policy
-        self._lease = lease
+        self._confirmation = confirmation
         self._securing = securing
         self._master_keys = master_keys
 
@@ -57,7 +57,7 @@ class UserOperations:
             raise InvalidArgument(f"{levels.USERS.requirement}; upgrade every node")
         if fields.get("verifier") is not None:
             scram.parse_verifier(fields["verifier"])
-        if not await self._lease.confirmed():
+        if not await self._confirmation.confirmed():
             raise unconfirmed()
         self._policy.refresh()
         if self._policy.is_secured and not call.request.user_id:
@@ -167,7 +167,7 @@ class UserOperations:
             raise InvalidArgument("an access key id is RQ and 18 of A-Z 2-7")
         master = await self._master_keys.durable()
         await self._calls.propose(commands.CreateAccessKey(fields["id"], fields["user"], master))
-        await self._lease.confirmed()
+        await self._confirmation.confirmed()
         row = self._policy.directory.access_keys.get(fields["id"])
         if row is None:
             error = unconfirmed()

@@ -79,7 +79,7 @@ async def _propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
 async def _group_sweep(call: ServerCall, fields: ops.Propose) -> ops.Swept:
     _check_partition_count(call.machine, fields)
     if isinstance(sweep := decode(fields["header"]), Sweep) and sweep.action == PURGE:
-        is_requeued = call.context.skip_leases.revoke(sweep[:3], call.context.now())
+        is_requeued = call.context.skip_notices.revoke(sweep[:3], call.context.now())
         if sweep.phase in STARTS and not is_requeued:
             return {"done": False, "counts": None}  # The caller repeats the start.
     if not isinstance(reply := await _apply(call, fields), Swept):

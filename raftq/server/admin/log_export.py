@@ -23,7 +23,7 @@ from raftq.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
 from raftq.server.compat import old_audits
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import applied_level
-from raftq.server.log_leases import LeaseKey
+from raftq.server.log_leases import LogLeaseKey
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.read_budget import ReadBudget
 from raftq.server.routing.server_call import ServerCall
@@ -49,14 +49,16 @@ class LogExport:
         self._budget = ReadBudget(context)
 
     @serves(ops.LOG_LEASE)
-    async def _set_lease(self, call: ServerCall, fields: ops.SetLease) -> ops.LeaseReply:
+    async def _set_log_lease(self, call: ServerCall, fields: ops.SetLease) -> ops.LeaseReply:
         if not fields["holder"].isprintable():
             raise InvalidArgument("holder of log_lease must be printable")
         key = call.request.user_id, fields["lease"]
         return {"refused": self._context.log_leases.set(key, fields)}
 
-    def _lease(self, call: ServerCall, fields: ops.ListFiles | ops.ReadFile) -> LeaseKey | None:
-        """Renew the lease that a request names. None if there is no such lease."""
+    def _log_lease(
+        self, call: ServerCall, fields: ops.ListFiles | ops.ReadFile
+    ) -> LogLeaseKey | None:
+        """Renew the log lease that a request names. None if it does not exist."""
         if (number := fields.get("lease")) is None:
             return None
         key = call.request.user_id, number
@@ -71,9 +73,9 @@ class LogExport:
         await self._budget.admit(call)
         directory, allowed = _exported(fields.get("group"))
         host, after = self._context.host, fields.get("after") or ""
-        group, lease = self._replica(fields), self._lease(call, fields)
+        group, log_lease = self._replica(fields), self._log_lease(call, fields)
         tail = None
-        if group and (listing := group.log.listings.get(lease)):
+        if group and (listing := group.log.listings.get(log_lease)):
             names, tail = list(listing.names), listing.tail
         else:
             try:
@@ -82,8 +84,8 @@ class LogExport:
                 if group:
                     sequence, written = group.log.tail
                     tail = (segment_name(sequence), written)
-                    if lease:
-                        group.log.listings.add(lease, names, tail)
+                    if log_lease:
+                        group.log.listings.add(log_lease, names, tail)
             except OSError as error:
                 raise ReplicaDamaged(f"cannot list {directory!r}: {error.strerror}") from error
         names = [name for name in names if name > after]
@@ -102,9 +104,9 @@ class LogExport:
         name = fields["file"]
         if not allowed.fullmatch(name) or name.startswith("group-"):
             raise InvalidArgument(f"{name!r} is not a log file")
-        group, lease = self._replica(fields), self._lease(call, fields)
+        group, log_lease = self._replica(fields), self._log_lease(call, fields)
         incarnation = self._context.host.identity.incarnation
-        if group and (listing := group.log.listings.get(lease)):
+        if group and (listing := group.log.listings.get(log_lease)):
             if (copy := listing.copies.get(name)) is not None:
                 part = copy[fields["position"] :][: fields["length"]]
                 self._budget.spent(len(part))

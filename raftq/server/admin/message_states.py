@@ -38,5 +38,5 @@ async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops
     }
     if fields.get("skipping"):
         context = call.context
-        reply["may_skip"] = context.skip_leases.renew((queue, number, name), context.now())
+        reply["may_skip"] = context.skip_notices.renew((queue, number, name), context.now())
     return reply

@@ -47,7 +47,7 @@ class BackupCatalog:
         """By digest, what is being read in pages. A large catalog may change faster than it is read."""
 
     @serves(ops.BACKUP_LEASE)
-    async def _lease(self, call: ServerCall, fields: ops.LeaseBackup) -> ops.Empty:
+    async def _set_backup_lease(self, call: ServerCall, fields: ops.LeaseBackup) -> ops.Empty:
         now = max(self._context.environment.clock.wall(), 1)
         until = now + ops.BACKUP_LEASE_MICROS if fields["is_running"] else 0
         await call.change(commands.LeaseBackup(fields["run"], now, until, fields["cut_at"]))

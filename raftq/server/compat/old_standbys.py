@@ -13,7 +13,7 @@ from raftq.queue.state.partition import Partition
 from raftq.server.routing.server_call import ServerCall
 
 _RENEWAL_MICROS: Final = 24 * 3_600 * SECOND
-_LEASE_MICROS: Final = 7 * _RENEWAL_MICROS
+_UNFOLDED_MICROS: Final = 7 * _RENEWAL_MICROS
 
 
 class StandbyLevels:
@@ -44,7 +44,7 @@ def postpone_folding(call: ServerCall, partitions: Iterable[Partition], standby_
     """
     if not levels.KEPT_FILES.begins(standby_level, call.context.host.identity.level):
         return
-    until = call.group.raft.log_time() + _LEASE_MICROS
+    until = call.group.raft.log_time() + _UNFOLDED_MICROS
     for each in partitions:
         known = each.cursors.get(UNFOLDED_UNTIL, 0)
         fits = known or len(each.cursors) < MAX_CURSORS

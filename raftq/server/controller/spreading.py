@@ -140,7 +140,7 @@ class PartitionSpreader:
     def _has_slot(self) -> bool:
         metadata = self._router.metadata()
         is_free = len(self._watch.running()) < metadata.settings.max_moves
-        is_free &= not metadata.backup.is_leased(self._context.environment.clock.wall())
+        is_free &= not metadata.backup.is_running(self._context.environment.clock.wall())
         return is_free and metadata.rebalance.is_running and self._is_settled()
 
     async def _start(self, move: Relocation) -> None:

@@ -50,7 +50,7 @@ MISHAPS: Final = {
     ROLL_BACK: 0.15,
     DRILL: 0.3,
 }
-"""What may happen beside an action, and its chance. A killed backup delays the next by its lease."""
+"""What may happen beside an action, and its chance. A killed backup delays the next by its backup lease."""
 
 FAULTY_TARGET: Final = "faulty target"
 """The restore goes into a replicated cluster, which has faults meanwhile."""
@@ -174,7 +174,7 @@ class BackupOperator:
             await asyncio.sleep(self._choose.random() * _BACKUP_PAUSE_SECONDS)
         await self._back_up_completely()
         if OUTLAST_FAULTS in mishaps:
-            # Only now can no lease of a failed command delay it.
+            # Only now can no backup lease of a failed command delay it.
             await self._in_time("a backup", BACKUP_SECONDS_MAX, self._back_up_completely())
         return await self.restore(mishaps)
 

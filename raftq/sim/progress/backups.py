@@ -52,12 +52,12 @@ MOVE_PAUSE_SECONDS: Final = 4.0
 """The longest pause between two moves on fast hardware."""
 
 BACKUP: Final = Cost(trips=40, commits=20)
-"""The lease, the moves before it, the cuts that find the right hold, and each partition's requests."""
+"""The backup lease, the moves before it, the cuts that find the right hold, and each partition's requests."""
 CATCH_UP: Final = Cost(trips=50, commits=40)
 """The step that is under way, the pause after it, and one that creates standbys and saves a generation."""
 OTHER: Final = Cost(trips=300, commits=150)
 OTHER_SECONDS: Final = 150
-"""Anything else must end too, after a failure and the lease of a backup that it has ended."""
+"""Anything else must end too, after a failure and the backup lease of a run that it has ended."""
 _POLL_SECONDS: Final = 0.25
 
 
@@ -112,7 +112,7 @@ class _Run:
             watched(Command(MOVER, primary).spawn(self._move_partitions))
         if self._conditions.ending != "none":
             await self._finish("backups beside a failure", self._fail_leader())
-        # The lease of a command that could not end it delays the next.
+        # The backup lease of a command that could not end it delays the next.
         await self._finish("the first backup", repeated(operator.back_up))
         for _ in range(BUSY_BACKUPS if self._is_busy else 1):
             await self._finish("a backup", operator.back_up(), BACKUP)

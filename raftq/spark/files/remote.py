@@ -1,7 +1,7 @@
 """The data directories of a running cluster, read through each node's client port.
 
 A failed transfer raises Busy and never an OSError, which a segment scan would take for damage.
-Under a lease, a node keeps each replica's files as they were first listed.
+Under a log lease, a node keeps each replica's files as they were first listed.
 """
 
 import secrets
@@ -34,9 +34,9 @@ _PROBE_SECONDS: Final = 5.0
 _READ_BYTES: Final = 8 * SNAPSHOT_CHUNK_BYTES
 """In flight at once."""
 
-_IDLE_LEASE_SECONDS: Final = 900
-"""A table's reader never learns that its query has ended, so its lease lasts this long after a read."""
-_RENEWED_LEASE_SECONDS: Final = 60
+_IDLE_LOG_LEASE_SECONDS: Final = 900
+"""A table's reader never learns that its query has ended, so its log lease lasts this long after a read."""
+_RENEWED_LOG_LEASE_SECONDS: Final = 60
 _RENEW_SECONDS: Final = 10
 
 
@@ -183,7 +183,9 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
             if isinstance(reply, dict) and (name := reply["node"]) not in nodes:
                 directory = NodeDirectory(shared, name, reply["incarnation"], address)
                 lease = secrets.randbits(63)
-                if thread.run(_set_lease(client, address, lease, "spark", _IDLE_LEASE_SECONDS)):
+                if thread.run(
+                    _set_log_lease(client, address, lease, "spark", _IDLE_LOG_LEASE_SECONDS)
+                ):
                     directory.lease = lease
                 nodes[name] = read_node(name, directory, running=True)
     if not nodes:
@@ -208,8 +210,8 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
 
 
 @contextmanager
-def leased(nodes: Iterable[NodeFiles]) -> Iterator[None]:
-    """Renew the leases of remote nodes until the block ends, and then end them."""
+def renewing_log_leases(nodes: Iterable[NodeFiles]) -> Iterator[None]:
+    """Renew the log leases on remote nodes until the block ends, and then end them."""
     remote = [node.directory for node in nodes if isinstance(node.directory, NodeDirectory)]
     leases = {each.address: each.lease for each in remote if each.lease is not None}
     if not leases:
@@ -220,13 +222,13 @@ def leased(nodes: Iterable[NodeFiles]) -> Iterator[None]:
     def send(seconds: int) -> None:
         with suppress(RaftqError):
             thread.run(
-                together(_set_lease(client, *each, "audit", seconds) for each in leases.items())
+                together(_set_log_lease(client, *each, "audit", seconds) for each in leases.items())
             )
 
     def renew() -> None:
-        send(_RENEWED_LEASE_SECONDS)
+        send(_RENEWED_LOG_LEASE_SECONDS)
         while not ended.wait(_RENEW_SECONDS):
-            send(_RENEWED_LEASE_SECONDS)
+            send(_RENEWED_LOG_LEASE_SECONDS)
         send(0)
 
     with remote[0].connected() as (thread, client):
@@ -239,7 +241,7 @@ def leased(nodes: Iterable[NodeFiles]) -> Iterator[None]:
             renewer.join()
 
 
-async def _set_lease(
+async def _set_log_lease(
     client: PartitionClient, address: Address, lease: int, holder: str, seconds: int
 ) -> bool:
     request = ops.LOG_LEASE(lease=lease, holder=holder, ttl_us=seconds * SECOND)

@@ -68,7 +68,7 @@ class NodeLoad(Rates):
 
 
 class LeaseStatus(TypedDict):
-    """A lease on the responding node's logs. It expires in `left_us` unless it is renewed."""
+    """A log lease on the responding node. It expires in `left_us` unless it is renewed."""
 
     holder: str
     age_us: int

@@ -79,9 +79,9 @@ class SetLease(TypedDict):
 
 LeaseReply = TypedDict("LeaseReply", {"refused": str | None})
 LOG_LEASE = Operation("log_lease", SetLease, LeaseReply, "audit")
-"""Takes or replaces the caller's lease with the number `lease` on the responding node; a `ttl_us` of 0 ends
-it. `after` pairs groups with the index after which their entries stay whole, and `hold_others` keeps all
-entries of other groups. `refused` is the reason if the node does not grant it."""
+"""Takes or replaces the caller's log lease with the number `lease` on the responding node; a `ttl_us` of 0
+ends it. `after` pairs groups with the index after which their entries stay whole, and `hold_others` keeps
+all entries of other groups. `refused` is the reason if the node does not grant it."""
 
 
 class ListFiles(TypedDict, total=False):
@@ -100,8 +100,8 @@ class FileNames(TypedDict):
 
 LOG_FILES = Operation("log_files", ListFiles, FileNames, "audit")
 """The responding node's own log files, sorted, after the name `after`: those of `group`, or without it
-those of the data directory. `tail` is the segment being written and its length so far. Under a
-`lease`, a group's first listing is repeated, and its files stay readable as they were."""
+those of the data directory. `tail` is the segment being written and its length so far. Under the log
+lease `lease`, a group's first listing is repeated, and its files stay readable as they were."""
 
 
 class ReadFile(TypedDict):
@@ -115,4 +115,4 @@ class ReadFile(TypedDict):
 FileChunk = TypedDict("FileChunk", {"incarnation": int, "data": bytes, "size": int | None})
 LOG_READ = Operation("log_read", ReadFile, FileChunk, "audit")
 """A part of a file that `log_files` lists. `size` is that of the whole file, or null if it is gone.
-Both operations renew the `lease` that they name."""
+Both operations renew the log lease that they name in `lease`."""

@@ -1,10 +1,10 @@
 """Bounds how stale the metadata can be that access decisions rest on.
 
 To confirm its copy, a node gets the metadata version by a linearizable read and waits until it has
-applied that version. The lease starts when the read was sent, by the node's own clock, so a revocation
-takes effect within `LEASE_MICROS` everywhere, also on a node that is cut off.
+applied that version. The node is then confirmed for `CONFIRMED_MICROS`, counted on its own clock from when
+it sent the read. So a revocation takes effect within that time everywhere, also on a node that is cut off.
 
-On a slow link a confirmation can take longer than the lease lasts. It still covers the requests that
+On a slow link a confirmation can arrive after that time has run out. It still covers the requests that
 arrived before it began, so they are served, and each later request waits for a confirmation of its own.
 """
 
@@ -24,7 +24,7 @@ from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 from raftq.wire.errors import WireError
 
-LEASE_MICROS: Final = 1_700_000
+CONFIRMED_MICROS: Final = 1_700_000
 _RENEW_MICROS: Final = 400_000
 _TIMEOUT_SECONDS: Final = 0.8
 
@@ -47,7 +47,7 @@ class _Round:
     version: int | None = None
 
 
-class MetadataLease:
+class AccessConfirmation:
     """Runs one confirmation at a time; callers that arrive during one share the next."""
 
     def __init__(self, context: NodeContext, calls: Calls) -> None:
@@ -55,7 +55,7 @@ class MetadataLease:
         self._calls = calls
         self._waiting: list[Waiter] = []
         self._round: _Round | None = None
-        self.expires_at = 0
+        self.confirmed_until = 0
         context.events.closing.listen(self._end_round)
 
     @serves(ops.METADATA_VERSION)
@@ -74,7 +74,7 @@ class MetadataLease:
         return await outcome.get()
 
     def renew(self, now: int) -> None:
-        if self._round is None and now > self.expires_at - LEASE_MICROS + _RENEW_MICROS:
+        if self._round is None and now > self.confirmed_until - CONFIRMED_MICROS + _RENEW_MICROS:
             self.confirm(lambda _: None)
 
     def _begin(self) -> None:
@@ -102,7 +102,7 @@ class MetadataLease:
     def metadata_changed(self) -> None:
         current, machine = self._round, self._context.metadata.machine
         if current and machine and current.version and machine.version >= current.version:
-            self.expires_at = current.began + LEASE_MICROS
+            self.confirmed_until = current.began + CONFIRMED_MICROS
             self._finish(True)
 
     def _finish(self, is_confirmed: bool) -> None:
