@@ -116,7 +116,7 @@ TIMERS_IN_STEPS: Final = Rule(3, "firing timers in steps")
 BACKLOGS_IN_STEPS: Final = Rule(3, "changing a backlog in steps")
 """Subscribing, unsubscribing, deleting, truncating, evicting and sorting take several entries if large."""
 RELEASES_IN_STEPS: Final = Rule(3, "releasing a session in steps")
-"""A session's deliveries are listed and requeued a bounded number at a time."""
+"""For ATTACH and RELEASE, a session's deliveries are listed and requeued a bounded number at a time."""
 CLEANUP_IN_STEPS: Final = Rule(3, "cleaning up in steps")
 """A publish forgets only a bounded share of the finished marks and schedule entries."""
 IN_FLIGHT_LIMIT: Final = Rule(3, "limiting the messages in flight")

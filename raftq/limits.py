@@ -233,7 +233,7 @@ PRODUCER_EXPIRES_MICROS = 7 * 24 * 3_600 * SECOND
 """Microseconds after which an idle named producer expires."""
 UNNAMED_PRODUCER_EXPIRES_MICROS = 25 * 3_600 * SECOND
 """Microseconds after which an idle unnamed producer expires. Its process retries for a day at most."""
-RELEASE_DELAY_MICROS = 1 * SECOND
+REQUEUE_DELAY_MICROS = 1 * SECOND
 """Microseconds after a connection closes without a GOODBYE until its deliveries are requeued."""
 VISIBILITY_MICROS_MAX = 24 * 3_600 * SECOND
 """The longest visibility timeout, in microseconds."""

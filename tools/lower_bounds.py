@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[1]
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input")
 
 LATER_BOUNDS: dict[str, str] = {"cbor2": "6.1.0"}
-"""The oldest allowed version of a later major release, which gets a second run of the tests."""
+"""The oldest allowed version in a later major series, which gets a second run of the tests."""
 
 EXTRAS = ("s3", "django")
 """Those whose lower bounds are tested too."""

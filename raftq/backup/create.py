@@ -68,7 +68,7 @@ async def create(
     catalog, _ = await cluster.catalog()
     protector.choose(has_users=catalog["is_secured"])
     lock = repository.lock("create", cluster.outside.clock.wall, cluster.outside.entropy.bits(64))
-    # A store that cannot be read is not asked to release a lock, which would double the wait.
+    # A store that cannot be read is not asked to free a lock, which would double the wait.
     damaged = await offload(repository.damaged)
     uploads = Uploads(repository, damaged)
     try:

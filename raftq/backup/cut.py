@@ -1,4 +1,4 @@
-"""Takes one consistent cut: all groups hold, then all capture, then all release."""
+"""Takes one consistent cut: all groups hold, then all capture, then all resume."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
@@ -129,7 +129,7 @@ class Cut:
             catalog, time = await self._hold_all(list(wanted), narrow)
             self._creating = set(catalog.get("creating", ()))
             await together(self._capture(*each) for each in partitions_by_group(catalog).items())
-            await self._release()
+            await self._resume_groups()
         except SessionExpired:
             if now() - began >= self._hold_micros:
                 longer = _HOLD_GROWTH * self._hold_micros
@@ -234,11 +234,11 @@ class Cut:
         return self.partitions[key].revision != (self._known or {}).get(key)
 
     async def renew(self) -> None:
-        """Keep what the groups have captured for another lease."""
+        """Keep what the groups have captured for another `BACKUP_LEASE_MICROS`."""
         if self.is_taken:
-            await self._release()
+            await self._resume_groups()
 
-    async def _release(self) -> None:
+    async def _resume_groups(self) -> None:
         await together(
             self._cluster.call(ops.BACKUP_RELEASE(group=group, cut=number))
             for group, number in self.numbers.items()

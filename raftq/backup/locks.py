@@ -1,6 +1,6 @@
 """A lock in a store, which expires unless it is renewed. Its file has the time of the last renewal.
 
-Credentials that may not delete release a lock by emptying its file.
+Credentials that may not delete files free a lock by emptying its file.
 """
 
 import errno
@@ -53,7 +53,7 @@ class Lock:
         self._warn = warn
         self._renewed_at: int | None = None
         self._next_write_at = 0
-        self._is_released = False
+        self._is_freed = False
         self._is_abandoned = False
         self.has_lapsed = False
         """Whether another command may have run since the lock was taken."""
@@ -62,7 +62,7 @@ class Lock:
         """Take or renew the lock. Raises: Busy, and what the store raises."""
         now = self._now()
         self._store.write(self.name, b"%d" % now)
-        if self._is_released:  # By another thread, during the write.
+        if self._is_freed:  # By another thread, during the write.
             self.release()
             return
         if self._renewed_at is not None and self._now() - self._renewed_at >= self._micros:
@@ -133,7 +133,7 @@ class Lock:
         """Returns whether the others can proceed at once. If not, the lock expires."""
         reason = "a write that it protects may still arrive"
         if not self._is_abandoned:
-            self._is_released = True
+            self._is_freed = True
             try:
                 if not delete_or_replace(self._store, self.name, b""):
                     self._warn(

@@ -123,24 +123,24 @@ class BaseClient(
         try:
             if await self._router.exists(name, queue, self.timeout):
                 return False
-            return await self._release_deleted(name, queue)
+            return await self._free_deleted(name, queue)
         except AccessDenied:
             # A failed batch could still be stored, after those of a new producer.
             if not any(each.may_store_more for each in self._producers_of(name, queue)):
-                self._release(name, queue)
+                self._free_queue(name, queue)
             return True  # Each further check would add a denial to the audit trail.
 
-    async def _release_deleted(self, name: str, queue: QueueId) -> bool:
+    async def _free_deleted(self, name: str, queue: QueueId) -> bool:
         if is_idle := all(each.is_idle for each in self._producers_of(name, queue)):
-            self._release(name, queue)
+            self._free_queue(name, queue)
         return is_idle
 
     def _producers_of(self, name: str, queue: QueueId) -> Sequence[Producer]:
         producer = self._producers.get(name)
         return [producer] if producer and producer.queue_id == queue else []
 
-    def _release(self, name: str, queue: QueueId) -> None:
-        self._router.release(name, queue)
+    def _free_queue(self, name: str, queue: QueueId) -> None:
+        self._router.free_queue(name, queue)
         if name in self._producers and self._producers[name].queue_id == queue:
             self._producers.pop(name).discard()
         if "_receivers" in vars(self):
@@ -154,7 +154,7 @@ class BaseClient(
 
     @cached_property
     def _receivers(self) -> Receivers[AnyMessage]:
-        # Lazy, because it is a reference cycle: a dropped client that only sent is released at once.
+        # Lazy, because it is a reference cycle: a dropped client that only sent is freed at once.
         return Receivers[AnyMessage](self._router, self._receiver, self)
 
     async def connect(self) -> Self:

@@ -109,9 +109,9 @@ class Resources:
                 self.router.closed_error = ended_loop_error
                 await self._disconnect(flush=False, goodbye=False)
 
-    def release_after_fork(self) -> None:
+    def drop_after_fork(self) -> None:
         """In a forked child: leave the connections and the buffered messages to the parent."""
-        self.router.release_after_fork()
+        self.router.drop_after_fork()
         for producer in self._all_producers():
             producer.ended(forked_error())
 
@@ -219,7 +219,7 @@ class ManagedClient(ABC):
     def _reset_after_fork(self) -> None:
         if self._resources.router.is_used and not self._is_closed:
             never_finalize(dict(vars(self)))
-            self._resources.release_after_fork()
+            self._resources.drop_after_fork()
             self._reopen()
 
 

@@ -217,7 +217,7 @@ class Attempt:
         session: The consumer's session; 0 for a lease.
         handed_out_at: When it was delivered, in seconds since 1970.
         ended_at: When it ended, in seconds since 1970.
-        outcome: "nacked", "rejected", "expired" or "released".
+        outcome: "nacked", "rejected", "expired", or "released" if it was requeued otherwise, as after a disconnect.
         error: The reason that the consumer gave in its nack.
     """
 

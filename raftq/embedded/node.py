@@ -263,5 +263,5 @@ class Node(Lifecycle[BlockingNode]):
         await self._runtime.stop()
 
     def kill(self) -> None:
-        """Stop at once, as in a crash. A shared node is only released, as by `stop`."""
+        """Stop at once, as in a crash. Of a shared node, this process only gives up its hold, as in `stop`."""
         self._runtime.kill()

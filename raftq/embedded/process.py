@@ -104,7 +104,7 @@ class ProcessRuntime:
                 hold.sendall(b"hold\n")
                 self._hold = hold
                 if self._stopping.is_done:
-                    self._release()
+                    self._end_hold()
                 self._read(hold)
         finally:
             self._hold = None
@@ -175,7 +175,7 @@ class ProcessRuntime:
     async def failed(self) -> BaseException:
         return await self._failed.get()
 
-    def _release(self) -> None:
+    def _end_hold(self) -> None:
         self._stopping.set_result(None)
         if (hold := self._hold) is not None:
             with suppress(OSError):  # Not connected.
@@ -183,7 +183,7 @@ class ProcessRuntime:
 
     async def stop(self) -> None:
         if self._owner == os.getpid():
-            self._release()
+            self._end_hold()
             try:
                 async with asyncio.timeout(_EXIT_SECONDS):
                     await self._ended.get()
@@ -202,7 +202,7 @@ class ProcessRuntime:
             self._stopping.set_result(None)
             if (child := self._child) is not None and not self._shared:
                 child.kill()
-            self._release()
+            self._end_hold()
             if not self._ended.wait(_EXIT_SECONDS):
                 self._give_up()
 

@@ -27,7 +27,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raftq.env.process import after_fork, release_inherited
+from raftq.env.process import after_fork, drop_inherited
 from raftq.env.threads import close_descriptor
 from raftq.errors import InvalidArgument
 
@@ -44,12 +44,12 @@ _private: set[int] = set()
 """Descriptors that must close when this process closes them, even if it has forked."""
 
 
-def _release_private() -> None:
+def _drop_private() -> None:
     while _private:
-        release_inherited(_private.pop())
+        drop_inherited(_private.pop())
 
 
-after_fork(_release_private)
+after_fork(_drop_private)
 
 
 def _hide_from_forks(stack: ExitStack, descriptor: int) -> int:

@@ -88,7 +88,7 @@ class DescriptorReserve:
         close_descriptor(fd)
         self.refill()
 
-    def release(self) -> None:
+    def free(self) -> None:
         self._wanted = 0
         while self._held:
             close_descriptor(self._held.pop())

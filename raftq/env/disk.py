@@ -315,9 +315,9 @@ class RealDisk:
         self._free_leftovers()
 
     def unlock(self) -> None:
-        """Stop the background work and release the lock. Idempotent."""
+        """Stop the background work and free the lock. Idempotent."""
         self._stopping.set_result(None)
-        self._reserve.release()
+        self._reserve.free()
         self._preparers.close()
         self._freers.close()
         self._is_unlocking = True

@@ -50,7 +50,7 @@ def after_exit_handlers(callback: Callable[[], None]) -> None:
 
 
 class _AfterExitHandlers:
-    """`atexit` releases its handlers after it has called the last."""
+    """`atexit` frees its handlers after it has called the last."""
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
@@ -87,7 +87,7 @@ def never_finalize(inherited: object) -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(inherited))
 
 
-def release_inherited(descriptor: int) -> None:
+def drop_inherited(descriptor: int) -> None:
     """Drop a child's copy of a socket, so that the connection ends when the parent does.
 
     The descriptor's number stays taken, because inherited objects still refer to it.

@@ -1,4 +1,4 @@
-"""Waits for the previous worker of a reloading gunicorn to release a data directory."""
+"""Waits for the previous worker of a reloading gunicorn to unlock a data directory."""
 
 import asyncio
 import fcntl

@@ -14,7 +14,7 @@ def write(transport: Transport, data: Buffer) -> None:
 def write_vectors(transport: Transport, vectors: Sequence[Buffer]) -> None:
     """Write `vectors` without joining them, or drop them if the connection is closing.
 
-    Use this instead of `transport.writelines`, which has two bugs in some releases of Python 3.12
+    Use this instead of `transport.writelines`, which has two bugs in some versions of Python 3.12
     and later. On a lost connection it leaves the descriptor registered with the loop, so the next
     socket that gets its number hangs. And it never finishes sending an empty last vector, so the
     loop spins and the connection cannot close.

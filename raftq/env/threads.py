@@ -125,7 +125,7 @@ class Promise(Generic[Result]):
             lock = _new_lock()
             lock.acquire()
             timeout = -1 if seconds is None else max(seconds, 0)
-            self._block(partial(_release, lock), partial(lock.acquire, True, timeout))
+            self._block(partial(_unlock, lock), partial(lock.acquire, True, timeout))
         else:
             event = import_module("gevent.event").Event()
             with hub.loop.async_() as watcher:
@@ -172,8 +172,8 @@ class Promise(Generic[Result]):
         return self.result()
 
 
-def _release(lock: _thread.LockType) -> None:
-    with suppress(RuntimeError):  # Released already.
+def _unlock(lock: _thread.LockType) -> None:
+    with suppress(RuntimeError):  # It is unlocked already.
         lock.release()
 
 

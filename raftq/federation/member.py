@@ -280,18 +280,18 @@ class MemberClient(ClusterClient):
                 self._resources.add_producer(producer)
         return self._part_producers[key]
 
-    async def _release_deleted(self, name: str, queue: QueueId) -> bool:
+    async def _free_deleted(self, name: str, queue: QueueId) -> bool:
         # The messages of a queue that has moved are requeued on closing.
         if queue in self.received_from and (await self.departure(name, queue)).has_left:
             return False
-        return await super()._release_deleted(name, queue)
+        return await super()._free_deleted(name, queue)
 
     def _producers_of(self, name: str, queue: QueueId) -> Sequence[Producer]:
         parts = [each for key, each in self._part_producers.items() if key.queue_id == queue]
         return [*super()._producers_of(name, queue), *parts]
 
-    def _release(self, name: str, queue: QueueId) -> None:
-        super()._release(name, queue)
+    def _free_queue(self, name: str, queue: QueueId) -> None:
+        super()._free_queue(name, queue)
         if not self.knows_move(queue):
             self.received_from.pop(queue, None)
         for key in [each for each in self._part_producers if each.queue_id == queue]:

@@ -408,7 +408,7 @@ class Group:
     def hurry(self) -> None:
         """Append the lazy proposals without waiting for another."""
         if self._proposals.lazy_until != NEVER:
-            self._proposals.release_lazy(self._clock.monotonic())
+            self._proposals.let_lazy_through(self._clock.monotonic())
             self.wake()
 
     def _propose_internal(self, command: bytes, done: Done) -> None:
@@ -657,7 +657,7 @@ class Group:
         assert self._admission is not None
         raft, proposals, admission = self.raft, self._proposals, self._admission
         if now >= proposals.lazy_until:
-            proposals.release_lazy(now)
+            proposals.let_lazy_through(now)
         proposals.refuse_late(now)
         # Proposals stay pending at the end of a leadership transfer, so they can fail as not applied.
         while self._is_append_due(now) and raft.can_propose():
@@ -851,7 +851,7 @@ class Group:
         self.predictor.prediction = None
         self._reads.fail(self.redirect)
         self._proposals.fail(unknown=self.redirect(applied=True), not_applied=self.redirect())
-        self.held.release()
+        self.held.resume()
 
     def crashed(self, error: Exception) -> None:
         """A bug left this replica in an unknown state. The node's other groups keep running."""

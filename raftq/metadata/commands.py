@@ -654,13 +654,13 @@ class ReceiveRecords(_HandoverStep, frozen=True, tag="receive_records"):
 
 
 class ReleaseRecords(_HandoverStep, frozen=True, tag="release_records"):
-    """Stop serving the frozen names. `peer` has received all their `records`."""
+    """Give up the frozen names, and stop serving them. `peer` has received all their `records`."""
 
     records: Amount
 
 
 class ActivateRecords(_HandoverStep, frozen=True, tag="activate_records"):
-    """Serve the names that `peer` has released. None of them has had a revision above `floor`."""
+    """Serve the names that `peer` has given up. None of them has had a revision above `floor`."""
 
     records: Amount
     floor: Amount

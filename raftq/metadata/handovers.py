@@ -1,10 +1,10 @@
 """Hands the registry's records from a cluster that loses names to one that gains them.
 
-    the loser:    serving --freeze--> frozen --release--> released --prune all--> done
+    the loser:    serving --freeze--> frozen --give up--> "released" --prune all--> done
     the gainer:   receiving --receive all, activate--> done
 
-The loser releases only after the gainer has every record, and the gainer is activated only after that. A
-step that is repeated, or that belongs to an earlier ring, changes nothing.
+The loser gives up its names only after the gainer has every record, and the gainer is activated only after
+that. A step that is repeated, or that belongs to an earlier ring, changes nothing.
 """
 
 from msgspec.structs import replace
@@ -38,7 +38,7 @@ def receive(tables: Tables, command: commands.ReceiveRecords) -> None:
         tables.put_handover(replace(handover, records=handover.records + len(new)))
 
 
-def release(tables: Tables, command: commands.ReleaseRecords) -> None:
+def give_up(tables: Tables, command: commands.ReleaseRecords) -> None:
     if handover := _in_phase(tables, command, "frozen"):
         tables.put_handover(replace(handover, phase="released", records=command.records))
 

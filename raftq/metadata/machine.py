@@ -142,7 +142,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.CheckShardSettled: shard_map.check_settled,
     commands.FreezeRecords: handovers.freeze,
     commands.ReceiveRecords: handovers.receive,
-    commands.ReleaseRecords: handovers.release,
+    commands.ReleaseRecords: handovers.give_up,
     commands.ActivateRecords: handovers.activate,
     commands.PruneRecords: handovers.prune,
     commands.CloseQueue: departures.close,

@@ -376,7 +376,7 @@ class ShardRole(Struct, frozen=True, array_like=True):
 
 
 HandoverPhase = Literal["serving", "frozen", "released", "receiving"]
-"""The loser's three phases, and the gainer's one."""
+"""The loser's three phases, and the gainer's one. In "released", the loser has given up its names."""
 
 
 class Handover(Struct, frozen=True, array_like=True):
@@ -385,4 +385,4 @@ class Handover(Struct, frozen=True, array_like=True):
     peer: str
     phase: HandoverPhase
     records: int = 0
-    """How many have been received, or after a release how many are left to prune."""
+    """How many have been received, or how many are left to prune once the loser has given them up."""

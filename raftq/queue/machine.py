@@ -82,7 +82,7 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.DROP: operations.drop,
     layout.OPEN_SESSION: session_commands.open_session,
     layout.ATTACH: session_commands.attach,
-    layout.RELEASE: session_commands.release,
+    layout.RELEASE: session_commands.requeue_session,
     layout.OPEN_PRODUCER: operations.open_producer,
     layout.OPEN_PRODUCER_AT: operations.open_producer,
     layout.OPEN_AS: open_as,

@@ -24,7 +24,7 @@ from raftq.queue.state.group import State
 
 def predict(state: State, meta: Meta, commands: Commands) -> list[object] | None:
     """See `raftq.machine.Predicting`."""
-    if state.transits or state.guests or state.releasing or state.shared.unfinished_tick:
+    if state.transits or state.guests or state.requeueing or state.shared.unfinished_tick:
         return None
     if len(commands) == 2 and commands[0][0][0] == layout.COMMIT:
         commit = decode(commands[0][0])

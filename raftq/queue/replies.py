@@ -102,7 +102,7 @@ class Attached(NamedTuple):
 
 
 class Released(NamedTuple):
-    """A session's deliveries were ended."""
+    """The reply to RELEASE: a session's deliveries were ended, and their messages are requeued."""
 
     messages: int
     """The number of messages that they held."""

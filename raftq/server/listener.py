@@ -658,14 +658,14 @@ class ClientConnection(BufferedProtocol):
         while self._disconnect_handler.has_ended(group, first := next(iter(sessions)), session):
             del sessions[first]
         if self._transport is None:
-            self._release()  # The client disconnected while its session was opening.
+            self._requeue_sessions()  # The client disconnected while its session was opening.
 
-    def _release(self) -> None:
+    def _requeue_sessions(self) -> None:
         """Requeue the unacknowledged messages of this client's sessions, unless they reattached."""
         by_group, self._sessions = self._sessions, {}
         for group, sessions in by_group.items():
             for session, attachment in sessions.items():
-                self._disconnect_handler.release(group, session, attachment, goodbye=self._goodbye)
+                self._disconnect_handler.requeue(group, session, attachment, goodbye=self._goodbye)
 
     # --- Output ---------------------------------------------------------------------------------
 
@@ -768,8 +768,8 @@ class ClientConnection(BufferedProtocol):
         if not self._sessions:
             return
         if self._goodbye:
-            self._release()
+            self._requeue_sessions()
         else:
             reconnect = _RECONNECT_ROUND_TRIPS * min(self._round_trip_millis * 1_000, 2 * SECOND)
             reattach = self._disconnect_handler.reattach_micros(self._sessions)
-            self._disconnect_handler.later((reattach + reconnect) / SECOND, self._release)
+            self._disconnect_handler.later((reattach + reconnect) / SECOND, self._requeue_sessions)

@@ -312,7 +312,7 @@ class Node:
 
         Raises: OSError when an address is taken; ClusterMismatch, Corrupted.
         """
-        self.disk_pressure.release_ballast()  # Recovery has to write.
+        self.disk_pressure.free_ballast()  # Recovery has to write.
         self.peer_address = Address(*await self.host.verify(*self.context.peer_listen()))
         if self.stopped:
             return

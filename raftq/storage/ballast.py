@@ -32,7 +32,7 @@ class Ballast:
     def _created(self, _error: OSError | None) -> None:
         self._is_creating = False
 
-    def release(self) -> bool:
+    def free(self) -> bool:
         """Delete the file if the disk is exhausted; return whether it was deleted."""
         with contextlib.suppress(OSError):
             if not self._is_creating and self._disk.free_bytes() < self._size:

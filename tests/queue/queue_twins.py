@@ -52,7 +52,7 @@ def use_small_steps(monkeypatch):
         (tick, "STEP_WORK", 8),
         (sweeps, "STEP_SPANS", 2),
         (eviction, "EVICTED_SPANS", 2),
-        (session_commands, "RELEASE_WORK", 2),
+        (session_commands, "REQUEUE_WORK", 2),
         (operations, "SORTED_AT_ONCE", 2),
     ):
         monkeypatch.setattr(module, name, value)
@@ -279,12 +279,12 @@ class Twins:
         # A session and each of its guests take a step of their own, so only the end is the same.
         self.catch_up()
         self.both(lambda site: site.release(client, goodbye=ending == 2))
-        self.while_releasing()
+        self.while_requeueing()
         self.catch_up()
         self.clients.remove(client)
         self.connect()
 
-    def while_releasing(self):
+    def while_requeueing(self):
         """Called while ticks have yet to finish a release."""
 
     # --- Time ---------------------------------------------------------------------------------
@@ -433,7 +433,7 @@ class MovingTwins(Twins):
     def actions(self):
         return super().actions() | {self.move: 5, self.disturb: 4}
 
-    def while_releasing(self):
+    def while_requeueing(self):
         if self.draw.random() < 0.5:
             self.move(is_quick=True)
 

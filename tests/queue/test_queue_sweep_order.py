@@ -107,7 +107,7 @@ def test_a_redrive_does_not_wait_for_a_backlog_of_timers(monkeypatch):
 
 
 def test_a_purge_takes_the_messages_of_a_client_that_has_just_closed(monkeypatch):
-    monkeypatch.setattr(session_commands, "RELEASE_WORK", 2)
+    monkeypatch.setattr(session_commands, "REQUEUE_WORK", 2)
     monkeypatch.setattr(tick, "STEP_WORK", 2)
     monkeypatch.setattr(sweeps, "STEP_SPANS", 500)
     world, client, delivery = holding_world()

@@ -38,7 +38,7 @@ def store_everything(patch):
 def small_steps(monkeypatch):
     store_everything(monkeypatch)
     monkeypatch.setattr(tick, "STEP_WORK", 4)
-    monkeypatch.setattr(session_commands, "RELEASE_WORK", 2)
+    monkeypatch.setattr(session_commands, "REQUEUE_WORK", 2)
     monkeypatch.setattr(operations, "SORTED_AT_ONCE", 2)
     monkeypatch.setattr(overdue, "EXPIRED_SPANS_MAX", 3)
 
@@ -305,7 +305,7 @@ def test_a_message_takes_under_64_bytes_and_no_step_visits_them_all(kind, monkey
     monkeypatch.setattr(deliveries, "LOOSE_ROWS", 64)
     monkeypatch.setattr(deliveries, "CROWDED", 16)
     monkeypatch.setattr(tick, "STEP_WORK", 40)
-    monkeypatch.setattr(session_commands, "RELEASE_WORK", 40)
+    monkeypatch.setattr(session_commands, "REQUEUE_WORK", 40)
     backlog = Backlog(kind)
     backlog.grow(4)
     before = backlog.size()

@@ -5,7 +5,7 @@ from server_world import World
 
 from raftq.errors import Busy
 from raftq.ids import METADATA_GROUP
-from raftq.limits import RELEASE_DELAY_MICROS, SECOND
+from raftq.limits import REQUEUE_DELAY_MICROS, SECOND
 from raftq.metadata import DeleteQueue
 from raftq.server.controller.move_watch import TARGET_DEAD_MICROS, MoveWatch
 from raftq.server.handlers.disconnect import DisconnectHandler
@@ -50,11 +50,11 @@ def test_a_follower_allows_no_time_for_a_peer_outside_the_quorum(cluster):
     context = calls._context
     assert calls.needed_by(METADATA_GROUP) == [leader, fast]
     disconnects = DisconnectHandler(context, calls, None)
-    assert disconnects.reattach_micros([METADATA_GROUP]) == RELEASE_DELAY_MICROS
+    assert disconnects.reattach_micros([METADATA_GROUP]) == REQUEUE_DELAY_MICROS
     watch = MoveWatch(context, calls._router, calls, None)
     watch._dead_since[METADATA_GROUP] = context.now() - TARGET_DEAD_MICROS
     assert watch.stays_dead(METADATA_GROUP)
     world.kill(leader)
     world.run(0.1)
-    assert disconnects.reattach_micros([METADATA_GROUP]) > RELEASE_DELAY_MICROS + SECOND
+    assert disconnects.reattach_micros([METADATA_GROUP]) > REQUEUE_DELAY_MICROS + SECOND
     assert not watch.stays_dead(METADATA_GROUP)

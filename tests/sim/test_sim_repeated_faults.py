@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from raftq import AsyncClient
-from raftq.limits import RELEASE_DELAY_MICROS, SECOND
+from raftq.limits import REQUEUE_DELAY_MICROS, SECOND
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import SimLoop
@@ -106,7 +106,7 @@ def test_a_distant_follower_does_not_delay_the_messages_of_a_dead_consumer():
         )
         cluster.loop.run_for(5 * SECOND)
         cluster.machine("c2").kill()
-        cluster.loop.run_for(RELEASE_DELAY_MICROS + SECOND // 5)
+        cluster.loop.run_for(REQUEUE_DELAY_MICROS + SECOND // 5)
         assert receive()[1].offset == held.offset
 
 

@@ -20,7 +20,7 @@ def test_small_steps_break_no_guarantee(seed, monkeypatch):
     monkeypatch.setattr(deliveries, "LOOSE_ROWS", 2)
     monkeypatch.setattr(deliveries, "LOOSE_SPANS", 2)
     monkeypatch.setattr(tick, "STEP_WORK", 4)
-    monkeypatch.setattr(session_commands, "RELEASE_WORK", 2)
+    monkeypatch.setattr(session_commands, "REQUEUE_WORK", 2)
     monkeypatch.setattr(operations, "SORTED_AT_ONCE", 2)
     monkeypatch.setattr(overdue, "EXPIRED_SPANS_MAX", 2)
     assert run_plan(seed, Plan(nodes=3, seconds=8, operations=300, faults=2)).violations == ()

@@ -324,8 +324,8 @@ def test_timestamp_order_does_not_depend_on_block_boundaries(monkeypatch, small_
         order, found = TimeOrder(10), []
         for start, stop in pairwise([0, *sorted(chance.sample(range(1, 200), 20)), 200]):
             order.add(block[start:stop])
-            found += order.release(times[stop - 1][0])
+            found += order.let_through(times[stop - 1][0])
         assert found
-        found += order.release(None)
+        found += order.let_through(None)
         offsets = [offset for each in found for offset in each["offset"].to_pylist()]
         assert offsets == sorted(range(200), key=capped.__getitem__)

@@ -140,7 +140,7 @@ class Driver(ABC):
 
     @classmethod
     def install_command(cls) -> tuple[str, ...]:
-        """Installs a release that is not in Debian, below `release_path`."""
+        """Installs a version that is not in Debian, below `install_path`."""
         return ()
 
     @abstractmethod
@@ -301,8 +301,8 @@ def queue_name(queue: int) -> str:
     return f"bench{queue}"
 
 
-def release_path(name: str) -> Path:
-    """The directory of a release that is not in Debian."""
+def install_path(name: str) -> Path:
+    """The directory of a version that is not in Debian."""
     cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     return Path(cache, "raftq", "peers", name)
 

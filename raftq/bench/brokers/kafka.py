@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from raftq.bench.brokers.driver import NotMeasured, ProcessDriver, Work, release_path
+from raftq.bench.brokers.driver import NotMeasured, ProcessDriver, Work, install_path
 from raftq.bench.brokers.generators import reported_rate
 from raftq.bench.brokers.kafka_client import (
     KafkaConsumer,
@@ -219,7 +219,7 @@ class SyncedKafka(Kafka):
 
 
 def _classpath_file() -> Path:
-    return release_path(f"kafka-{_VERSION}") / "classpath"
+    return install_path(f"kafka-{_VERSION}") / "classpath"
 
 
 def _classpath() -> str:

@@ -1,10 +1,10 @@
-"""A recent NATS release, built with Go from the official module. Debian's is years old."""
+"""A recent NATS version, built with Go from the official module. Debian's is years old."""
 
 import shlex
 from pathlib import Path
 from typing import ClassVar, Final
 
-from raftq.bench.brokers.driver import NotMeasured, find_program, queue_name, release_path
+from raftq.bench.brokers.driver import NotMeasured, find_program, install_path, queue_name
 from raftq.bench.brokers.generators import reported_rate
 from raftq.bench.brokers.links import HOST
 from raftq.bench.brokers.nats import Nats
@@ -16,14 +16,14 @@ _TOOL_MODULE: Final = "github.com/nats-io/natscli/nats@v0.5.0"
 
 
 class NewNats(Nats):
-    """JetStream of a new release, as it is configured by default."""
+    """JetStream of a new version, as it is configured by default."""
 
     name: ClassVar[str] = "nats-new"
     package: ClassVar[str | None] = None
 
     @classmethod
     def server(cls) -> str:
-        return str(release_path(f"nats-{_VERSION}") / "nats-server")
+        return str(install_path(f"nats-{_VERSION}") / "nats-server")
 
     @classmethod
     def missing(cls) -> list[str]:
@@ -32,7 +32,7 @@ class NewNats(Nats):
     @classmethod
     def install_command(cls) -> tuple[str, ...]:
         install = f"go install {_MODULE} && go install {_TOOL_MODULE}"
-        return ("env", f"GOBIN={release_path(f'nats-{_VERSION}')}", "sh", "-c", install)
+        return ("env", f"GOBIN={install_path(f'nats-{_VERSION}')}", "sh", "-c", install)
 
     async def generate_load(self, message_bytes: int, seconds: float) -> tuple[int, float, float]:
         tool = Path(self.server()).with_name("nats")

@@ -19,9 +19,9 @@ from raftq.bench.brokers.driver import (
     Catalog,
     NotMeasured,
     ProcessDriver,
+    install_path,
     program,
     queue_name,
-    release_path,
 )
 from raftq.bench.brokers.job_queue import Counters, Features, JobQueue
 from raftq.bench.brokers.links import HOST
@@ -178,7 +178,7 @@ class RabbitMQ(ProcessDriver):
 
 
 class NewRabbitMQ(RabbitMQ):
-    """A recent release, from conda-forge."""
+    """A recent version, from conda-forge."""
 
     name: ClassVar[str] = "rabbitmq-new"
     package: ClassVar[str | None] = None
@@ -199,7 +199,7 @@ class NewRabbitMQ(RabbitMQ):
 
 
 def _prefix() -> Path:
-    return release_path(f"rabbitmq-{_NEW_VERSION}")
+    return install_path(f"rabbitmq-{_NEW_VERSION}")
 
 
 def _common_environment(directory: Path, mapper: int) -> dict[str, str]:

@@ -28,7 +28,7 @@ FAILED: Final = ".failed"
 """Ends the name of a queue that holds failed jobs."""
 _BATCH_MESSAGES: Final = 250
 _PRIORITY_MAX: Final = 9
-"""Before release 4.3, quorum queues have two priorities: up to 4, and above."""
+"""Before version 4.3, quorum queues have two priorities: up to 4, and above."""
 
 
 class _JobLink(RabbitLink):

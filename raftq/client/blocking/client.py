@@ -39,7 +39,7 @@ class BaseBlockingClient(Generic[AnyClient]):
 
     def __init__(self, create: Callable[[WrapSettler], AnyClient]) -> None:
         bridges: list[Bridge] = []
-        # Refers to the list and not to `self`, so that a dropped client is released at once.
+        # Refers to the list and not to `self`, so that a dropped client is freed at once.
         self._inner = create(lambda settler: BridgedSettler(bridges[-1], settler))
         bridges.append(Bridge(self._inner))
         self._bridges = bridges

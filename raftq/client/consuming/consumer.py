@@ -391,7 +391,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         if self._auto_ack or buffer.is_verifying:
             return
         if self._gate.is_idle and not scheduler.is_isolating:
-            buffer.release()
+            buffer.let_through()
         if buffer.ready or not buffer.pending:
             return
         if scheduler.next(1 + self.feed.reserved) and self._gate.admit(buffer.pending[0]):

@@ -213,7 +213,7 @@ class Flow(Generic[AnyMessage]):
             for task in self._tasks:
                 task.cancel()
             for lane in self._lanes.values():
-                self._release(lane)
+                self._free_credit(lane)
         if self._error is not None:
             raise self._error
 
@@ -423,7 +423,7 @@ class Flow(Generic[AnyMessage]):
         lane.asked = messages
         self._asked += messages
 
-    def _release(self, lane: _Lane) -> None:
+    def _free_credit(self, lane: _Lane) -> None:
         self._asked -= lane.asked
         credit, lane.credit, lane.asked = lane.credit, None, 0
         if credit is not None:
@@ -451,7 +451,7 @@ class Flow(Generic[AnyMessage]):
         try:
             messages = await self._fetch(lane.session.group, asked, max_bytes, credit)
         finally:
-            self._release(lane)
+            self._free_credit(lane)
             self._is_taking &= credit is not None
         if messages is None:
             self.end()

@@ -50,7 +50,7 @@ class PrefetchBuffer(Generic[AnyMessage]):
     def copy(self) -> deque[AnyMessage]:
         return self.ready.copy() + self.pending
 
-    def release(self) -> None:
+    def let_through(self) -> None:
         """Make the messages before the first suspect ready."""
         pending, ready = self.pending, self.ready
         while pending and not pending[0].source.suspicion:

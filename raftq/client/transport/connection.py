@@ -26,7 +26,7 @@ from raftq.client.transport.url import Address
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.env import Buffer, Network, Transport
 from raftq.env.offload import offload
-from raftq.env.process import never_finalize, release_inherited
+from raftq.env.process import drop_inherited, never_finalize
 from raftq.env.streams import write, write_vectors
 from raftq.errors import Busy, ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError
 from raftq.ids import ClusterId
@@ -342,7 +342,7 @@ class Connection(asyncio.BufferedProtocol):
         self.is_open = False
         self._stop_timer()
 
-    def release_after_fork(self) -> None:
+    def drop_after_fork(self) -> None:
         """In a forked child: leave the socket to the parent."""
         transport, self._transport = self._transport, None
         self.is_open = False
@@ -350,7 +350,7 @@ class Connection(asyncio.BufferedProtocol):
             never_finalize(transport)
             inherited: Any = transport.get_extra_info("socket")
             if inherited is not None and inherited.fileno() >= 0:
-                release_inherited(inherited.fileno())
+                drop_inherited(inherited.fileno())
 
     # --- asyncio callbacks -------------------------------------------------------------------
 

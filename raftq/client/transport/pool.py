@@ -450,8 +450,8 @@ class ConnectionPool(ABC):
         # Yield once, so that the goodbyes are written before the loop may be closed.
         await asyncio.sleep(0)
 
-    def release_after_fork(self) -> None:
+    def drop_after_fork(self) -> None:
         """In a forked child: refuse all calls, and leave the connections to the parent."""
         self.is_closed, self.closed_error = True, forked_error
         for connection in (*self._connections.values(), *self._draining):
-            connection.release_after_fork()
+            connection.drop_after_fork()

@@ -209,7 +209,7 @@ class Router(ConnectionPool):
         self._queues.pop(queue, None)
         self._queues_checked.pop(queue, None)
 
-    def release(self, name: str, queue: QueueId) -> None:
+    def free_queue(self, name: str, queue: QueueId) -> None:
         """Drop all that is cached of the queue with this id."""
         self.skipped_ranges.pop(queue, None)
         if name not in self._queues or self._queues[name].id == queue:

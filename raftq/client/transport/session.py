@@ -257,7 +257,7 @@ class GroupSession:
     ) -> Result:
         """Run one numbered command, retrying until it gets a response.
 
-        `read` runs before the number is released, so that its deliveries are recorded by then.
+        `read` runs before the number is freed, so that its deliveries are recorded by then.
         `late` is the queue and subscription of a receive, for requeueing a late delivery.
 
         Raises: SessionExpired (the session is replaced), Moved (only a receive), RaftqError.

@@ -1,6 +1,6 @@
 """Returns one message of a dead-letter queue to its source.
 
-No request receives a chosen message. So those ahead of it are received too, and released without
+No request receives a chosen message. So those ahead of it are received too, and requeued without
 counting as failures. The copy is published before the message is acknowledged. A queue in
 which receiving could dead-letter a message, or end a move task early, is refused.
 """
@@ -67,15 +67,15 @@ async def _redrive(visit: Visit, name: str, subscription: str, position: Positio
         held: list[Message] = []
         try:
             message = await _receive_up_to(call, queue, subscription, position, held)
-            # Publishing can wait for room. But releasing a message requeues the later ones of its key.
+            # Publishing can wait for room. But requeueing a message also requeues the later ones of its key.
             if not queue.is_fifo:
-                await _release(call, [each for each in held if each is not message])
+                await _requeue(call, [each for each in held if each is not message])
                 held = [message]
             await _publish(call, message, source=queue, target=target)
             await client.ack([message])
             held = [each for each in held if each is not message]
         finally:
-            await _release(call, held)
+            await _requeue(call, held)
     return 1
 
 
@@ -111,9 +111,9 @@ async def _obstacle(visit: Visit, queue: SqsQueue, subscription: str) -> str:
     return ""
 
 
-async def _release(call: SqsCall, messages: list[Message]) -> None:
+async def _requeue(call: SqsCall, messages: list[Message]) -> None:
     if messages:
-        with suppress(RaftqError):  # Their timeout releases them too.
+        with suppress(RaftqError):  # Their timeout requeues them too.
             await call.client.nack(messages, count=False)
 
 

@@ -15,13 +15,13 @@ class HeldProposals:
         self._waiting: list[Callable[[], None]] = []
 
     def begin(self, owner: object, passing: Container[int]) -> None:
-        """Defer all but the `passing` kinds until every owner has ended its hold, or until `release`."""
+        """Defer all but the `passing` kinds until every owner has ended its hold, or until `resume`."""
         self.owners[owner], self._passing = None, passing
 
     def end(self, owner: object) -> None:
         self.owners.pop(owner, None)
         if not self.owners:
-            self.release()
+            self.resume()
 
     def defers(self, header: bytes) -> bool:
         return bool(self.owners) and header[0] not in self._passing
@@ -29,7 +29,7 @@ class HeldProposals:
     def add(self, propose: Callable[[], None]) -> None:
         self._waiting.append(propose)
 
-    def release(self) -> None:
+    def resume(self) -> None:
         waiting, self._waiting, self.owners = self._waiting, [], {}
         for propose in waiting:
             propose()

@@ -144,7 +144,7 @@ class Proposals:
     def add_coalesced(self, coalesced: CoalescedProposals) -> None:
         """Add a coalesced set, which stays open until the next entry is built."""
         assert self._coalesced is None, "one set of coalesced proposals is open at a time"
-        self.release_lazy(coalesced.since)
+        self.let_lazy_through(coalesced.since)
         if not self._pending:
             self.pending_since = coalesced.since
         self._coalesced = coalesced
@@ -155,7 +155,7 @@ class Proposals:
         self._lazy.append(proposal)
         self.lazy_until = min(self.lazy_until, until)
 
-    def release_lazy(self, now: Micros) -> None:
+    def let_lazy_through(self, now: Micros) -> None:
         """Make the lazy proposals pending."""
         if self._lazy:
             lazy, self._lazy, self.lazy_until = self._lazy, [], NEVER
@@ -175,7 +175,7 @@ class Proposals:
 
     def add(self, proposal: Proposal, now: Micros) -> None:
         if self._lazy:
-            self.release_lazy(now)
+            self.let_lazy_through(now)
         if not self.is_pending:
             self.pending_since = now
         self._pending.append(proposal)
@@ -348,7 +348,7 @@ class Proposals:
 
     def fail(self, *, unknown: RaftqError, not_applied: RaftqError) -> None:
         """Fail all proposals, because this replica no longer leads."""
-        self.release_lazy(Micros(0))
+        self.let_lazy_through(Micros(0))
         pending, self._pending = self._pending, deque()
         taken, self._taken = self._taken, []
         coalesced, self._coalesced = self._coalesced, None

@@ -12,7 +12,7 @@ Rules:
    advances only by SWEEP commands, which hold publishes back. It first checks that everything fits.
 5. A subscription's sweeps run one at a time, in the order of their starts, so that a purge takes nothing that a
    later redrive has made ready. One that advances only by commands loses its turn while its caller is away.
-6. A purge begins after the releases and expiries that are under way, or their messages would return behind it.
+6. A purge waits until disconnects and expiries have requeued their messages, or those would return behind it.
 """
 
 from array import array
@@ -146,7 +146,7 @@ class _Step:
         """Rule 6."""
         first = self._subscription.in_flight.first_expiry()
         is_overdue = first is not None and first.deadline <= self._progress.started
-        return is_overdue or (first is not None and bool(self._state.releasing))
+        return is_overdue or (first is not None and bool(self._state.requeueing))
 
     def _purge(self) -> None:
         if not self._progress.cursor and self._awaits_requeues():

@@ -24,7 +24,7 @@ from raftq.queue.administration.expiry import end_lifetimes
 from raftq.queue.administration.operations import has_other_subscription, remove_subscription
 from raftq.queue.administration.sweeps import continue_sweep
 from raftq.queue.commands.lead import SetLead
-from raftq.queue.consuming.session_commands import continue_release
+from raftq.queue.consuming.session_commands import continue_requeue
 from raftq.queue.consuming.settle import (
     DELIVERY_WORK,
     Held,
@@ -45,7 +45,7 @@ from raftq.queue.structures.deadlines import (
     LIFETIME,
     PRODUCER,
     REFILL,
-    RELEASING,
+    REQUEUEING,
     SCHEDULED,
     SESSION,
     SUBSCRIPTION,
@@ -161,10 +161,10 @@ def expire_delivery(state: State, meta: Meta, due: Deadline, most: int) -> tuple
     assert flight is not None, "a live deadline has a delivery"
     effects: list[Effect] = []
     work = DELIVERY_WORK
-    is_released = due.number < state.releasing.get(flight.session, 0)
-    if is_released and flight.deadline:
+    is_requeueing = due.number < state.requeueing.get(flight.session, 0)
+    if is_requeueing and flight.deadline:
         # It ended before its deadline, so it must not count as failed.
-        _, work = continue_release(state, meta, state.sessions[flight.session], most, effects)
+        _, work = continue_requeue(state, meta, state.sessions[flight.session], most, effects)
     elif not in_flight.postpone_late(due.number, flight):
         if flight.deadline:
             where = (partition.queue, partition.number, subscription.name)
@@ -181,9 +181,11 @@ def expire_delivery(state: State, meta: Meta, due: Deadline, most: int) -> tuple
     return work, effects
 
 
-def _release(state: State, meta: Meta, due: Deadline, most: int) -> tuple[int, list[Effect]]:
+def _requeue_session(
+    state: State, meta: Meta, due: Deadline, most: int
+) -> tuple[int, list[Effect]]:
     effects: list[Effect] = []
-    _, work = continue_release(state, meta, state.sessions[due.number], most, effects)
+    _, work = continue_requeue(state, meta, state.sessions[due.number], most, effects)
     return work, effects
 
 
@@ -340,7 +342,7 @@ IN_STEPS: Final[dict[int, Callable[[State, Meta, Deadline, int], tuple[int, list
     DELIVERY: expire_delivery,
     LIFETIME: _end_lifetimes,
     SCHEDULED: _wake_scheduled,
-    RELEASING: _release,
+    REQUEUEING: _requeue_session,
     UNSORTED: _sort_backlog,
     FOLDING: _fold,
     DELAYED: _wake_failed,

@@ -1,4 +1,4 @@
-"""Keeps receives correct while timers or a release are being worked off in steps.
+"""Keeps receives correct while timers are worked off, or a session's deliveries are requeued, in steps.
 
 Rules:
 1. A message whose expiry a tick has postponed is not delivered: the receive that reaches it expires it.
@@ -49,7 +49,7 @@ def source_for(
     if subscription.sweeps and _awaits_redrive(partition, subscription, now):
         effects += subscription.available
         return _Nothing()
-    if not (ticked or state.releasing):
+    if not (ticked or state.requeueing):
         return source
     if partition.traits.times is not None and _awaits_requeue(state, subscription):
         effects += subscription.available
@@ -88,7 +88,7 @@ def _awaits_requeue(state: State, subscription: Subscription) -> bool:
     first = subscription.in_flight.first_expiry()
     if first is None or first.deadline <= state.shared.unfinished_tick:
         return first is not None
-    return any(session in state.releasing for session in subscription.in_flight.holders())
+    return any(session in state.requeueing for session in subscription.in_flight.holders())
 
 
 class _Nothing:

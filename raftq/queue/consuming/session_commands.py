@@ -23,7 +23,7 @@ from raftq.queue.effects import Effect, Result
 from raftq.queue.replies import Attached, Released, SessionOpened
 from raftq.queue.state.group import State
 from raftq.queue.state.sessions import (
-    Releasing,
+    Requeueing,
     Session,
     recovery_offset,
     session_id,
@@ -34,7 +34,7 @@ from raftq.queue.state.suspects import VANISHED
 from raftq.queue.state.tenants import make_room_for_session
 from raftq.queue.structures.spans import cut
 
-RELEASE_WORK = 1_000
+REQUEUE_WORK = 1_000
 """The work of a RELEASE from feature level 3; see `tick.STEP_WORK`. Ticks do the rest."""
 _UNSEEN_MAX: Final = 4_096
 """The most deliveries that ATTACH repeats from feature level 3. Any others time out."""
@@ -84,73 +84,73 @@ def attach(state: State, meta: Meta, command: Attach) -> Result[Attached]:
     state.touch(session)
     session.attachment = command.attachment
     session.used = meta.log_time
-    first = min(max(command.last_delivery + 1, state.releasing.get(session.id, 0)), _ALL)
+    first = min(max(command.last_delivery + 1, state.requeueing.get(session.id, 0)), _ALL)
     most = _UNSEEN_MAX if state.has(levels.RELEASES_IN_STEPS) else None
     unseen = islice(state.held_from(session, first), most)
     held = held_deliveries(state, session, tuple(unseen))
     return Applied(Attached(session.id, session.attachment, held))
 
 
-def release(state: State, meta: Meta, command: Release) -> Result[Released]:
+def requeue_session(state: State, meta: Meta, command: Release) -> Result[Released]:
     """Requeue what the session holds, unless it has a newer attachment."""
     session = state.sessions.get(command.session)
     if session is None or command.attachment < session.attachment:
         return Applied(Released(0))
     state.touch(session)
-    blamed = session.releasing.blamed if session.releasing else 0
-    session.releasing = Releasing(state.shared.next_delivery, command.goodbye, blamed)
+    blamed = session.requeueing.blamed if session.requeueing else 0
+    session.requeueing = Requeueing(state.shared.next_delivery, command.goodbye, blamed)
     if command.goodbye:
         session.attachment = CLOSED
     effects: list[Effect] = []
-    most = RELEASE_WORK if state.has(levels.RELEASES_IN_STEPS) else _ALL
-    messages, _ = continue_release(state, meta, session, most, effects)
+    most = REQUEUE_WORK if state.has(levels.RELEASES_IN_STEPS) else _ALL
+    messages, _ = continue_requeue(state, meta, session, most, effects)
     return Applied(Released(messages), tuple(effects))
 
 
-def continue_release(
+def continue_requeue(
     state: State, meta: Meta, session: Session, most: int, effects: list[Effect]
 ) -> tuple[int, int]:
-    """Do about `most` work of the session's release; return the messages requeued and the work done."""
-    assert session.releasing is not None, "a release has begun"
+    """Do about `most` work of the session's RELEASE; return the messages requeued and the work done."""
+    assert session.requeueing is not None, "a RELEASE has begun"
     state.touch(session)
-    before, goodbye, _ = session.releasing
+    before, goodbye, _ = session.requeueing
     held = takewhile(before.__gt__, state.held_from(session, 0))
     messages = work = 0
     for delivery in list(islice(held, most // DELIVERY_WORK + 1)):
         if work >= most:
             break
         found = state.held(session, delivery)
-        assert found is not None, "released once"
+        assert found is not None, "requeued once"
         partition, subscription = found
         state.touch(partition)
         in_flight, is_keyed = subscription.in_flight, partition.traits.keys is not None
         with in_flight.first_spans(delivery, most - work, by_message=is_keyed) as flight:
             work += DELIVERY_WORK + partition.traits.requeue_work(flight.held)
             messages += flight.messages - flight.stored
-            effects += _release_delivery(state, meta, session, Held(*found, flight), delivery)
+            effects += _requeue_delivery(state, meta, session, Held(*found, flight), delivery)
     if next(state.held_from(session, 0), before) >= before:
-        session.releasing = None
+        session.requeueing = None
         if goodbye:
             state.close_session(session)
-    state.watch_release(session)
+    state.watch_requeue(session)
     return messages, max(work, 1)
 
 
-def _release_delivery(
+def _requeue_delivery(
     state: State, meta: Meta, session: Session, held: Held, delivery: int
 ) -> list[Effect]:
-    flight, releasing = held.flight, session.releasing
-    assert releasing is not None, "a release has begun"
+    flight, requeueing = held.flight, session.requeueing
+    assert requeueing is not None, "a RELEASE has begun"
     if not flight.deadline:
         return time_out(state, meta, held, delivery)
     effects: list[Effect] = []
-    if not releasing.goodbye:
+    if not requeueing.goodbye:
         failure = Ending(RELEASED, VANISHED, counts=True)
         if flight.started is not None:
             return interrupt(state, meta, held, delivery, failure)
-        if releasing.blamed < delivery:
+        if requeueing.blamed < delivery:
             # Only the oldest unsettled message can have crashed its consumer.
-            session.releasing = releasing._replace(blamed=delivery)
+            session.requeueing = requeueing._replace(blamed=delivery)
             oldest = cut(flight.held, flight.held[0].start, flight.held[0].start + 1)
             effects += requeue(state, meta, *held, delivery, oldest, failure)
     rest, flight.held = flight.held, []

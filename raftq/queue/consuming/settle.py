@@ -52,6 +52,7 @@ from raftq.queue.structures.spans import (
 
 NACKED = "nacked"
 RELEASED = "released"
+"""The stored outcome of a delivery that was requeued without a nack or a timeout, as after a disconnect."""
 RETENTION = "retention"
 TTL_EXPIRED = "expired"
 """The dead-letter or discard reason of a message whose time to live has passed."""
@@ -127,7 +128,7 @@ def _find_for_update(state: State, item: Item) -> Held | None:
     if (
         flight is None
         or not flight.deadline
-        or (state.releasing and state.is_ending(delivery, flight))
+        or (state.requeueing and state.is_ending(delivery, flight))
     ):
         return None
     return Held(partition, subscription, flight)

@@ -58,7 +58,7 @@ def detach(state: State, partition: Partition, origin: int, now: int) -> Export:
                 _take_over(guests.setdefault(SessionId(holders[number]), guest), session)
         state.forget_deliveries(subscription)
     for each in resident:
-        state.releasing.pop(each.id, None)
+        state.requeueing.pop(each.id, None)
         state.close_session(each)
     is_last = len(state.queues[partition.queue]) == 1
     deleted = shared.deleted.get(partition.queue, {}) if is_last else {}
@@ -72,7 +72,7 @@ def detach(state: State, partition: Partition, origin: int, now: int) -> Export:
 
 def _take_over(guest: Session, session: Session) -> None:
     guest.attachment = max(guest.attachment, session.attachment)
-    guest.releasing = session.releasing or guest.releasing
+    guest.requeueing = session.requeueing or guest.requeueing
     guest.want(session.wanted)
     for number, (kind, reply) in session.replies.items():
         if isinstance(reply, Received) and number >= guest.wanted:

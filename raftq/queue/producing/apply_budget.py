@@ -22,7 +22,7 @@ from raftq.queue.commands import Deliver, Taker, layout, peek
 from raftq.queue.commands.core import Release
 from raftq.queue.commands.leases import SettleLeases, TakeLeases
 from raftq.queue.commands.reader import Command, decode
-from raftq.queue.consuming.session_commands import RELEASE_WORK
+from raftq.queue.consuming.session_commands import REQUEUE_WORK
 from raftq.queue.state.group import State
 from raftq.queue.structures.spans import ROWS_PER_SPAN
 
@@ -92,7 +92,7 @@ def command_micros(state: State, header: bytes, command: Command | None) -> int:
     if header[0] == layout.NACK:
         micros = peek.nacked_messages(header) * _REQUEUED_MICROS
     elif isinstance(command, Release):
-        micros = _released_messages(state, command) * _REQUEUED_MICROS
+        micros = _requeued_messages(state, command) * _REQUEUED_MICROS
     elif isinstance(command, TakeLeases):
         micros = command.max_messages * _REQUEUED_MICROS
     elif isinstance(command, SettleLeases):
@@ -102,7 +102,7 @@ def command_micros(state: State, header: bytes, command: Command | None) -> int:
     return _COMMAND_MICROS + micros
 
 
-def _released_messages(state: State, command: Release) -> int:
+def _requeued_messages(state: State, command: Release) -> int:
     """The messages that the session holds, up to the work of one RELEASE."""
     session = state.sessions.get(command.session)
     if session is None:
@@ -112,8 +112,8 @@ def _released_messages(state: State, command: Release) -> int:
         found = state.held(session, delivery)
         flight = found[1].in_flight.peek(delivery, 0, 0) if found else None
         messages += flight.messages if flight else 1
-        if messages >= RELEASE_WORK:
-            return RELEASE_WORK
+        if messages >= REQUEUE_WORK:
+            return REQUEUE_WORK
     return messages
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.errors import UnsupportedVersion
 from raftq.machine import NO_LEAD, Lead, Passing
-from raftq.queue.state.sessions import Guest, Releasing
+from raftq.queue.state.sessions import Guest, Requeueing
 from raftq.queue.state.sweeps import SweepProgress
 from raftq.queue.state.throttle import Throttle
 from raftq.queue.structures.chunks import Steps
@@ -134,9 +134,9 @@ SESSION: Final[dict[str, SnapshotField]] = {
         lambda session: session.guest,
         lambda session, values: setattr(session, "guest", Guest(*values)),
     ),
-    "releasing": SnapshotField(
-        lambda session: session.releasing,
-        lambda session, values: setattr(session, "releasing", Releasing(*values)),
+    "releasing": SnapshotField(  # The stored name of `Session.requeueing`.
+        lambda session: session.requeueing,
+        lambda session, values: setattr(session, "requeueing", Requeueing(*values)),
     ),
 }
 

@@ -37,7 +37,7 @@ from raftq.queue.structures.deadlines import (
     LIFETIME,
     PRODUCER,
     REFILL,
-    RELEASING,
+    REQUEUEING,
     SCHEDULED,
     SESSION,
     SUBSCRIPTION,
@@ -122,7 +122,7 @@ class State:
         "producer_holdings",
         "producers",
         "queues",
-        "releasing",
+        "requeueing",
         "rows_checked",
         "session_holdings",
         "session_order",
@@ -162,8 +162,8 @@ class State:
         self.deadlines = Deadlines(self._is_live)
         self._slots: dict[int, tuple[Partition, Subscription]] = {}
         self._last_slot = 0
-        self.releasing: dict[int, int] = {}
-        """`Releasing.before` by session; derived."""
+        self.requeueing: dict[int, int] = {}
+        """`Requeueing.before` by session; derived."""
         self.crowded: dict[Subscription, None] = {}
         """The subscriptions for `compact_deliveries`. Empty between commands."""
         self.open_snapshots: list[ref[Watcher]] = []
@@ -282,7 +282,7 @@ class State:
 
     def _index_session(self, session: Session) -> None:
         self.watch_session(session)
-        self.watch_release(session)
+        self.watch_requeue(session)
         self.session_holdings.add(session.charged_user, session.id, session.used)
         if session.guest:
             self.guests.setdefault(session.guest[:2], {})[session.id] = session
@@ -464,16 +464,16 @@ class State:
         self.crowded.clear()
 
     def is_ending(self, delivery: int, flight: InFlight) -> bool:
-        """Whether the delivery has expired or was released, but is not yet wholly requeued."""
-        return not flight.deadline or delivery < self.releasing.get(flight.session, 0)
+        """Whether the delivery has expired or was ended by a RELEASE, but is not yet wholly requeued."""
+        return not flight.deadline or delivery < self.requeueing.get(flight.session, 0)
 
-    def watch_release(self, session: Session) -> None:
-        """Schedule the next step of the session's release, if it has one."""
-        if session.releasing is None:
-            self.releasing.pop(session.id, None)
+    def watch_requeue(self, session: Session) -> None:
+        """Schedule the next step of requeueing the session's deliveries, if that is under way."""
+        if session.requeueing is None:
+            self.requeueing.pop(session.id, None)
         else:
-            self.releasing[session.id] = session.releasing.before
-            self.deadlines.push(Deadline(0, RELEASING, session.id))
+            self.requeueing[session.id] = session.requeueing.before
+            self.deadlines.push(Deadline(0, REQUEUEING, session.id))
 
     def watch_unsorted(self, partition: Partition, subscription: Subscription) -> None:
         """Schedule the next step of sorting a new subscription's backlog, if there is one."""
@@ -535,8 +535,8 @@ class State:
                 self.deadlines.push(Deadline(first[0], kind, first[1], *where))
 
     def _is_live(self, entry: Deadline) -> bool:
-        if entry.kind == RELEASING:
-            return entry.number in self.releasing
+        if entry.kind == REQUEUEING:
+            return entry.number in self.requeueing
         if entry.kind == SESSION:
             session = self.sessions.get(entry.number)
             return session is not None and session.check_at == entry.time

@@ -22,7 +22,7 @@ from raftq.queue.replies import StoredReply
 from raftq.queue.structures.table import Table
 
 
-class Releasing(NamedTuple):
+class Requeueing(NamedTuple):
     """A RELEASE that ticks continue. Commands already treat its deliveries as ended."""
 
     before: int
@@ -52,8 +52,8 @@ class Session:
         "held",
         "id",
         "owner",
-        "releasing",
         "replies",
+        "requeueing",
         "stored",
         "used",
         "wanted",
@@ -74,7 +74,7 @@ class Session:
         """Its deliveries, each with the `slot` of its subscription. Derived."""
         self.stored: dict[int, int] = {}
         """By `slot`, the number of its deliveries that `StoredDeliveries` indexes instead. Derived."""
-        self.releasing: Releasing | None = None
+        self.requeueing: Requeueing | None = None
         self.digest = b""
 
     @property

@@ -70,7 +70,7 @@ class _Captured:
 
 
 class _Cut:
-    """It ends at its timer: first that of the hold, and after the release that of a lease."""
+    """It ends when its hold times out or, once the group has resumed, when it is no longer renewed."""
 
     def __init__(
         self, group: Group, number: int, hold_micros: int, cuts: "dict[int, _Cut]"
@@ -79,7 +79,7 @@ class _Cut:
         self.group, self.number, self._term = group, number, group.raft.term
         self.captured: dict[tuple[int, int], _Captured] = {}
         self.states = machine_of(group).captures()
-        self._is_released = False
+        self._is_resumed = False
         group.held.begin(self, _PASSING)
         group.retention.paused_by[self] = None
         self._timer = asyncio.get_running_loop().call_later(hold_micros / SECOND, self.end)
@@ -89,12 +89,12 @@ class _Cut:
         group = self.group
         if not group.leading or group.raft.term != self._term:
             raise SessionExpired(f"group {group.group} has changed its leader")
-        is_held = self._is_released or self in group.held.owners
+        is_held = self._is_resumed or self in group.held.owners
         if not is_held or self not in group.retention.paused_by:
             raise SessionExpired(f"group {group.group} has ended its hold, which took too long")
 
-    def release(self) -> None:
-        self._is_released = True
+    def resume(self) -> None:
+        self._is_resumed = True
         self._timer.cancel()
         seconds = ops.BACKUP_LEASE_MICROS / SECOND
         self._timer = asyncio.get_running_loop().call_later(seconds, self.end)
@@ -215,8 +215,8 @@ class BackupCuts:
         }
 
     @serves(ops.BACKUP_RELEASE)
-    async def _release(self, call: ServerCall, fields: ops.InCut) -> ops.Empty:
-        self._find(call.group, fields).release()
+    async def _resume(self, call: ServerCall, fields: ops.InCut) -> ops.Empty:
+        self._find(call.group, fields).resume()
         return {}
 
     @serves(ops.BACKUP_END)

@@ -46,9 +46,9 @@ class DiskPressure:
         context.events.tick.listen(self._check)
         context.events.disk_full.listen(self._disk_full)
 
-    def release_ballast(self) -> None:
+    def free_ballast(self) -> None:
         """Delete the ballast file if the disk is exhausted."""
-        if self._ballast.release():
+        if self._ballast.free():
             _log.warning("disk exhausted, ballast file deleted", node=self._context.config.name)
 
     def _check(self, now: Micros) -> None:
@@ -61,7 +61,7 @@ class DiskPressure:
             else:
                 _log.error("log writes paused", node=self._context.config.name, reason=shortage)
         if shortage is not None:
-            self.release_ballast()
+            self.free_ballast()
         if now >= self._next_slow_check:
             self._next_slow_check = Micros(now + LOW_INTERVAL_MICROS)
             self._ballast.restore()

@@ -5,7 +5,7 @@ attachment, so it does nothing if the client has reattached. After about 5 s of 
 node gives up, and the visibility timeout requeues the messages instead.
 
 No client can reattach while its group has no leader. So a new leader first gives clients as much
-time as a lost connection does, and the release is retried meanwhile.
+time as a lost connection does, and the RELEASE is retried meanwhile.
 """
 
 from asyncio import TimerHandle
@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable
 from raftq.errors import Busy
 from raftq.host import Group
 from raftq.ids import GroupId, SessionId
-from raftq.limits import RELEASE_DELAY_MICROS
+from raftq.limits import REQUEUE_DELAY_MICROS
 from raftq.queue import commands
 from raftq.server.context import NodeContext, machine_of
-from raftq.server.handlers.relay.releases import release_guests
+from raftq.server.handlers.relay.disconnects import requeue_guests
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
@@ -45,7 +45,7 @@ class DisconnectHandler:
         self._led_since[group.group] = self._context.now()
 
     def _stop(self) -> None:
-        """Cancel the pending releases."""
+        """Cancel the pending requeues and their retries."""
         for timer in self._timers:
             timer.cancel()
         self._timers.clear()
@@ -53,10 +53,10 @@ class DisconnectHandler:
     def reattach_micros(self, groups: Iterable[int]) -> int:
         """How long a client has to attach its sessions again, which takes a handshake and a commit."""
         needed = [node for group in groups for node in self._calls.needed_by(GroupId(group))]
-        return RELEASE_DELAY_MICROS + 2 * self._context.host.delays.commit_micros(needed)
+        return REQUEUE_DELAY_MICROS + 2 * self._context.host.delays.commit_micros(needed)
 
     def has_ended(self, group: int, session: int, newer: int) -> bool:
-        """Whether `session` is known to need no release.
+        """Whether `session` is known to have nothing left to requeue.
 
         Session ids ascend with the log, so a replica that has a `newer` one has seen this one open.
         """
@@ -66,18 +66,18 @@ class DisconnectHandler:
         exists = machine_of(replica).session_exists
         return exists(SessionId(newer)) and not exists(SessionId(session))
 
-    def later(self, seconds: float, release: Callable[[], None]) -> None:
-        """Call `release` after `seconds`, unless the node has stopped."""
+    def later(self, seconds: float, callback: Callable[[], None]) -> None:
+        """Call `callback` after `seconds`, unless the node has stopped."""
 
         def due() -> None:
             self._timers.discard(timer)
-            release()
+            callback()
 
         if not self._context.stopped:
             timer = self._context.loop.call_later(seconds, due)
             self._timers.add(timer)
 
-    def release(self, group: int, session: int, attachment: int, *, goodbye: bool) -> None:
+    def requeue(self, group: int, session: int, attachment: int, *, goodbye: bool) -> None:
         """Requeue the session's messages, unless it has a newer attachment."""
         fields = ops.RELEASE(
             group=GroupId(group), session=SessionId(session), attachment=attachment, goodbye=goodbye
@@ -94,10 +94,10 @@ class DisconnectHandler:
 
     @serves(ops.CLOSE_SESSION)
     async def _close_session(self, call: ServerCall, fields: ops.OfSession) -> ops.Empty:
-        return await self._release(call, {**fields, "goodbye": True})
+        return await self._requeue(call, {**fields, "goodbye": True})
 
     @serves(ops.RELEASE)
-    async def _release(self, call: ServerCall, fields: ops.Release) -> ops.Empty:
+    async def _requeue(self, call: ServerCall, fields: ops.Release) -> ops.Empty:
         """Nothing waits before the proposal, which keeps its order with the session's commands."""
         number, goodbye = call.group.group, bool(fields["goodbye"])
         is_new = self._context.now() < self._led_since.get(number, 0) + self.reattach_micros(
@@ -107,5 +107,5 @@ class DisconnectHandler:
             raise Busy(f"group {number} has a new leader, and its clients may still reattach")
         header = commands.encode_release(fields["session"], fields["attachment"], goodbye=goodbye)
         await call.propose(header)
-        await release_guests(self._relay, call.group, fields)
+        await requeue_guests(self._relay, call.group, fields)
         return {}

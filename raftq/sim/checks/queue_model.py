@@ -97,7 +97,7 @@ class QueueModel:
             commands.Nack: self._nack,
             commands.Extend: self._extend,
             commands.Start: self._start,
-            commands.Release: self._release,
+            commands.Release: self._requeue_session,
             commands.Subscribe: self._subscribe,
             commands.Unsubscribe: self._unsubscribe,
             commands.Redrive: self._redrive,
@@ -409,15 +409,15 @@ class QueueModel:
                 message = subscription.messages[offset]
                 message.prefetched.discard(message.delivery)
 
-    def _release(self, _: Meta, command: commands.Release, reply: Any) -> None:
+    def _requeue_session(self, _: Meta, command: commands.Release, reply: Any) -> None:
         if not reply.messages:
             return  # The session holds nothing, or has a newer attachment.
         for partition in self.partitions.values():
             for number, state in partition.deliveries.items():
                 if state.held and state.session == command.session:
-                    self._release_delivery(partition, number, state)
+                    self._requeue_delivery(partition, number, state)
 
-    def _release_delivery(
+    def _requeue_delivery(
         self, partition: PartitionModel, number: int, state: DeliveryState
     ) -> None:
         if (subscription := partition.subscriptions.get(state.where[1])) is None:

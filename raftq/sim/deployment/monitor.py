@@ -86,7 +86,7 @@ class Monitor:
         node = _replica_name(group)
         replicas = self._replicas.setdefault(group.group, {})
         if (before := replicas.get(group.replica, group)) is not group:
-            # A sync releases acknowledgements without a Ready, so the last one may be unreported.
+            # A sync lets acknowledgements through without a Ready, so the last one may be unreported.
             self.durability.synced(_replica_name(before), group.group, before.persisted)
         replicas[group.replica] = group
         self.log_time.started(group.nodes[group.replica])

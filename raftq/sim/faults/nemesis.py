@@ -148,7 +148,7 @@ class Nemesis:
         self._occupied[node] = fault.kind
         self._loop.record(f"{fault.kind} {fault.duration // 1_000} ms", node)
 
-    def _release(self, node: str, text: str) -> None:
+    def _vacate(self, node: str, text: str) -> None:
         del self._occupied[node]
         self._loop.record(text, node)
 
@@ -178,7 +178,7 @@ class Nemesis:
         return end
 
     def _restart(self, node: str) -> None:
-        self._release(node, "restart")
+        self._vacate(node, "restart")
         self._cluster.restart(node)
 
     def _pause(self, fault: Fault) -> Ending:
@@ -187,7 +187,7 @@ class Nemesis:
         self._cluster.pause(node)
 
         def end() -> None:
-            self._release(node, "resume")
+            self._vacate(node, "resume")
             self._cluster.resume(node)
 
         return end
@@ -231,7 +231,7 @@ class Nemesis:
         def end() -> None:
             nonlocal is_over
             is_over = True
-            self._release(node, f"end of {fault.kind}")
+            self._vacate(node, f"end of {fault.kind}")
             if is_down:
                 start(node)
 
@@ -281,7 +281,7 @@ class Nemesis:
         self._cluster.fail_syncs(node)
 
         def end() -> None:
-            self._release(node, "syncs work")
+            self._vacate(node, "syncs work")
             self._cluster.heal_syncs(node)
 
         return end
@@ -305,7 +305,7 @@ class Nemesis:
             power_loss()
             self._choose.shuffle(nodes)
             for node in nodes:
-                self._release(node, "restart")
+                self._vacate(node, "restart")
                 self._cluster.heal_syncs(node)
 
         delay = self._choose.randrange(POWER_AFTER_SYNC_MICROS_MAX)

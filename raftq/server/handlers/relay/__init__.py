@@ -2,7 +2,7 @@
 
     sending        sends requests to other groups, under guest sessions, and waits out a fence
     guests         the operations that a partition's present group serves for that
-    settles, commits, releases, receives, leases      one kind of request each
+    settles, commits, disconnects, receives, leases   one kind of request each
 
 Rules:
 

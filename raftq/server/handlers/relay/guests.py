@@ -92,17 +92,17 @@ class GuestOperations:
         return {"aborted": True}
 
     @serves(ops.RELEASE_GUESTS)
-    async def _release(self, call: ServerCall, fields: ops.ReleaseGuests) -> ops.Empty:
+    async def _requeue(self, call: ServerCall, fields: ops.ReleaseGuests) -> ops.Empty:
         attachment, goodbye = fields["attachment"], fields["goodbye"]
-        releases = [
+        requeues = [
             call.submit(commands.encode_release(guest.id, attachment, goodbye=goodbye))
             for guest in call.machine.guests_of(fields["origin"], fields["session"])
         ]
-        for release in releases:
-            if isinstance(error := await release, RaftqError):
+        for requeue in requeues:
+            if isinstance(error := await requeue, RaftqError):
                 raise error
             _check_not_moving(call.machine, fields)
-        if not releases:
+        if not requeues:
             _check_not_moving(call.machine, fields)
         return {}
 

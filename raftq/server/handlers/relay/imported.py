@@ -1,4 +1,4 @@
-"""Releases the deliveries that a queue has brought from another cluster, for the client that holds them."""
+"""Requeues the deliveries that a queue has brought from another cluster, for the client that holds them."""
 
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.ids import ClusterId, GroupId, SessionId
@@ -12,7 +12,7 @@ from raftq.wire import operations as ops
 
 
 @serves(ops.RELEASE_IMPORTED)
-async def release_imported(call: ServerCall, fields: ops.ReleaseImported) -> ops.ImportedReleased:
+async def requeue_imported(call: ServerCall, fields: ops.ReleaseImported) -> ops.ImportedReleased:
     if call.queue(fields["name"]).queue != fields["id"]:
         raise QueueNotFound(f"queue {fields['name']!r} was deleted and created again")
     try:
@@ -23,12 +23,12 @@ async def release_imported(call: ServerCall, fields: ops.ReleaseImported) -> ops
         raise InvalidArgument("sessions is a list of [group, session]")
     await call.read()
     goodbye = fields["goodbye"]
-    releases = [
+    requeues = [
         call.submit(commands.encode_release(guest.id, guest.attachment, goodbye=goodbye))
         for guest in _guests(call.machine, cluster, fields, call.request.user_id)
     ]
-    for release in releases:
-        if isinstance(error := await release, RaftqError):
+    for requeue in requeues:
+        if isinstance(error := await requeue, RaftqError):
             raise error
     return {"partitions": len(list(call.machine.partitions_of(fields["id"])))}
 

@@ -243,7 +243,7 @@ class RelayedReceives:
     ) -> memoryview | None:
         async def send(session: SessionId) -> memoryview | None:
             if request.is_cancelled:
-                return None  # Its session may have been released already.
+                return None  # Its session's deliveries may have been requeued already.
             return await _body(self._send(group, request, receive._replace(session=session)))
 
         if receive.group == group.group:

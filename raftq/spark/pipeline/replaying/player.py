@@ -142,7 +142,7 @@ class _Feed:
             else:
                 self._order.add(block)
         if self._order is not None:
-            yield from self._order.release(log_time)
+            yield from self._order.let_through(log_time)
 
 
 class _Flow:

@@ -36,7 +36,7 @@ class TimeOrder:
         self._held.append(pa.Table.from_batches([block]).cast(pa.schema(large)))
         self._bytes += block.nbytes
 
-    def release(self, log_time: int | None) -> Iterator[pa.RecordBatch]:
+    def let_through(self, log_time: int | None) -> Iterator[pa.RecordBatch]:
         """What is in order for good once the log has reached `log_time`; with None, everything."""
         # Sorting a large backlog again for every block would take quadratic time.
         is_early = self._sorted_bytes > _SMALL_BYTES and self._bytes < 2 * self._sorted_bytes

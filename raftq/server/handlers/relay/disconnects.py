@@ -1,4 +1,4 @@
-"""Releases the guests of a session whose connection has ended."""
+"""Requeues the messages of a session's guests after its connection has ended."""
 
 from functools import partial
 
@@ -12,8 +12,8 @@ from raftq.tasks import finish_all
 from raftq.wire import operations as ops
 
 
-async def release_guests(relay: Relay, group: Group, fields: ops.Release) -> None:
-    """For a session that was just released. It returns at once if that can have no guests."""
+async def requeue_guests(relay: Relay, group: Group, fields: ops.Release) -> None:
+    """For a session whose RELEASE was just applied. It returns at once if that session can have no guests."""
     if left := dict.fromkeys(_partitions(relay, group, fields)):
         await relay.retry(partial(_attempt, relay, group, fields, left))
 
@@ -48,7 +48,7 @@ async def _attempt(relay: Relay, group: Group, fields: ops.Release, left: dict[K
         except QueueNotFound:
             continue  # Another cluster has it, where the visibility timeout requeues its messages.
 
-    async def release(target: GroupId, keys: list[Key]) -> None:
+    async def requeue_in(target: GroupId, keys: list[Key]) -> None:
         await relay.call(
             ops.RELEASE_GUESTS(
                 group=target, origin=relay.origin(group), session=fields["session"],
@@ -59,7 +59,7 @@ async def _attempt(relay: Relay, group: Group, fields: ops.Release, left: dict[K
             del left[key]
 
     await finish_all(
-        release(target, keys) for target, keys in targets.items() if target is not None
+        requeue_in(target, keys) for target, keys in targets.items() if target is not None
     )
     if fenced is not None:
         raise fenced
