@@ -114,7 +114,7 @@ WIDE_RECOVERIES: Final = Rule(3, "recovering a group on any node")
 TIMERS_IN_STEPS: Final = Rule(3, "firing timers in steps")
 """A tick does a bounded amount of work, even within one timer, and shares it among the queues."""
 BACKLOGS_IN_STEPS: Final = Rule(3, "changing a backlog in steps")
-"""Subscribing, unsubscribing, deleting, truncating, evicting and sorting take several entries if large."""
+"""Subscribing, unsubscribing, deleting, raising a floor, evicting and sorting take several entries if large."""
 RELEASES_IN_STEPS: Final = Rule(3, "releasing a session in steps")
 """For ATTACH and RELEASE, a session's deliveries are listed and requeued a bounded number at a time."""
 CLEANUP_IN_STEPS: Final = Rule(3, "cleaning up in steps")
@@ -159,7 +159,7 @@ QUEUE_WIDE_SUBSCRIPTIONS: Final = Rule(5, "changing a subscription in all partit
 """Nodes coordinate its creation, deletion and expiry. Only one that expires raises a group's log."""
 
 KEPT_FILES: Final = Rule(5, "keeping old messages beside the log")
-"""A release can pass messages that are still needed, and the records of those between them are folded."""
+"""A truncation can pass messages that are still needed, and the records of those between them are folded."""
 CLEANUP: Final = Rule(5, "cleaning up after deleted queues")
 """A group drops what deleted queues and subscriptions have left, and producer epochs wrap around."""
 

@@ -125,7 +125,7 @@ COMPACTION_BYTES_PER_SECOND = 32 * MIB
 LOG_LIVE_BATCHES = 250_000
 """Live batches in a group's log, beyond which the oldest move to kept files."""
 LOG_ENTRIES = 20_000_000
-"""Entries in a group's log, beyond which the oldest are released whatever their audit retention."""
+"""Entries in a group's log, beyond which the oldest are truncated whatever their audit retention."""
 DISK_PRESSED_BYTES = 256 * MIB
 """Free bytes below which history is compacted whatever its age, well before publishes stop."""
 SCRUB_EVERY_MICROS = 24 * 3_600 * SECOND

@@ -273,6 +273,7 @@ class Kept(NamedTuple):
     expire_micros: Micros | None
     expire_bytes: int | None
     released: Offset = Offset(0)
+    """Its truncation point: the messages below this offset are no longer needed, and may be compacted."""
     passed: Offset = Offset(0)
     """Its first offset that is still in the log; at least `released`."""
     end: Offset = Offset(0)
@@ -291,7 +292,7 @@ class Bound(NamedTuple):
 
 
 class PastBound(NamedTuple):
-    """A partition's new `released` (`offset`) and `passed`. It is ignored in another arrival."""
+    """A partition's new truncation point (`offset`) and `passed`. It is ignored in another arrival."""
 
     queue: QueueId
     partition: Partition
@@ -303,12 +304,12 @@ class PastBound(NamedTuple):
 
 
 class Passing(NamedTuple):
-    """Since when a group's releases may pass messages that are still needed."""
+    """Since when a group's truncations may pass messages that are still needed."""
 
     kept_after: Index
-    """The end of the last ordinary release."""
+    """The end of the last ordinary truncation."""
     since: Index
-    """The entry of the first release that may pass messages."""
+    """The entry of the first truncation that may pass messages."""
 
 
 class Moved(NamedTuple):
@@ -332,13 +333,13 @@ class Moving(Protocol):
 class Retaining(Protocol):
     """A state machine whose log can be compacted by removing bodies that are no longer needed.
 
-    Commands in the log decide what is *released* for removal, so all replicas agree. Each replica removes
-    the bytes in its own time, once it has a durable snapshot.
+    Commands in the log decide how far it is *truncated*, so all replicas agree. Each replica then *compacts*
+    its files in its own time, once it has a durable snapshot. In stored names, a truncation is a "release".
     """
 
     @property
     def released(self) -> tuple[Index, bytes]:
-        """The index and chain hash of the last released entry; initially (0, zeros)."""
+        """The truncation point: the index and chain hash of the last truncated entry; initially (0, zeros)."""
         ...
 
     @property
@@ -380,7 +381,7 @@ class Retaining(Protocol):
         ...
 
     def release_command(self, through: Index, chain: bytes, bounds: tuple[Bound, ...]) -> bytes:
-        """The header of the command that releases all entries up to `through`.
+        """The header of the command that truncates the log up to `through`.
 
         `bounds` gives the offset after the last batch in those entries, for each partition that has one.
         Apply checks the command again, and rejects it if a message is still needed.

@@ -33,6 +33,7 @@ class CutPartition:
     term: int
     log_time: int
     released: int
+    """Its truncation point: the log has given up the offsets below it."""
     end: int
     revision: int = 0
     arrived: list[str] = field(default_factory=list)

@@ -130,7 +130,7 @@ class Lock:
         self._is_abandoned = True
 
     def release(self) -> bool:
-        """Returns whether the others can proceed at once. If not, the lock expires."""
+        """Free the lock. Returns whether the others can proceed at once. If not, the lock expires."""
         reason = "a write that it protects may still arrive"
         if not self._is_abandoned:
             self._is_freed = True

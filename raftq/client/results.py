@@ -91,7 +91,7 @@ class PartitionDescription:
         first_offset: Where a new subscription from "earliest" begins.
         next_offset: The offset that the next message will get.
         subscriptions: Message counts by subscription.
-        released: Bodies below this offset may have been removed from disk.
+        released: The truncation point. Bodies below this offset may have been removed from disk.
         not_forwarded: By subscription, why dead letters have not reached the `dead_letter_queue`.
         history_since: From when its leader can replay the group's log, in seconds since 1970; None if unknown.
     """
@@ -217,7 +217,7 @@ class Attempt:
         session: The consumer's session; 0 for a lease.
         handed_out_at: When it was delivered, in seconds since 1970.
         ended_at: When it ended, in seconds since 1970.
-        outcome: "nacked", "rejected", "expired", or "released" if it was requeued otherwise, as after a disconnect.
+        outcome: "nacked", "rejected", "expired", or "released" for any other requeue, as after a disconnect.
         error: The reason that the consumer gave in its nack.
     """
 

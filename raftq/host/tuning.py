@@ -64,7 +64,7 @@ class Tuning:
 
     live_batches: int = LOG_LIVE_BATCHES
     log_entries: int = LOG_ENTRIES
-    """Beyond either, a release passes live messages."""
+    """Beyond either, a truncation passes live messages."""
 
     @property
     def slowdown(self) -> float:

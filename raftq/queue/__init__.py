@@ -40,7 +40,7 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     15 PURGE               discard ready and delayed messages
     16 REDRIVE             make dead letters ready again, selected by offset or reason; has a dry run
     17 PURGE_DEAD          discard dead letters
-    18 RELEASE_HISTORY     allow compaction up to an index, and record the outcomes of the messages there
+    18 RELEASE_HISTORY     truncate the log up to an index, and record the outcomes of the messages there
     19 EXPIRE              raise the floor of partitions with retain="log"
     20 COMMIT              atomically settle ranges and apply the publishes that follow in the same entry
     21 CANCEL              discard scheduled messages that are not yet due
@@ -93,7 +93,7 @@ Rules
     also at or above the floor. An unneeded body may be removed, so a later subscription counts that message as
     discarded ("settled_before"). `retain` can change at any time; a log's history starts at the change.
 10. Each RELEASE_HISTORY is chained to the previous one, and apply verifies its outcomes
-    (`administration.retention`). Subscriptions keep only totals of released messages.
+    (`administration.retention`). Subscriptions keep only totals of truncated messages.
 11. The floor never falls. Below it, ready, delayed and requeued messages are discarded ("retention"), and dead
     letters stay. EXPIRE and RELEASE_HISTORY have no session, because a duplicate changes nothing.
 12. A message is never delivered before it is due, or after a tick has expired it. A message with a known dedup

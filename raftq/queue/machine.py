@@ -100,10 +100,10 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.SWEEP: sweeps.sweep,
     layout.SET_HOLD: retention.set_hold,
     layout.ACTIVATE_LEVEL: feature_level.activate,
-    layout.RELEASE_HISTORY: retention.release_history,
+    layout.RELEASE_HISTORY: retention.truncate_history,
     layout.CLEAN_UP: cleanup.clean_up,
     layout.DISCARD_LOST: losses.discard_lost,
-    layout.RELEASE_PAST: retention.release_history,
+    layout.RELEASE_PAST: retention.truncate_history,
 }
 """Commands that are safe to retry as they are. DELIVER deduplicates per taker, and admission deduplicates COMMIT."""
 
@@ -329,7 +329,7 @@ class QueueMachine:
         return retention.is_settled(self._state, queue, partition, start, stop)
 
     def release_command(self, through: Index, chain: bytes, bounds: tuple[Bound, ...]) -> bytes:
-        """The command stays valid until one of these partitions has another release or loses a subscription."""
+        """The command stays valid until one of these partitions is truncated again or loses a subscription."""
         return encode_release_history(retention.summary(self._state, through, chain, bounds))
 
     def enable_passing_command(self) -> bytes | None:
@@ -531,7 +531,7 @@ class QueueMachine:
         return None if found is None else undelivered(found, start)
 
     def readable_from(self, queue: QueueId, partition: Partition) -> int:
-        """The first readable offset. Lower ones are expired or released, even if still on disk."""
+        """The first readable offset. Lower ones are expired or truncated, even if still on disk."""
         found = self._state.partitions.get((queue, partition))
         return 0 if found is None else max(found.floor, found.released)
 

@@ -216,11 +216,11 @@ class Forwarded(NamedTuple):
 
 
 class HistoryReleased(NamedTuple):
-    """The entries up to `through` may be compacted; the command itself remains as their summary."""
+    """The log is truncated up to `through`; the command itself remains as the summary of those entries."""
 
     through: Index
     messages: int
-    """The number of messages released, in partitions that still exist."""
+    """The number of messages truncated, in partitions that still exist."""
 
 
 class LogsExpired(NamedTuple):

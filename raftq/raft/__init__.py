@@ -28,8 +28,8 @@ Rules
     vote requests and vote responses. The same holds for a replica's vote for itself. A leader sends
     appends at once, and counts itself only after its own sync.
 2.  Sync completions are matched by write sequence number, never by index.
-3.  The log is truncated only on conflict, and never at or below the commit index. A conflict there
-    is a safety violation: the core stops and reports divergence.
+3.  A follower discards its tail only on conflict, and never at or below the commit index. A conflict
+    there is a safety violation: the core stops and reports divergence.
 4.  A leader commits by counting replicas only in its own term. A new leader appends a no-op.
 5.  A heartbeat advances a follower's commit index only if the chain hashes at that index are equal.
     A mismatch above the follower's commit index is a conflict; at or below it, divergence.
@@ -55,7 +55,7 @@ Rules
 13. An amnesiac replica never campaigns or votes; it responds to appends but is not counted. A
     non-voter does not campaign, unless its removal is still uncommitted. It does vote, because an
     entry that it lacks may have made it a voter.
-14. A configuration takes effect when its entry is appended, and is undone if that is truncated. A
+14. A configuration takes effect when its entry is appended, and is undone if that is discarded. A
     snapshot carries the configuration at its index. All quorums (votes, commits, reads, clocks,
     CheckQuorum) use `Replica.electorate`, and need both majorities during a joint change.
 15. Learners get all entries and count in no quorum. A learner is promoted only when it has what the

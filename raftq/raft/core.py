@@ -253,7 +253,7 @@ class Raft(Replica):
         return max(self.log_time() - wall, 0)
 
     def propose(self, commands: Sequence[Command], log_time: Micros) -> Index:
-        """Append one entry and return its index. The entry may still be truncated.
+        """Append one entry and return its index. The entry may still be discarded.
 
         Raises: NotLeader, also before the no-op is applied and at the end of a leadership transfer.
         """

@@ -4,7 +4,7 @@ Rules:
 
 1. A message from a lower term gets a response with the current term, so a deposed leader steps down.
 2. An append is accepted if the chain value before it matches. Entries that are already present stay.
-   The log is truncated only at the first entry that differs, and never at or below the commit index:
+   The tail is discarded only from the first entry that differs, and never at or below the commit index:
    such a conflict is divergence, and the replica stops.
 3. An append response covers what that append verified, not the whole log. It is sent once that is durable.
 4. Entries are verified against the chain before anything changes. One bad entry discards the message.
@@ -105,7 +105,7 @@ def _new_entries(follower: Replica, entries: tuple[Entry, ...]) -> tuple[Entry, 
 
 
 def _accept(follower: Replica, term: Term, fresh: tuple[Entry, ...]) -> bool:
-    """Verify, truncate on conflict, append. False if no response may be sent."""
+    """Verify, discard the tail on conflict, append. False if no response may be sent."""
     log = follower.log
     first = fresh[0].index
     link = log.chain(Index(first - 1))

@@ -6,11 +6,11 @@
 
 Rules:
 
-1. An index in the window is never read from the reader, which may still hold truncated entries
-   until the shell gets the write that truncates them.
+1. An index in the window is never read from the reader, which may still hold a discarded tail
+   until the shell gets the write that removes it.
 2. Only entries that are durable *and* applied are evicted from the window.
 3. Terms never decrease along the log, so a term is found by bisection.
-4. A membership takes effect when its entry is appended, and is undone if the entry is truncated.
+4. A membership takes effect when its entry is appended, and is undone if the entry is discarded.
 
 It must not know about roles, peers or time.
 """
@@ -259,7 +259,7 @@ class RaftLog:
             self._note_membership(entry)
 
     def truncate(self, index: Index) -> None:
-        """Remove the entries from `index` on."""
+        """Tail truncation: discard the entries from `index` on."""
         assert self.floor < index <= self.last_index
         if index < self.unwritten:
             self.truncate_from = min(self.truncate_from or index, index)

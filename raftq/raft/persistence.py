@@ -3,8 +3,8 @@
 Rules:
 
 1. A completion is matched by write sequence number. It covers the log as of that write, except for
-   entries that were truncated since.
-2. `index` is the last durable index *of the current log*. A truncation lowers it.
+   entries that were discarded since.
+2. `index` is the last durable index *of the current log*. A tail truncation lowers it.
 3. `term` and `vote` are those of the last completed write.
 """
 
@@ -53,7 +53,7 @@ class Persistence:
         )
 
     def void_from(self, index: Index) -> None:
-        """The log was truncated at `index`: writes in flight no longer count from there on."""
+        """The tail was discarded from `index`: writes in flight no longer count from there on."""
         self.index = min(self.index, Index(index - 1))
         end = Index(index - 1)
         self._outstanding = deque(

@@ -39,7 +39,7 @@ class SnapshotMeta(NamedTuple):
 
 
 class Write(NamedTuple):
-    """One sequenced write: first reset or truncate, then append, and the state after it.
+    """One sequenced write: first a reset or a tail truncation, then append, and the state after it.
 
     `truncate_from` (0 = none): remove the entries from this index on. `reset`: restart the log
     after this snapshot. `term`, `vote`, `last_index`, `last_term`, `last_chain` are as they are
@@ -123,7 +123,7 @@ class HardState(NamedTuple):
 class LogReader(Protocol):
     """Read access to the entries that are not in the core's memory.
 
-    Covers the recovered log and all `Write`s, synced or not, except truncated and compacted entries.
+    Covers the recovered log and all `Write`s, synced or not, except discarded and compacted entries.
     """
 
     @property

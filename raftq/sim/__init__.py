@@ -12,7 +12,7 @@ The layers, highest first:
     failover.py   one fault after another, during which every call must end in time
     fleet/        fleets of real workers, and the scheduling rules
     delivery_scenario.py  used-up delivery limits and requeued messages
-    kept_scenario.py    power losses and lost files, while releases pass old messages
+    kept_scenario.py    power losses and lost files, while truncations pass old messages
     quiet_scenario.py   failovers of quiet groups, and their time limits
     summary.py    totals over many runs
     refusals.py   asks a cluster whether it refuses a pair of an option and an action

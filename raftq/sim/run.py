@@ -138,7 +138,7 @@ class Plan:
     to `message_bytes` of padding. `features` fixes the queue features that are otherwise drawn.
     `moves` makes sure that partitions are moved for most of `seconds`. With `limits`, queues are
     fair, limited and paused in turn. The seed draws the `setup`, except that a scenario's is `OPEN`.
-    `old_messages` makes sure that releases pass some, as they do in most runs with drawn faults.
+    `old_messages` makes sure that truncations pass some, as they do in most runs with drawn faults.
     With `groups` 0 the seed chooses the number of groups for queues. A `crossing` adds further workloads
     and a copy.
     """
@@ -557,7 +557,7 @@ def _logs_into(loop: SimLoop) -> Iterator[None]:
 def simulation(seed: int, *, table: bool, small_cache: bool = False) -> Iterator[SimLoop]:
     """The loop of one run, with raftq's log in its trace. With `table`, the trace keeps events.
 
-    Without `small_cache`, a short run's released entries stay in memory, so few followers need a snapshot.
+    Without `small_cache`, a short run's truncated entries stay in memory, so few followers need a snapshot.
     """
     trace = Trace(keeps_events=table)
     # The type stubs declare socket and thread methods abstract; SimLoop omits them on purpose.

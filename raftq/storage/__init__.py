@@ -12,7 +12,7 @@ Modules
     reading       reading, imported, extent; the in-memory indexes are index and batch_index
     startup       recovery, walk, replay, file_cache
     corruption    damage, scrub, patches
-    compaction    compaction, old_snapshots; kept holds the live batches of released entries
+    compaction    compaction, old_snapshots; kept holds the live batches of truncated entries
     offline use   reader, offline, summaries, scan_join
 
 Two hashes
@@ -28,8 +28,8 @@ Rules
     and log end as they are after the unit, so one sync covers entries, term and vote. It also holds
     the commit mark and `synced_through`, the highest unit number known to be synced. Units are
     numbered apart from writes, which distinguishes a mark (rule 5) from the write before it.
-2.  Segments are append-only. A conflict appends a truncate record, and a snapshot installation a
-    reset record.
+2.  Segments are append-only. A conflict appends a truncate record, which discards the log's tail,
+    and a snapshot installation a reset record.
 3.  A group has at most one sync in flight. It covers one file, and only data written before it was
     requested. So a new segment's first unit waits for the old segment's last sync.
 4.  A write goes to the file during a sync only while that sync is under 20 ms old; otherwise it is
@@ -50,7 +50,7 @@ Rules
 10. A range of lost entries is a *hole*. It is reported, never served and never skipped. Patches
     (`patch.py`) that match the chain at both ends fill it, at startup or later. Every read and the
     scrub (`scrub.py`) check for corruption, and entries that fail become a hole.
-11. Compaction (`compaction.py`) removes only entries that a command in the log released and bodies
+11. Compaction (`compaction.py`) removes only entries that a command in the log truncated, and bodies
     of settled messages. It stays at or below the older of the two newest snapshots, so it removes
     nothing that may be applied again. The patches are synced first, then the horizon, and only then
     is a file removed.

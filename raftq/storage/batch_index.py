@@ -161,7 +161,7 @@ class BatchIndex:
         self._arrivals: dict[tuple[int, int], int] = {}
         """The highest arrival of each partition that has moved into this log."""
         self._lasting: dict[tuple[int, int], int] = {}
-        """The highest arrival that counts even without a batch. No truncation undoes it."""
+        """The highest arrival that counts even without a batch. No tail truncation undoes it."""
 
     def clear(self) -> None:
         self._runs.clear()
@@ -246,12 +246,12 @@ class BatchIndex:
     # --- Removing -----------------------------------------------------------------------------
 
     def forget(self, ranges: Iterable[ByteRange]) -> None:
-        """Remove the batches of released or lost entries. Their arrivals still count."""
+        """Remove the batches of compacted or lost entries. Their arrivals still count."""
         for key in self._remove(ranges):
             self.note_arrival(key)
 
     def truncate(self, ranges: Iterable[ByteRange]) -> None:
-        """Remove the batches of truncated entries, and undo the arrivals that began in them."""
+        """Remove the batches of a discarded tail, and undo the arrivals that began in it."""
         if any(key[2] and key not in self._runs for key in self._remove(ranges)):
             self._arrivals = dict(self._lasting)
             for key in self._runs:

@@ -1,10 +1,10 @@
-"""Log compaction: removes released entries and the bodies of settled messages.
+"""Log compaction: removes truncated entries and the bodies of settled messages.
 
-`release` removes a prefix of the log that a command in the log has released. In the rest, `passes`
-*packs* each segment or patch of which at least half is *dead*: bodies that are settled and old
-enough. Packing rewrites the entries as patches with digests instead of those bodies, so the chain
-still verifies, and deletes the file. A release that passes live messages is
-preceded by a copy of them (`kept/`).
+`release` removes the entries up to the truncation point, which a command in the log sets. In the
+rest, `passes` *packs* each segment or patch of which at least half is *dead*: bodies that are settled
+and old enough. Packing rewrites the entries as patches with digests instead of those bodies, so the
+chain still verifies, and deletes the file. A truncation that passes live messages is preceded
+by a copy of them (`kept/`).
 
 Rules
 
@@ -139,7 +139,7 @@ class Compaction:
         self._writing = writing
         self._is_saving = self._is_patching = False
         self.closed = False
-        self.released_segments = 0
+        self.truncated_segments = 0
 
     @property
     def bound(self) -> Index:
@@ -159,7 +159,7 @@ class Compaction:
         """The entry before the first stored one."""
         return self._contents.base
 
-    # --- Released entries ---------------------------------------------------------------------
+    # --- Truncated entries --------------------------------------------------------------------
 
     def can_begin_before(self, base: Index) -> bool:
         return self._contents.reset_index == self._contents.base.index > base
@@ -183,7 +183,7 @@ class Compaction:
         )
 
     def release(self, through: Index, chain: bytes) -> bool:
-        """Remove the released entries up to `through`; False if that is not possible now."""
+        """Remove the truncated entries up to `through`; False if that is not possible now."""
         contents = self._contents
         if through > contents.entries.last_index:
             return False  # Its write is still queued, and `chain` fits no earlier entry.
@@ -201,7 +201,7 @@ class Compaction:
 
         def saved() -> None:
             if through > contents.base.index:
-                contents.release(base)
+                contents.drop_through(base)
             self.sweep()
 
         self._save(horizon, saved)
@@ -289,7 +289,7 @@ class Compaction:
     def passes(self, find_dead: DeadRangeFinder, *, after: Index = _BEGIN) -> Iterator[int]:
         """Run one packing pass over all files, oldest first.
 
-        Files that start at or before `after` are skipped: they will be released, which is cheaper.
+        Files that start at or before `after` are skipped: they will be removed whole, which is cheaper.
         """
         contents = self._contents
         resets = contents.resets
@@ -386,7 +386,7 @@ class Compaction:
             yield read
             if index > file.last or sum(entry.size for entry in buffered) >= REWRITE_BYTES:
                 if index <= self._contents.base.index + 1:
-                    return  # It was released meanwhile.
+                    return  # It was removed after a truncation meanwhile.
                 if buffered[0].index == file.first and file.last > self.bound:
                     return  # A log lease has claimed it meanwhile.
                 yield from self._write(Patch(previous, tuple(buffered)))
@@ -414,7 +414,7 @@ class Compaction:
     def _pack(self, file: _File) -> Iterator[int]:
         contents = self._contents
         if contents.base.index >= file.last or contents.entries.indexes_of(file.number) is None:
-            return  # It was released meanwhile.
+            return  # It was removed after a truncation meanwhile.
         header = self._header_of(file.number)
         if header is None:
             return
@@ -489,7 +489,7 @@ class Compaction:
                 self._files.close_file(segment)
                 self._remove(segment_name(segment))
                 self._remove(index_name(segment))
-                self.released_segments += 1
+                self.truncated_segments += 1
         used = set(self._patches.names().values())
         for name in self._disk.names(self._directory):
             indexes = range_of(name)

@@ -5,7 +5,7 @@ from a directory, `reading` reads its files, and `snapshots` stores the state ma
 
 Rule 1. `on_persisted(seq)` is called on the event loop once a sync has returned that was requested
         after write `seq` went to the same file. `seq` never decreases.
-Rule 2. Reads see everything passed to `write` and not truncated since, synced or not.
+Rule 2. Reads see everything passed to `write` and not discarded since, synced or not.
 Rule 3. Only `create`, `open`, `close` and directory syncs after a rename or a new file wait for
         the disk.
 Rule 4. After `on_failure` nothing more is written or reported, and the node stops.

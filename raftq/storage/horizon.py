@@ -13,16 +13,16 @@ then deleted. The horizon is a small file (`small_file.py`) with this payload:
      |            | first u64 | last u64 }                                                  |
      +--------------------------------------------------------------------------------------+
 
-Rule 1. Entries up to `base` were released by a command in the log, and are never requested again.
+Rule 1. Entries up to `base` were truncated by a command in the log, and are never requested again.
 Rule 2. A nonzero `reset_index` says that the reset record at that index (an installed snapshot)
         does not start a new log: the entries between the base and it are fetched from peers.
 Rule 3. A packed item replaces the segments from `sequence` back to the one that continued
         `continues_segment`, where the segment list resumes. Their live entries [first, last] are
         in patches; first > last means none. Entries from `first` on in older segments were
-        truncated.
+        discarded by a tail truncation.
 Rule 4. A segment is deleted only after its patches and the horizon that lists it are durable. If
-        the horizon is lost, packed segments appear as holes that their patches fill, and released
-        entries are released again once the state machine is loaded.
+        the horizon is lost, packed segments appear as holes that their patches fill, and truncated
+        entries are removed again once the state machine is loaded.
 Rule 5. A packed segment is always older than a segment with a unit known to be synced, so term and
         vote never come from a horizon.
 """

@@ -1,7 +1,7 @@
 """The in-memory index from entry index to file location, filled as units are written or replayed.
 
 An entry takes 8 bytes (position and length); segments and terms are run-length encoded. The log is
-append-only and truncated only at its end, so (segment, position) ascends with the index.
+append-only apart from tail truncations, so (segment, position) ascends with the index.
 
 A lost entry keeps its slot in that order with length 0, and is part of a *hole*. A patch
 (`patch.py`) fills holes without moving anything: its entries are in an overlay that is checked
@@ -123,7 +123,7 @@ class EntryIndex:
         """Empty the index and start after `base`, whose term is `term`."""
         self._base = base
         self._origin = base
-        """The index before the columns' first row. Released rows are deleted in bulk."""
+        """The index before the columns' first row. Dropped rows are deleted in bulk."""
         self.last_index: Index = base
         self._positions = array("I")
         self._lengths = array("I")
@@ -153,13 +153,13 @@ class EntryIndex:
         self._base = base
         self._add_hole(Hole(Index(base + 1), known))
 
-    def release(self, base: Index, term: Term) -> None:
+    def drop_through(self, base: Index, term: Term) -> None:
         """Drop the entries up to and including `base`."""
         assert self._base <= base <= self.last_index
-        released = base - self._origin
-        if 8 * released >= len(self._positions):
-            del self._positions[:released]
-            del self._lengths[:released]
+        dropped = base - self._origin
+        if 8 * dropped >= len(self._positions):
+            del self._positions[:dropped]
+            del self._lengths[:dropped]
             self._origin = base
         self._segments = _from(self._segments, Index(base + 1), self.last_index)
         self._terms = [(base, term), *_from(self._terms, Index(base + 1), self.last_index)]
@@ -285,7 +285,7 @@ class EntryIndex:
 
     def truncate(self, start: Index) -> None:
         """Drop the entries from `start` on."""
-        assert start > self._base, "what a snapshot covers is never truncated"
+        assert start > self._base, "what a snapshot covers is never discarded"
         keep = start - 1 - self._origin
         if start > self.last_index:
             return

@@ -17,7 +17,7 @@
      +-----------------------------------------------------------------------------+
 
 `truncate_from` (0 for none) and the reset record describe what this segment invalidates in older
-ones. The tables list its own entries and batches, except those that it truncates itself.
+ones. The tables list its own entries and batches, except those that it discards itself.
 
 Rule 1. An index is used only if it verifies, links to the preceding log, and its last unit header
         is in the segment, ending exactly where the next segment continues.
@@ -65,7 +65,7 @@ _PARTITION: Final = Struct("<IIII")
 
 @dataclass(slots=True)
 class Voided:
-    """The truncation or reset that one segment applies to older segments."""
+    """The tail truncation or reset that one segment applies to older segments."""
 
     reset: SnapshotMeta | None = None
     truncate_from: Index = Index(0)  # noqa: RUF009 - a plain number.

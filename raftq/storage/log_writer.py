@@ -14,7 +14,7 @@ Rules
 2.  A failed sync or write is never retried. `on_failure` is called once, and nothing follows it.
 3.  A roll waits for the spare, so that the event loop does not wait for the disk. Only if no spare
     could be prepared (a full disk) is an empty file created synchronously.
-4.  Queued writes are already part of the log. `pending` holds their entries, except truncated ones.
+4.  Queued writes are already part of the log. `pending` holds their entries, except discarded ones.
 5.  A file is extended with zeros before a unit is written past its end. If the disk has no room for
     that, no part of the unit has been written: it stays queued, unacknowledged, and is retried.
 """
@@ -120,7 +120,7 @@ class LogWriter:
         self._contents = recovered.contents
         self._files = files
         self._voided = recovered.voided
-        """The truncations and resets in the newest segment."""
+        """The tail truncations and resets in the newest segment."""
         self._spare = Spare(
             disk, directory, last_sequence=appender.sequence, settled=self._spare_settled
         )
@@ -176,7 +176,7 @@ class LogWriter:
             self.pending[entry.index] = entry
 
     def _encode(self, write: Write) -> _Queued:
-        """Encode the unit's records. Entries that the write truncates become unreadable now."""
+        """Encode the unit's records. Entries that the write discards become unreadable now."""
         vectors: list[Buffer] = []
         size = 0
         if write.reset is not None or write.truncate_from:
@@ -196,7 +196,7 @@ class LogWriter:
             self._contents.reset(write.reset)
             return encode_reset(write.reset)
         start = write.truncate_from
-        assert start > self._contents.base.index, "what a snapshot covers is not truncated"
+        assert start > self._contents.base.index, "what a snapshot covers is not discarded"
         for index in range(start, self.newest.last_index + 1):
             self.pending.pop(Index(index), None)
         if start <= self._contents.entries.last_index:
@@ -268,7 +268,7 @@ class LogWriter:
         position += control_bytes
         contents, segment, pending = self._contents, self._appender.sequence, self.pending
         for entry in entries:
-            # A later write, still queued, may have truncated this entry.
+            # A later write, still queued, may have discarded this entry.
             if not waited or pending.get(entry.index) is entry:
                 contents.entries.append(entry.term, segment, position, entry.size)
                 contents.batches.add_entry(entry.vectors[0], segment, position)

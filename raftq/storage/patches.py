@@ -1,7 +1,7 @@
 """One log's patches: loads, verifies and writes them, and adds them to the index.
 
 Only this module decides whether a running log may use a patch. It checks against the current log,
-because a hole may have been truncated and overwritten while its repair was in flight.
+because a hole may have been discarded and overwritten while its repair was in flight.
 """
 
 from collections.abc import Callable

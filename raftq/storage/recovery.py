@@ -4,7 +4,7 @@
  2. Follow `continues` back from the newest segment.
  3. Scan the units, and find M, the highest unit number known to be synced.
  4. Classify any break as a torn tail, corruption or lost durable state (`walk.py`).
- 5. Replay the records (`replay.py`). A truncate at or below the commit mark is corruption.
+ 5. Replay the records (`replay.py`). A tail truncation at or below the commit mark is corruption.
  6. Take term, vote, log end and chain from the last retained unit; compare them with the replay.
  7. Select the snapshot. One that is beyond the log or disagrees with its chain replaces the log.
  8. Copy the units after M to a new segment (temporary name, sync, rename, directory sync), and
@@ -79,7 +79,7 @@ class Recovered:
     """Inconsistencies that no peer can repair, such as valid units that disagree."""
     tail_cut: bool
     voided: Voided
-    """The truncations and resets in the segment being written."""
+    """The tail truncations and resets in the segment being written."""
 
 
 def create(

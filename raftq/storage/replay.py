@@ -33,12 +33,12 @@ NO_BASE = SnapshotMeta(Index(0), Term(0), GENESIS, Micros(0), Membership(()))
 
 @dataclass(slots=True)
 class LogContents:
-    """The locations of all entries and batches that are not truncated or compacted away."""
+    """The locations of all entries and batches that are neither discarded nor compacted away."""
 
     entries: EntryIndex = field(default_factory=EntryIndex)
     batches: BatchIndex = field(default_factory=BatchIndex)
     base: SnapshotMeta = NO_BASE
-    """The entry before the first stored one: the last reset, or a later released entry."""
+    """The entry before the first stored one: the last reset, or a later truncation point."""
     horizon: Horizon | None = None
     reset_index: Index = Index(0)  # noqa: RUF009 - a plain number.
     """The index of the last reset. The state machine starts there or later."""
@@ -76,10 +76,10 @@ class LogContents:
         self.base = base
         self.gone.add(NO_SEGMENT)
 
-    def release(self, base: SnapshotMeta) -> None:
+    def drop_through(self, base: SnapshotMeta) -> None:
         """Drop the entries and batches up to and including `base`."""
         self.batches.forget(self.entries.byte_ranges(self.entries.first_index, base.index))
-        self.entries.release(base.index, base.term)
+        self.entries.drop_through(base.index, base.term)
         self.base = base
         self.gone.intersection_update(segment for _, segment in self.entries.runs())
 
@@ -138,9 +138,9 @@ class LogContents:
             self.truncate(voided.truncate_from)
         elif voided.reset is not None:
             self.reset(voided.reset)
-        entries, released = sealed.entries, self.base.index + 1 - sealed.entries.first_index
-        if released > 0 and self.horizon is not None:
-            entries = entries.without_first(released)
+        entries, dropped = sealed.entries, self.base.index + 1 - sealed.entries.first_index
+        if dropped > 0 and self.horizon is not None:
+            entries = entries.without_first(dropped)
         begins_here = bool(entries.positions) or entries is sealed.entries
         if begins_here and entries.first_index != self.entries.last_index + 1:
             return False
@@ -161,7 +161,7 @@ class UnitReplay:
         self.commit_index = Index(0)
         self.commit_chain = GENESIS
         self.voided = Voided()
-        """The truncations and resets since `begin_segment`."""
+        """The tail truncations and resets since `begin_segment`."""
         self._last_chain: bytes | None = GENESIS
         self._after_gap = False
 
@@ -200,7 +200,7 @@ class UnitReplay:
         self._after_gap = False
 
     def gap(self) -> None:
-        """Record missing units. They may have truncated uncommitted entries, so drop those."""
+        """Record missing units. They may have discarded uncommitted entries, so drop those."""
         certain = max(self.commit_index, self.contents.base.index)
         self.contents.truncate(Index(certain + 1))
         self._after_gap = True

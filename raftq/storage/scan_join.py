@@ -1,7 +1,7 @@
 """Joins the summaries of segments, with the walk and the replay that recovery uses.
 
 A run of units that continues the log is taken in one step. Any other is read again and passed on unit
-by unit, so damage, truncations and resets have no rules of their own here.
+by unit, so damage, tail truncations and resets have no rules of their own here.
 """
 
 from bisect import bisect_right
@@ -34,7 +34,7 @@ class Span:
     position: int
     stop: int
     joins_at: int | None
-    """The end of the empty units that follow. None after a truncation, which leaves `stop` too high."""
+    """The end of the empty units that follow. None after a tail truncation, which leaves `stop` too high."""
     last_chain: bytes | None = None
     units: int = 1
 
@@ -172,7 +172,7 @@ class RunReplay(UnitReplay):
         return HEADER.unpack_from(found[0])[10] if found else None
 
     def finish(self) -> None:
-        """Find where the truncated spans end."""
+        """Find where the spans end that a tail truncation has cut."""
         for span in self.index.spans:
             if span.joins_at is None and (found := self.entry(span.last)):
                 span.last_chain, span.stop = HEADER.unpack_from(found[0])[10], found[1]

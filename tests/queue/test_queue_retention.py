@@ -170,7 +170,7 @@ def test_a_release_past_a_dead_letter_waits_until_it_is_purged():
     assert world.release((0, 3)).messages == 2
 
 
-@planted("release_unchecked")
+@planted("truncation_unchecked")
 def test_a_checker_can_be_checked():
     world = World()
     world.publish(5)

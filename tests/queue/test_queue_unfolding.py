@@ -56,7 +56,7 @@ def test_only_a_lower_level_gets_an_unfolded_state(options):
 def test_a_copy_counts_each_released_message_once():
     world, _ = folded_world()
     copy = loaded(capture(world, 4))
-    copy.release_below(copy.next_offset)
+    copy.truncate_below(copy.next_offset)
     assert sum(copy.subscriptions["default"].released.values()) == copy.next_offset
 
 

@@ -84,7 +84,7 @@ class Model:
                 del self.rows[index]
 
     def release(self, through):
-        self.contents.release(NO_BASE._replace(index=through))
+        self.contents.drop_through(NO_BASE._replace(index=through))
         self.keep(lambda index: index > through)
 
     def truncate(self, start):

@@ -126,7 +126,7 @@ def test_dead_bodies_go_and_the_log_is_the_same():
     live = {0, 31}
     run_pass(world, live)
     check(world, live)
-    assert world.log.compaction.released_segments > 5
+    assert world.log.compaction.truncated_segments > 5
     assert log_bytes(world) < 0.7 * before
     packed = world.log.first_index
     assert 30 < packed <= world.log.compaction.bound + 1
@@ -200,7 +200,7 @@ def test_released_entries_go_with_their_segments(tmp_path, monkeypatch):
     live = set(range(33, 60))
     check(world, live, base=33)
     assert world.log.offsets(5, 3) == (33, 60)
-    assert world.log.compaction.released_segments > 3
+    assert world.log.compaction.truncated_segments > 3
     world.kill()
     open_again(world)
     check(world, live, base=33)

@@ -1,11 +1,11 @@
-"""Folding: drops the records of messages that are gone, but cannot be released behind an older one.
+"""Folding: drops the records of messages that are gone, but that an older one keeps from being truncated.
 
 Rules:
-1. Only messages that are gone, passed and not held are folded. Their outcomes go into the totals of released
-   messages at once. Nothing below `needed_from` is folded, so a release in flight stays valid.
+1. Only messages that are gone, passed and not held are folded. Their outcomes go into the totals of truncated
+   messages at once. Nothing below `needed_from` is folded, so a truncation in flight stays valid.
 2. A RELEASE_PAST or CLEAN_UP starts the work for the partitions that it names, and ticks do it in steps.
 3. New offsets are visited once. Older ones are then revisited in turn, for as long as that finds something, so
-   many dead letters do not make each release expensive.
+   many dead letters do not make each truncation expensive.
 4. Nothing is folded while a subscription reads its backlog, or while a standby could not load the result.
 5. Duplicates and cancelled messages stay on record within the audit retention, because readers still get them.
 """

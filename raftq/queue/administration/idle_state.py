@@ -1,7 +1,7 @@
 """Finds the state that a partition no longer needs, and would keep until it is sent to again.
 
-Sends expire dedup ids, and releases of new messages start folding. For a partition without either, the leader
-proposes CLEAN_UP. It searches in rounds, a bounded part at a time.
+Sends expire dedup ids, and truncations that pass new messages start folding. For a partition without either,
+the leader proposes CLEAN_UP. It searches in rounds, a bounded part at a time.
 """
 
 from typing import Final

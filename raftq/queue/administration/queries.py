@@ -21,6 +21,7 @@ IN_FLIGHT: Final = "in_flight"
 DEAD: Final = "dead"
 DISCARDED: Final = "discarded"
 RELEASED: Final = "released"
+"""The state of a message below the truncation point, of which only totals remain."""
 
 
 class SubscriptionStats(NamedTuple):
@@ -85,7 +86,7 @@ class PartitionStats(NamedTuple):
     `first_offset`.
     """
     released: int
-    """Bodies of messages below this offset may be gone from the disk."""
+    """The truncation point. Bodies of messages below this offset may be gone from the disk."""
     messages: int
     """The number of messages that count against max_messages."""
     message_bytes: int
@@ -103,7 +104,7 @@ class Standing(NamedTuple):
     start: int
     stop: int
     state: str
-    """"ready", "delayed", "in_flight", "settled", "dead", "discarded", or "released" if only totals remain."""
+    """"ready", "delayed", "in_flight", "settled", "dead", "discarded", or "released" once it is truncated."""
     since: int = 0
     """The log time at which the messages were delivered, if in flight, or dead-lettered, if dead."""
     until: int = 0
@@ -284,11 +285,11 @@ def _recorded_standings(
 def _implied_standings(
     partition: Partition, subscription: Subscription, start: int, stop: int
 ) -> Iterator[Standing]:
-    released = min(max(start, partition.released), stop)
-    if start < released:
-        yield Standing(start, released, RELEASED)
-    start = released
-    for low, high in subscription.finished.covered(released, stop):
+    truncated_to = min(max(start, partition.released), stop)
+    if start < truncated_to:
+        yield Standing(start, truncated_to, RELEASED)
+    start = truncated_to
+    for low, high in subscription.finished.covered(truncated_to, stop):
         if start < low:
             yield Standing(start, low, READY)
         yield Standing(low, high, SETTLED)

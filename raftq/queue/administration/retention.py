@@ -1,11 +1,14 @@
 """Retention: what the log must keep, and the commands RELEASE_HISTORY, RELEASE_PAST, EXPIRE and SET_HOLD.
 
+The first two truncate the log. The fields named `released` hold the truncation point: an index for the
+group, and an offset for each partition.
+
 Rules:
-1. Only unneeded messages are released, and they are never needed again: a later subscription counts them as
+1. Only unneeded messages are truncated, and they are never needed again: a later subscription counts them as
    discarded ("settled_before").
-2. A release names the previous one, the chain hashes at both, and each subscription's outcome totals for the
-   messages in between. Outcomes below `needed_from` are final, so apply recomputes them and rejects any
-   mismatch. The cost is linear in the ranges of discarded messages; the remainder was settled.
+2. A truncation names the previous one, the chain hashes at both, and each subscription's outcome totals
+   for the messages in between. Outcomes below `needed_from` are final, so apply recomputes them and rejects
+   any mismatch. The cost is linear in the ranges of discarded messages; the remainder was settled.
 3. Raising a log's floor discards the ready and delayed messages below it, and those in flight when they are
    requeued. From feature level 3, a sweep continues if they are too many for one command.
    Dead letters stay. One redriven below the floor is deliverable until the floor rises again.
@@ -89,13 +92,13 @@ def kept_of(state: State, queue: QueueId, number: PartitionNumber) -> Kept | Non
 
 
 def _kept_in_transit(state: State, transit: Transit) -> Kept:
-    released, end, audit_us = transit.released, transit.copied, transit.audit_us
-    needed_from = released
+    truncated_to, end, audit_us = transit.released, transit.copied, transit.audit_us
+    needed_from = truncated_to
     if (saved := _oldest_saved(state, (transit.queue, transit.number))) is not None:
         needed_from, audit_us = saved.needed_from, saved.config.audit_retention_us
     elif transit.export is not None:
-        released, end = transit.export.partition.released, transit.export.partition.next_offset
-        needed_from = released
+        truncated_to, end = transit.export.partition.released, transit.export.partition.next_offset
+        needed_from = truncated_to
     elif transit.phase == GONE:
         needed_from, end = OFFSET_MAX, transit.passed
     return Kept(
@@ -105,8 +108,8 @@ def _kept_in_transit(state: State, transit: Transit) -> Kept:
         Micros(audit_us),
         None,
         None,
-        Offset(released),
-        Offset(max(transit.passed, released)),
+        Offset(truncated_to),
+        Offset(max(transit.passed, truncated_to)),
         Offset(end),
         transit.arrival,
         is_moving=saved is None and transit.phase != GONE,
@@ -205,7 +208,7 @@ def is_settled(
 def summary(
     state: State, through: Index, chain: bytes, bounds: tuple[Bound, ...]
 ) -> ReleaseHistory:
-    """Build the command that releases the entries up to `through`, from the current state."""
+    """Build the command that truncates the log up to `through`, from the current state."""
     assert len(chain) == CHAIN_BYTES, "a chain value has 16 bytes"
     here = [bound for bound in sorted(bounds) if bound[:2] not in state.transits]
     ranges = tuple(_range(state, bound) for bound in here)
@@ -221,11 +224,11 @@ def past_summary(
         now = kept_of(state, queue, number)
         if now is None or now.arrival != arrival:
             continue
-        released = max(min(offset, now.needed_from, passed), now.released)
+        truncated_to = max(min(offset, now.needed_from, passed), now.released)
         partition = state.partitions.get((queue, number))
-        outcomes = _outcomes(partition, released) if partition else ()
+        outcomes = _outcomes(partition, truncated_to) if partition else ()
         past = passed, arrival, passed if audit_from is None else min(audit_from, passed)
-        ranges.append(ReleasedRange(queue, number, now.released, released, outcomes, *past))
+        ranges.append(ReleasedRange(queue, number, now.released, truncated_to, outcomes, *past))
     return summary(state, through, chain, ())._replace(ranges=tuple(ranges), passes=True)
 
 
@@ -233,7 +236,7 @@ def _range(state: State, bound: Bound) -> ReleasedRange:
     """For a dropped partition, only the bound is recorded."""
     partition = state.partitions.get((bound.queue, bound.partition))
     before = partition.released if partition else 0
-    # A move may have copied batches that the source released before it was fenced.
+    # A move may have copied batches that the source truncated before it was fenced.
     offset = Offset(max(bound.offset, before)) if partition and partition.arrival else bound.offset
     outcomes = _outcomes(partition, offset) if partition else ()
     return ReleasedRange(bound.queue, bound.partition, Offset(before), offset, outcomes)
@@ -247,7 +250,7 @@ def _outcomes(partition: Partition, bound: int) -> tuple[OutcomeCount, ...]:
     )
 
 
-def release_history(state: State, meta: Meta, command: ReleaseHistory) -> Result[HistoryReleased]:
+def truncate_history(state: State, meta: Meta, command: ReleaseHistory) -> Result[HistoryReleased]:
     """Truncate history, unless a message in it is still needed."""
     if refused := _out_of_order(state, meta, command):
         return Applied(refused)
@@ -268,7 +271,7 @@ def release_history(state: State, meta: Meta, command: ReleaseHistory) -> Result
         partition = state.partitions.get(found[:2])
         if partition is not None and found.offset > found.before:
             state.touch(partition)
-            partition.release_below(found.offset)
+            partition.truncate_below(found.offset)
             messages += found.offset - found.before
         if partition is not None:
             state.rest(partition)
@@ -373,7 +376,9 @@ def _expire(state: State, partition: Partition, bound: int, now: int) -> int:
         if state.has(levels.BACKLOGS_IN_STEPS):
             stop = subscription.reach(0, floor, partition.scheduled.waiting, sweeps.STEP_SPANS)
         if stop < floor:
-            subscription.start_sweep(sweeps.SweepProgress(sweeps.TRUNCATE, now, floor, cursor=stop))
+            subscription.start_sweep(
+                sweeps.SweepProgress(sweeps.RAISE_FLOOR, now, floor, cursor=stop)
+            )
             state.watch_sweeps(partition)
         gone = state.withdraw(partition, subscription, 0, stop)
         messages += partition.discard_all(subscription, gone, RETENTION)

@@ -90,7 +90,7 @@ class _Step:
             sweeps.REMOVE: self._remove,
             sweeps.DEAD_LETTER: self._dead_letter,
             sweeps.RETURN: self._return,
-            sweeps.TRUNCATE: self._truncate,
+            sweeps.RAISE_FLOOR: self._discard_below_floor,
             sweeps.JOIN: self._join,
             sweeps.EVICT: self._evict,
         }
@@ -208,7 +208,7 @@ class _Step:
         ]
         self._effects += effects[:1]
 
-    def _truncate(self) -> None:
+    def _discard_below_floor(self) -> None:
         self._progress.stop = self._partition.floor
         self._partition.discard_all(self._subscription, self._next_waiting(), RETENTION)
 

@@ -66,7 +66,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
                    | to partition u32 | sequence u64 | subscription (a name) | count ranges
 
-The command that remains in the log as the summary of released entries:
+The command that remains in the log as the summary of the entries that it truncates:
 
     RELEASE_HISTORY  kind, version, names u16, count u32 | after u64 | chain there (16 bytes)
                      | through u64 | chain there (16 bytes) | ranges | outcomes | names

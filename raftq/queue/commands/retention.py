@@ -1,4 +1,7 @@
-"""RELEASE_HISTORY, RELEASE_PAST and EXPIRE, which the leader's host proposes without a session."""
+"""RELEASE_HISTORY, RELEASE_PAST and EXPIRE, which the leader's host proposes without a session.
+
+The first two truncate the log: in these stored names, "release" means truncation.
+"""
 
 from collections.abc import Iterable, Sequence
 from itertools import islice, pairwise
@@ -22,7 +25,7 @@ class OutcomeCount(NamedTuple):
 
 
 class ReleasedRange(NamedTuple):
-    """The released offsets [before, offset) of one partition, and their outcomes."""
+    """The offsets [before, offset) that a truncation takes from one partition, and their outcomes."""
 
     queue: QueueId
     partition: Partition
@@ -36,11 +39,11 @@ class ReleasedRange(NamedTuple):
 
 
 class ReleaseHistory(NamedTuple):
-    """Allow the entries up to `through` to be compacted. The command remains as their summary."""
+    """Truncate the log: the entries up to `through` may be compacted. The command remains as their summary."""
 
     after: Index
     chain_after: bytes
-    """`after` and `chain_after` identify the previous release, so that a missing one is detected."""
+    """`after` and `chain_after` identify the previous truncation, so that a missing one is detected."""
     through: Index
     chain: bytes
     ranges: tuple[ReleasedRange, ...]

@@ -60,7 +60,7 @@ def _install(
     partition.holds.clear()  # They belong to mirrors of the primary.
     _skip_to(partition, standby.copied)
     if state.shared.released[0] and partition.released < partition.needed_from:
-        partition.release_below(partition.needed_from)  # This log may be truncated further.
+        partition.truncate_below(partition.needed_from)  # This log may be truncated further.
     state.put_transit(transit)
     effects = loading.install(state, transit, meta.log_time)
     if state.has(levels.KEPT_FILES):

@@ -73,8 +73,8 @@ def _unfolded_subscription(subscription: Subscription) -> Subscription:
         return subscription
     view = copy(subscription)
     view.folded = empties.RANGES
-    # Folding has added these messages to the totals, and the copy's release will add them again as
-    # settled. The total may be negative until then.
+    # Folding has added these messages to the totals, and the copy's truncation will add them again
+    # as settled. The total may be negative until then.
     settled = subscription.released.get(SETTLED, 0) - subscription.folded.count()
     view.released = subscription.released | {SETTLED: settled}
     return view

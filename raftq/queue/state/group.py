@@ -88,7 +88,7 @@ class Shared:
         self.dropped = RangeSet()
         """The `partition_key` of each deleted partition. Queue ids are never reused."""
         self.released = (Index(0), bytes(16))
-        """The index and chain hash of the last released entry."""
+        """The truncation point: the index and chain hash of the last truncated entry."""
         self.passing: Passing | None = None
         self.digest = b""
 

@@ -1,7 +1,7 @@
 """What a copy of a partition must know about stored messages, and cannot read from their batches.
 
-Nothing here affects delivery. It is recorded from feature level 3, and kept until the log releases
-the messages.
+Nothing here affects delivery. It is recorded from feature level 3, and kept until the log is
+truncated past the messages.
 """
 
 from collections.abc import Iterable

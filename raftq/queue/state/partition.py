@@ -185,12 +185,13 @@ class Partition:
         self.floor = 0
         """Retention has expired the messages below this offset. It never falls while the partition is a log."""
         self.released = 0
+        """The truncation point. Of the messages below this offset, only the totals of their outcomes remain."""
         self.is_folded = False
         """Whether records of it were ever folded, or messages lost. Its state then needs `levels.KEPT_FILES`."""
         self.lost = empties.RANGES
         """The messages that a forced recovery has given up. In a log they are absent although not `gone`."""
         self.folded = empties.RANGES
-        """The messages without records, until they are released; see `administration.folding`."""
+        """The messages without records, until they are truncated; see `administration.folding`."""
         self.reset_passing()
 
     def reset_passing(self) -> None:
@@ -635,10 +636,10 @@ class Partition:
             if self.unevictable:
                 self.unevictable.forget_below(lowest)
 
-    def release_below(self, bound: int) -> None:
-        """Release the messages below `bound`, none of which may be needed."""
+    def truncate_below(self, bound: int) -> None:
+        """Truncate the messages below `bound`, none of which may be needed."""
         for subscription in self.subscriptions.values():
-            subscription.note_released(self.released, bound)
+            subscription.note_truncated(self.released, bound)
         self.origins.forget_below(bound)
         self.folded.forget_below(bound)
         self.lost.forget_below(bound)

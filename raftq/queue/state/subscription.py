@@ -88,11 +88,11 @@ class Subscription:
         self.discarded: dict[str, int] = {}
         """The number of discarded messages, by reason."""
         self.discarded_ranges: dict[str, RangeSet] = {}
-        """Their offsets, until they are released."""
+        """Their offsets, until they are truncated."""
         self.released: dict[str, int] = {}
-        """The number of released or folded messages, by outcome."""
+        """The number of truncated or folded messages, by outcome."""
         self.folded = empties.RANGES
-        """The messages that `released` counts ahead of their release."""
+        """The messages that `released` counts ahead of their truncation."""
         self.dead = empties.DEAD_LETTERS if shares else DeadLetters()
         self.sweeps: list[SweepProgress] = []
         """Purges, redrives and the like that are running or have ended recently, oldest first."""
@@ -211,14 +211,14 @@ class Subscription:
         self.discarded_ranges.setdefault(reason, RangeSet()).add(start, stop)
 
     def forget_discarded(self, start: int, stop: int, reason: str) -> None:
-        """Undo `note_discarded` for messages that are not yet released."""
+        """Undo `note_discarded` for messages that are not yet truncated."""
         self.discarded[reason] -= stop - start
         self.discarded_ranges[reason].remove(start, stop)
         if not self.discarded_ranges[reason]:
             del self.discarded_ranges[reason]
 
     def outcomes(self, start: int, stop: int) -> list[tuple[str, int]]:
-        """Count the messages in [start, stop) by outcome. All are finished, and all below `start` are released."""
+        """Count the messages in [start, stop) by outcome. All are finished, and all below `start` are truncated."""
         counts = [
             (reason, gone.count_below(stop)) for reason, gone in self.discarded_ranges.items()
         ]
@@ -226,10 +226,10 @@ class Subscription:
         settled = stop - max(start, self.start) - discarded - self.folded.count_below(stop)
         return [(name, count) for name, count in ((SETTLED, settled), *counts) if count > 0]
 
-    def note_released(self, start: int, stop: int) -> None:
-        """Release [start, stop), keeping only the totals of its outcomes."""
+    def note_truncated(self, start: int, stop: int) -> None:
+        """Keep only the totals of the outcomes in [start, stop), which is being truncated."""
         for name, count in self.outcomes(start, stop):
-            self._count_released(name, count)
+            self._count_truncated(name, count)
         for gone in (self.folded, *self.discarded_ranges.values()):
             gone.forget_below(stop)
         self._drop_empty_ranges()
@@ -241,17 +241,17 @@ class Subscription:
             settled = high - low
             for reason, gone in self.discarded_ranges.items():
                 for first, end in gone.take(low, high):
-                    self._count_released(reason, end - first)
+                    self._count_truncated(reason, end - first)
                     settled -= end - first
                     records += 1
             if settled:
-                self._count_released(SETTLED, settled)
+                self._count_truncated(SETTLED, settled)
             self.folded = self.folded or RangeSet()
             self.folded.add(low, high)
         self._drop_empty_ranges()
         return records
 
-    def _count_released(self, outcome: str, messages: int) -> None:
+    def _count_truncated(self, outcome: str, messages: int) -> None:
         self.released[outcome] = self.released.get(outcome, 0) + messages
 
     def _drop_empty_ranges(self) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 from raftq.queue.commands.sweep import COUNT_DEAD
 
-REMOVE, DEAD_LETTER, RETURN, TRUNCATE, JOIN, EVICT = range(COUNT_DEAD + 1, COUNT_DEAD + 7)
+REMOVE, DEAD_LETTER, RETURN, RAISE_FLOOR, JOIN, EVICT = range(COUNT_DEAD + 1, COUNT_DEAD + 7)
 """The actions that the state machine starts by itself: emptying a subscription before its deletion,
 dead-lettering the messages of a deleted queue, `receive_limit.return_dead_letters`, discarding the messages
 below a log's floor, adding the backlog to a new subscription, and evicting down to a lowered limit."""

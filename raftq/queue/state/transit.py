@@ -100,7 +100,7 @@ class Transit:
         """The offset after the last of them."""
         self.released = 0
         self.passed = 0
-        """As in a partition, but only RELEASE_PAST records them."""
+        """The truncation point and `passed`, as in a partition, but only RELEASE_PAST records them."""
         self.lost = RangeSet()
         """What a recovery gave up after the state was fixed. It is discarded if the partition opens here."""
         self.optional_below = 0

@@ -229,13 +229,13 @@ class BackupCuts:
     async def _batches(self, call: ServerCall, fields: ops.BackupBatches) -> ops.BackedUpBatches:
         await self._budget.admit(call)
         group, partition = call.group, _live(call, fields["queue"], fields["partition"])
-        released, end = partition.released, partition.next_offset
+        truncated_to, end = partition.released, partition.next_offset
         if fields["cut"]:
             captured = _captured(self._find(group, fields), fields)
             if captured.partition is not partition:
                 raise SessionExpired(f"queue {partition.queue} was moved after the cut")
-            released, end = captured.released, captured.end
-        start, stop = max(fields["start"], released), min(fields["stop"], end)
+            truncated_to, end = captured.released, captured.end
+        start, stop = max(fields["start"], truncated_to), min(fields["stop"], end)
         found, stop = (
             read_piece(group, partition, start, stop, self._damage) if start < stop else ([], stop)
         )
@@ -244,7 +244,7 @@ class BackupCuts:
         return {
             "data": data,
             "stop": stop,
-            "released": released,
+            "released": truncated_to,
             "end": end,
             "term": group.raft.term,
             "audit_from": partition.audit_from,

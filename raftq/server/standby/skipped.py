@@ -24,7 +24,7 @@ from raftq.server.stats.hosted import open_partition
 from raftq.wire import operations as ops
 
 _OLD_MARKERS: Final = 16
-"""This many outlast the release of their offsets, for jobs that read batches from data directories."""
+"""This many outlast the truncation of their offsets, for jobs that read batches from data directories."""
 
 
 class SkippedOffsets:
@@ -122,9 +122,9 @@ def _commands(partition: Partition, unmarked: list[tuple[int, int]]) -> list[byt
     encode = partial(
         encode_set_cursor, SESSIONLESS, queue=partition.queue, partition=partition.number
     )
-    # A marker is no longer needed once the log has released its offsets. The newest stay anyway.
-    released = [(start, stop) for start, stop in markers(partition) if stop <= partition.released]
-    outdated = released[:-_OLD_MARKERS]
+    # A marker is no longer needed once the log is truncated past its offsets. The newest stay anyway.
+    truncated = [(start, stop) for start, stop in markers(partition) if stop <= partition.released]
+    outdated = truncated[:-_OLD_MARKERS]
     deletions = [encode(cursor=marker(start, stop), offset=None) for start, stop in outdated]
     # At the highest offset, no released node takes a marker for a reader that lags.
     additions = [encode(cursor=marker(start, stop), offset=OFFSET_MAX) for start, stop in unmarked]

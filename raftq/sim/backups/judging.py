@@ -134,7 +134,7 @@ class Judge:
                     self.pairs |= pairs_of(event.action, event.config, workloads)
 
     def _compactions(self, name: str) -> list[Event]:
-        """How far releases have taken each partition's messages out of its group's log."""
+        """How far truncations have taken each partition's messages out of its group's log."""
         queue = self._history.queues[name]
         return [
             Event(COMPACTION, partition.number, partition.passed, queue.config)

@@ -1,4 +1,4 @@
-"""Checks of the messages that releases have passed. They change no replica."""
+"""Checks of the messages that truncations have passed. They change no replica."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -16,6 +16,7 @@ from raftq.storage.kept.lookup import UnrecordedLossError
 from raftq.storage.reading import StoredBatch
 
 PASSING: Final = "passing releases"
+"""The counter of truncations that passed needed messages."""
 REPAIRS: Final = "kept repairs"
 PACKED: Final = "packing replicas"
 COUNTERS: Final = (PASSING, REPAIRS, PACKED)
@@ -28,7 +29,7 @@ class KeptRules:
         self.counters: Counter[str] = Counter(dict.fromkeys(COUNTERS, 0))
         self.corrupted: set[str] = set()
         """The nodes whose files a fault has changed."""
-        self._released: dict[GroupId, Index] = {}
+        self._truncated_through: dict[GroupId, Index] = {}
         self._incomplete: set[tuple[GroupId, ReplicaId]] = set()
         self._packing: set[tuple[GroupId, ReplicaId]] = set()
 
@@ -43,8 +44,8 @@ class KeptRules:
         if key not in self._packing and log.extent.gone_through > log.compaction.base.index:
             self._packing.add(key)
             self.counters[PACKED] += 1
-        if machine.passing and machine.released[0] > self._released.get(group.group, 0):
-            self._released[group.group] = machine.released[0]
+        if machine.passing and machine.released[0] > self._truncated_through.get(group.group, 0):
+            self._truncated_through[group.group] = machine.released[0]
             self.counters[PASSING] += 1
         if not log.kept.is_complete:
             self._incomplete.add(key)

@@ -72,7 +72,7 @@ class LogAgreement:
             )
 
     def truncated(self, node: str, group: GroupId, start: Index, chain: Chain | None) -> None:
-        """The node truncates its log from `start`, where it had this chain hash."""
+        """The node discards its tail from `start`, where it had this chain hash."""
         if (known := self._committed.get((group, start))) is not None and known[0] == chain:
             raise ViolationError(
                 f"group {group}: {node} truncates index {start}, which {known[1]} has committed"
@@ -137,7 +137,7 @@ class Durability:
     """Entries and votes are acknowledged, and counted by their own replica, only once synced.
 
     Writes are numbered. A promise (an acknowledgement or a vote) waits until some write is synced,
-    and may only cover state in that write or earlier ones. An index that was truncated and
+    and may only cover state in that write or earlier ones. An index that was discarded and
     rewritten is only as durable as its newest write. After a restart, a node must have every entry
     that it acknowledged, or report that it lost data.
     """
@@ -170,7 +170,7 @@ class Durability:
             written[Index(index)] = seq
 
     def truncated(self, node: str, group: GroupId, start: Index) -> None:
-        """The node truncated its log from `start`, which retracts its promises for those entries."""
+        """The node discarded its tail from `start`, which retracts its promises for those entries."""
         end = Index(start - 1)
         if self._promised.get((group, node), 0) > end:
             self._promised[group, node] = end
@@ -203,7 +203,7 @@ class Durability:
                 self._promised[group, node] = index
 
     def promised(self, node: str, group: GroupId, *, synced: WriteSeq) -> Index:
-        """The highest acknowledged, untruncated index once the write `synced` is synced."""
+        """The highest index that is acknowledged and not discarded, once the write `synced` is synced."""
         self.synced(node, group, synced)
         return self._promised.get((group, node), Index(0))
 
@@ -218,7 +218,7 @@ class Durability:
 
 
 class CommitQuorum:
-    """A leader commits only entries that a quorum has acknowledged and not truncated since."""
+    """A leader commits only entries that a quorum has acknowledged and not discarded since."""
 
     @staticmethod
     def committed(

@@ -95,7 +95,7 @@ def has_small_budgets(seed: int) -> bool:
 
 
 def tuning_of(seed: int, *, small_budgets: bool, is_long: bool = False) -> Tuning:
-    """With `small_budgets`, most snapshots lead to a release that passes live messages."""
+    """With `small_budgets`, most snapshots lead to a truncation that passes live messages."""
     tuning, choose = draw_tuning(generator(seed, "tuning")), generator(seed, "budgets")
     if is_long:
         tuning = replace(

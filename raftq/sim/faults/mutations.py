@@ -336,13 +336,13 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
         Wrap(commit, "append", _count_own_entry),
         Wrap(replication, "append", _count_own_entry),
     ],
-    # A completed sync marks its indexes as durable even if they were truncated meanwhile.
+    # A completed sync marks its indexes as durable even if they were discarded meanwhile.
     "completion_by_index": [Wrap(Persistence, "void_from", _keep_outstanding_writes)],
     # A heartbeat advances the commit index without a comparison of hash chains.
     "heartbeat_commit_unchecked": [Wrap(follower, "_compare_commit", _commit_unchecked)],
     # A leader counts acknowledgements from earlier terms.
     "older_replies_counted": [Wrap(Raft, "step", _ignore_reply_term)],
-    # A follower truncates its log where an append ends, even without a conflict.
+    # A follower discards its tail from where an append ends, even without a conflict.
     "truncates_what_agrees": [Wrap(follower, "_acknowledge", _truncate_after)],
     # Campaigns begin with a real election.
     "no_pre_vote": [Wrap(election, "_begin_pre_vote", _skip_pre_vote)],
@@ -503,7 +503,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # Readers and `read_key` get the batches that a promotion has skipped.
     "skipped_batches_visible": [Wrap(SkippedOffsets, "of", lambda *_: RangeSet())],
-    # No release passes a message that is still needed.
+    # No truncation passes a message that is still needed.
     "release_stops_at_oldest": [Wrap(passing, "choose", _returns(0))],
     # A segment is deleted before the copy of its messages is synced.
     "kept_file_unsynced": [Wrap(kept_writer, "wait_for", _returns(()))],
@@ -523,5 +523,5 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A connection keeps its permissions for deleted queues.
     "node_keeps_queues": [Wrap(Guard, "_forget_deleted", _returns(None))],
     # Log truncation also drops messages that are still needed.
-    "release_unchecked": [Wrap(retention, "_refused", _returns(None))],
+    "truncation_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

@@ -1,4 +1,4 @@
-"""Messages that stay for a whole run, so that releases must pass them.
+"""Messages that stay for a whole run, so that truncations must pass them.
 
 A slow log has a partition for each group. A second queue has reminders and dead letters between settled jobs.
 """

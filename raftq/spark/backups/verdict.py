@@ -89,8 +89,8 @@ class PartitionContents(NamedTuple):
             elif any(self.lost.overlaps(*each) for each in absent):
                 problem = "a recovery gave them up"
             else:
-                released = sum(high - low for low, high in absent)
-                figures.update(present=stop - start - released, released=released)
+                truncated = sum(high - low for low, high in absent)
+                figures.update(present=stop - start - truncated, released=truncated)
                 continue
             figures["missing"] += stop - start
             detail = f"missing: {stop - start} messages from here on were acknowledged: {problem}"

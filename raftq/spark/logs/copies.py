@@ -88,7 +88,7 @@ class GroupCopies(NamedTuple):
             for s, _, _ in self.steps
             if s.action == FOLLOW and (s.queue, s.partition) in promoted
         }
-        # A release may have passed the steps that name a series' move, but not the one that ends it.
+        # A truncation may have passed the steps that name a series' move, but not the one that ends it.
         ends = [each for each in self.steps if each.command.action in (ACTIVATE, ABORT)]
 
         def ends_in_service(key: Series, stored: Stored) -> bool:

@@ -1,7 +1,8 @@
 """Turns data directories into tasks: which byte ranges of which segments each task reads.
 
 Each replica is scanned once, because only a scan of all its segments tells which bytes were
-truncated or superseded. The remaining live ranges are packed into *portions*, one per task.
+discarded by a tail truncation, or superseded. The remaining live ranges are packed into *portions*,
+one per task.
 
 A commit is recorded by the next write, so the newest committed entries lie beyond their replica's
 commit mark. A group's mark is the highest of its replicas, and applies to another replica as far

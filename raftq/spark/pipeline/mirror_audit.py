@@ -101,11 +101,11 @@ def audit_mirror(
     skipped = source.call(partial(_skipped_offsets, original))
     for partition, offsets in held.items():
         closed_up = partial(_closed_up, skipped[partition])
-        released = copied.get(partition, range(0)).start
+        truncated = copied.get(partition, range(0)).start
         found += check_coverage(
             closed_up(offsets),
             list(map(closed_up, runs.get(partition, []))),
-            released,
+            truncated,
             holes[partition],
             complete_from=closed_up(range(starts.get(partition, 0))).stop,
         )
@@ -125,15 +125,15 @@ def _closed_up(skipped: Skipped, offsets: range) -> range:
 
 
 def check_coverage(
-    held: range, runs: list[range], released: int, holes: int = 0, *, complete_from: int = 0
+    held: range, runs: list[range], truncated: int, holes: int = 0, *, complete_from: int = 0
 ) -> Counter[str]:
-    """Whether `runs` of source offsets, after `released` removed copies, cover `held` once.
+    """Whether `runs` of source offsets, after `truncated` removed copies, cover `held` once.
 
     `holes` counts the copies that were removed between or after the runs.
     Gaps below `complete_from` are older than the mirror.
     """
-    found = Counter(unverified=released + holes)
-    position = min(held.start + released, runs[0].start if runs else held.stop)
+    found = Counter(unverified=truncated + holes)
+    position = min(held.start + truncated, runs[0].start if runs else held.stop)
     for run in runs:
         found["missing"] += max(run.start - max(position, complete_from), 0)
         found["duplicated"] += max(min(run.stop, position) - run.start, 0)

@@ -180,7 +180,7 @@ BACKUP_BATCHES = Operation(
     "backup_batches", BackupBatches, BackedUpBatches, "admin", "group leader", audit="first read"
 )
 """As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition.
-Settled messages below `audit_from` are beyond their audit retention."""
+Settled messages below `audit_from` are beyond their audit retention. `released` is the truncation point."""
 
 
 class BackupState(OfCutPartition):

@@ -312,6 +312,7 @@ class LogStatus(TypedDict):
 class PartitionStatus(PartitionRoute):
     """One partition. `not_forwarded` says, by subscription, why dead letters are not forwarded.
 
+    `released` is the truncation point: bodies below this offset may have been removed from disk.
     `moving` is present while a move has taken the partition out of service.
     `history_since` is the earliest log time from which its leader can replay the group's log.
     """
