@@ -22,25 +22,7 @@ from typing import NamedTuple, cast
 
 from raftq.errors import Corrupted
 from raftq.ids import Index, ReplicaId, Term
-from raftq.raft.entry import (
-    GENESIS,
-    parse,
-)
-from raftq.raft.entry import (
-    Entry as Entry,  # noqa: PLC0414
-)
-from raftq.raft.entry import (
-    commands as commands,  # noqa: PLC0414 - re-exported, so that readers need not import raft.
-)
-from raftq.raft.entry import (
-    is_whole as is_whole,  # noqa: PLC0414
-)
-from raftq.raft.entry import (
-    replaced as replaced,  # noqa: PLC0414
-)
-from raftq.raft.entry import (
-    verify as verify,  # noqa: PLC0414
-)
+from raftq.raft.entry import GENESIS, Entry, parse, verify
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage import small_file
 from raftq.storage.file_cache import FileCache

@@ -1,4 +1,4 @@
-"""Goal: the code keeps the import contracts in pyproject.toml, and they catch what they should.
+"""Goal: the code keeps the import contracts in importlinter.toml, and they catch what they should.
 
 Method: import-linter checks the real tree once. The other tests add imports to a graph that has the
 real modules and no imports, and run the contracts on it in this process.
@@ -75,7 +75,7 @@ FORBIDDEN = {
     "raftq.past.files": ["raftq.server"],
     "raftq.past.replay": ["raftq.raft.core", "time"],
     "raftq.embedded.node": ["raftq.spark", "raftq.host"],
-    "raftq.spark.reader": ["raftq.server", "raftq.metadata", "raftq.sim"],
+    "raftq.spark.reader": ["raftq.server", "raftq.metadata", "raftq.sim", "raftq.raft.core"],
     "raftq.cli.main": ["raftq.host"],
     "raftq.sim.run": ["raftq.cli"],
     "raftq.sim.checks.ledger": ["raftq.sim.deployment.cluster"],
@@ -118,7 +118,7 @@ def pairs(table):
 @pytest.fixture(scope="module")
 def violations():
     """A function from imports to the (type, details) of each contract that they break."""
-    configuration = read_configuration(str(ROOT / "pyproject.toml"))
+    configuration = read_configuration(str(ROOT / "importlinter.toml"))
     contracts = [
         (
             options["type"],

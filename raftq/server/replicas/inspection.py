@@ -15,13 +15,13 @@ from raftq.host.identity import Identity, group_directory
 from raftq.ids import METADATA_GROUP, NOBODY, GroupId, Index, ReplicaId, Term
 from raftq.raft import Membership
 from raftq.raft import membership as memberships
-from raftq.raft.entry import MEMBERSHIP
+from raftq.raft.entry import MEMBERSHIP, commands
 from raftq.raft.ready import SnapshotMeta
 from raftq.server.replicas.losses import Losses, find_losses
 from raftq.server.replicas.manifest import ManifestEntry, moved_aside
 from raftq.storage import small_file
 from raftq.storage.offline import OfflineFile, OpenFile
-from raftq.storage.reader import Replica, commands, entries_in, read_replica
+from raftq.storage.reader import Replica, entries_in, read_replica
 from raftq.storage.recovery import MEMBERS
 from raftq.storage.walk import Condition
 

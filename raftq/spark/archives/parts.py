@@ -7,8 +7,8 @@ from raftq.archive.format import Interval
 from raftq.archive.repository import ArchiveRepository, check_recorded, is_missing
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.past.record import Start
+from raftq.raft.entry import Entry
 from raftq.spark.audits.intervals import check_interval
-from raftq.storage.reader import Entry
 
 
 class PartKey(NamedTuple):

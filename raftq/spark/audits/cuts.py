@@ -13,6 +13,7 @@ from raftq.errors import Corrupted
 from raftq.limits import MIB
 from raftq.past.directory import start_of
 from raftq.past.record import Start
+from raftq.raft.entry import is_whole, replaced
 from raftq.spark.audits import replicas
 from raftq.spark.audits.buckets import send_batches
 from raftq.spark.audits.integrity import ReadEntry
@@ -22,7 +23,6 @@ from raftq.spark.logs.events import earliest_start
 from raftq.spark.logs.plan import Chunk, Planned, SegmentChunk, distinct_chunks, pack, within
 from raftq.spark.logs.rows import entry_rows, publishes
 from raftq.spark.shuffle import Output
-from raftq.storage.reader import is_whole, replaced
 
 INTERVAL_BYTES: Final = 64 * MIB
 INTERVAL_ENTRIES: Final = 50_000

@@ -28,12 +28,12 @@ from raftq.queue.commands import layout
 from raftq.queue.commands.losses import read_discard_lost
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import RangeSet, union
+from raftq.raft.entry import commands
 from raftq.spark.logs.machine_replay import starts, states
 from raftq.spark.logs.plan import Chunk, Planned, by_group, distinct_chunks, pack
 from raftq.spark.logs.rows import KINDS, batch_rows, entry_rows
 from raftq.spark.report import Finding
 from raftq.spark.tasks import IN_PROCESS, Tasks
-from raftq.storage.reader import commands
 
 AUDIT: Final = "released"
 

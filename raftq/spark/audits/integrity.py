@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 from raftq.batch import Header, Stamp
 from raftq.errors import RaftqError
 from raftq.queue.structures.ranges import RangeSet
+from raftq.raft.entry import Entry
 from raftq.spark.audits.tally import Tally
 from raftq.spark.logs.plan import Planned
 from raftq.spark.logs.rows import Publish, entry_publishes, verify_batch
 from raftq.spark.report import Finding
-from raftq.storage.reader import Entry
 
 NAME: Final = "integrity"
 

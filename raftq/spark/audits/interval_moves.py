@@ -14,6 +14,7 @@ from raftq.ids import METADATA_GROUP
 from raftq.past.moves import MoveStep, steps_in
 from raftq.queue.commands.move import ABORT, ACTIVATE, BEGIN, DEPART, FENCE, FOLLOW, UNFENCE
 from raftq.queue.structures.ranges import RangeSet
+from raftq.raft.entry import Entry
 from raftq.spark.audits import moves
 from raftq.spark.audits.copied_batches import send_digests
 from raftq.spark.audits.integrity import Decoded
@@ -23,7 +24,6 @@ from raftq.spark.logs.copies import GroupCopies, Series, Stored, note
 from raftq.spark.logs.rows import entry_publishes
 from raftq.spark.shuffle import Output, Shuffle
 from raftq.spark.tasks import Tasks
-from raftq.storage.reader import Entry
 
 _DECISIVE: Final = frozenset((ABORT, ACTIVATE, BEGIN, DEPART, FENCE, FOLLOW, UNFENCE))
 

@@ -22,6 +22,7 @@ from raftq.past.record import Start
 from raftq.past.replay import Replay
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import union
+from raftq.raft.entry import Entry, is_whole, verify
 from raftq.spark.audits import integrity, moves, offsets, sequences
 from raftq.spark.audits.acknowledged import LogEnd, LogExtent, acknowledged
 from raftq.spark.audits.activity import Activity
@@ -39,7 +40,6 @@ from raftq.spark.logs.offset_buckets import send_ledgers
 from raftq.spark.report import AuditSummary, Finding
 from raftq.spark.shuffle import Output, Shuffle
 from raftq.spark.tasks import Tasks
-from raftq.storage.reader import Entry, is_whole, verify
 from raftq.version import VERSION
 
 _FORMAT: Final = f"raftq-audit-summary 3 {VERSION}".encode()

@@ -13,13 +13,13 @@ from raftq.ids import METADATA_GROUP
 from raftq.past.moves import steps_in
 from raftq.queue.commands.move import LOAD, VERIFY
 from raftq.queue.structures.ranges import union
+from raftq.raft.entry import Entry, commands
 from raftq.spark.audits import integrity, offsets, sequences
 from raftq.spark.audits.integrity import Decoded, ReadEntry
 from raftq.spark.audits.tally import Tally
 from raftq.spark.bigint import signed
 from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.rows import KINDS
-from raftq.storage.reader import Entry, commands
 
 
 @dataclass

@@ -11,10 +11,10 @@ import pyarrow as pa
 from xxhash import xxh3_64_intdigest
 
 from raftq.limits import MIB
+from raftq.raft.entry import commands, replaced
 from raftq.spark.bigint import signed
 from raftq.spark.logs.plan import Planned
 from raftq.spark.logs.rows import KINDS, BatchRow, EntryRow, bodies_of
-from raftq.storage.reader import commands, replaced
 
 Extracts = dict[str, Callable[[Any], object]]
 

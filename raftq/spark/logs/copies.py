@@ -18,10 +18,10 @@ from raftq.past.catalog import Catalog
 from raftq.past.moves import MoveStep, steps_in
 from raftq.queue.commands.move import ABORT, ACTIVATE, BATCHES, FOLLOW
 from raftq.queue.structures.ranges import RangeSet
+from raftq.raft.entry import Entry
 from raftq.spark.logs.plan import LogPortion, Planned, by_group, portions
 from raftq.spark.logs.rows import Publish, entry_rows, publishes
 from raftq.spark.tasks import IN_PROCESS, Tasks
-from raftq.storage.reader import Entry
 
 
 class Series(NamedTuple):

@@ -13,9 +13,9 @@ from raftq.past.events import KINDS, LogEvent, events_of_steps
 from raftq.past.record import BEGINNING, Start
 from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.machine import QueueMachine
+from raftq.raft.entry import Entry
 from raftq.spark.logs.plan import Planned, SegmentChunk, distinct_chunks, most_recent, within
 from raftq.spark.logs.rows import entry_rows
-from raftq.storage.reader import Entry
 
 _ROWS_AT_ONCE: Final = 20_000
 

@@ -19,8 +19,9 @@ from raftq.batch import Header, Stamp
 from raftq.errors import Corrupted, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, QueueId
 from raftq.past.location import open_file
+from raftq.raft.entry import Entry, commands, is_whole, replaced
 from raftq.spark.logs.plan import Chunk, KeptChunk, SegmentChunk
-from raftq.storage.reader import Entry, FoundEntry, commands, entries_in, is_whole, replaced
+from raftq.storage.reader import FoundEntry, entries_in
 from raftq.storage.reading import StoredBatch
 
 KINDS: Final = {0: "noop", 1: "commands", 2: "membership"}
