@@ -62,13 +62,15 @@ class History:
 
     def start(self, kept: Kept) -> Offset:
         """The first offset of a partition that is within its audit retention."""
-        key, log = (kept.queue, kept.partition, kept.arrival), self._log
+        key, log = Key(kept.queue, kept.partition, kept.arrival), self._log
         if kept.is_moving:  # It may be in service before the pass ends.
             return kept.released
         if log.is_pressed or not kept.audit_micros:
             return NO_END
         if key not in self._starts:
-            by_size = log.extent.begin_of_newest(*key[:2], log.kept.sizes.audit_bytes)
+            by_size = log.extent.begin_of_newest(
+                key.queue, key.partition, log.kept.sizes.audit_bytes
+            )
             self._starts[key] = max(self._by_age(kept), by_size)
         return max(self._starts[key], kept.released)
 
@@ -82,9 +84,13 @@ class History:
 
     def live(self, key: Key, start: int, stop: int) -> list[tuple[int, int]]:
         """The ranges in [start, stop) whose bodies must stay, for delivery or for audits."""
-        kept = self._machine.kept_of(*key[:2])
-        if kept is None or key[2] < kept.arrival:
+        kept = self._machine.kept_of(key.queue, key.partition)
+        if kept is None or key.arrival < kept.arrival:
             return []
-        old = min(stop, self.start(kept)) if key[2] == kept.arrival else start
-        dead = self._machine.settled(*key[:2], Offset(start), Offset(old)) if start < old else []
+        old = min(stop, self.start(kept)) if key.arrival == kept.arrival else start
+        dead = (
+            self._machine.settled(key.queue, key.partition, Offset(start), Offset(old))
+            if start < old
+            else []
+        )
         return complement(dead, start, stop)

@@ -25,6 +25,7 @@ from raftq.past.record import ReplayableRange, Start
 from raftq.raft.entry import Entry, commands, replaced
 from raftq.storage.batch_index import stamped
 from raftq.storage.kept.entries import as_entry
+from raftq.storage.kept.format import Key
 from raftq.storage.offline import GROUP_PREFIX, find_replicas, open_directory
 from raftq.storage.reader import Replica, read_replica
 from raftq.wire import operations as ops
@@ -156,7 +157,7 @@ class _Replica(NamedTuple):
 
     def _find_kept(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
         files = open_kept(self.directory, list_names(self.directory))
-        key, problems = (queue, partition, files.arrival(queue, partition)), list(files.problems)
+        key, problems = Key(queue, partition, files.arrival(queue, partition)), list(files.problems)
         for piece in files.pieces(key, offset, offset + 1):
             intact, damage = read_piece(self.directory, piece)
             problems += [damage] if damage else []

@@ -119,7 +119,7 @@ def _committed_state(directory: Location, replica: Replica) -> QueueMachine:
 
 def _arriving(machine: QueueMachine) -> frozenset[Key]:
     moving = (each for each in machine.transits.values() if each.phase not in (FENCED, GONE))
-    return frozenset((each.queue, each.number, each.arrival) for each in moving)
+    return frozenset(Key(each.queue, each.number, each.arrival) for each in moving)
 
 
 def needed_gaps(
@@ -128,7 +128,7 @@ def needed_gaps(
     """The ascending ranges of passed offsets that are not in `ranges`, each from its first needed one."""
     held = offsets_by_key(ranges)
     for kept in machine.kept():
-        key = kept.queue, kept.partition, kept.arrival
+        key = Key(kept.queue, kept.partition, kept.arrival)
         for start, stop in held.get(key, RangeSet()).missing(0, kept.passed):
             if (first := machine.first_needed(*key[:2], Offset(start), Offset(stop))) is not None:
                 yield key, first, stop

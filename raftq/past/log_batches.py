@@ -47,7 +47,7 @@ class LogPart(NamedTuple):
                     stamp = read_stamp(header)
                     log_time = published_at(stamp, entry.log_time)
                     batch = StoredBatch(stamp.base_offset, stamp.count, entry.index, log_time, body)
-                    yield (stamp.queue, stamp.partition, stamp.arrival), batch
+                    yield Key(stamp.queue, stamp.partition, stamp.arrival), batch
             if entry.index == self.last:
                 return
 

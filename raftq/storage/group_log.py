@@ -371,7 +371,7 @@ class GroupLog(LogWriter):
         if not self.below.concerns(queue, partition, start):
             return self._batches_in_log(queue, partition, start, stop, max_bytes, records_damage)
         queued = highest_arrival(list(self.pending.values()), queue, partition)
-        key = max(self.below.key(queue, partition), (queue, partition, queued))
+        key = max(self.below.key(queue, partition), Key(queue, partition, queued))
         found, is_cut = self.below.batches(
             key, start, stop, max_bytes, records_damage=records_damage
         )
@@ -397,11 +397,13 @@ class GroupLog(LogWriter):
         self, key: Key, start: int, stop: int, max_bytes: int
     ) -> list[StoredBatch]:
         """For a peer: the first batches in [start, stop) of which the time is verified too. It skips lost ones."""
-        if key != self.below.key(*key[:2]):
+        if key != self.below.key(key.queue, key.partition):
             return []
         found, _ = self.below.batches(key, start, stop, max_bytes)
         find = self._contents.batches.find
-        while not found and (runs := find(*key[:2], Offset(start), Offset(stop), max_bytes)):
+        while not found and (
+            runs := find(key.queue, key.partition, Offset(start), Offset(stop), max_bytes)
+        ):
             live = {key: Live([(start, stop)])}
             for index in self._entries_of(runs):
                 with suppress(Corrupted):
@@ -489,7 +491,7 @@ class GroupLog(LogWriter):
     def unwritten_batches(self, queue: QueueId, partition: Partition) -> Iterator[StoredBatch]:
         """Those that still wait for the disk. Followers can commit them while a leader's disk stalls."""
         waiting = list(self.pending.values())
-        _, _, written_arrival = self.below.key(queue, partition)
+        written_arrival = self.below.key(queue, partition).arrival
         arrival = max(written_arrival, highest_arrival(waiting, queue, partition))
         return batches_in(waiting, queue, partition, Offset(0), NO_END, arrival)
 

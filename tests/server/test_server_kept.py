@@ -7,6 +7,7 @@ from server_world import NAMES, SECOND, World, read_bodies
 
 from raftq.errors import StorageFull
 from raftq.host.tuning import Tuning
+from raftq.storage.kept.format import Key
 from raftq.storage.sizes import Sizes
 
 TUNING = Tuning(
@@ -190,7 +191,7 @@ def test_a_copy_over_a_hole_takes_every_intact_batch():
         [path] = [each for each in machine.disk.paths() if EVENTS[2] in machine.disk.contents(each)]
         machine.disk.flip_bit(path, machine.disk.contents(path).index(EVENTS[2]))
         machine.process.call(list, log.scrub())
-        key = (events["id"], 0, 0)
+        key = Key(events["id"], partition=0, arrival=0)
         copy = log.copier.copy(log.last_index, [key], lambda _, *offsets: [offsets])
         while machine.process.call(next, copy, None) is not None:
             world.run(0.01)

@@ -235,10 +235,14 @@ def with_kept(batches, *, per_piece):
     world.write_and_sync(0, reset=install(world, meta))
     for at in range(0, len(batches), per_piece):
         part = batches[at : at + per_piece]
-        piece, more = formats.encode_piece((5, 3, 0), part, file=1, position=len(data))
+        piece, more = formats.encode_piece(
+            formats.Key(queue=5, partition=3, arrival=0), part, file=1, position=len(data)
+        )
         pieces, data = [*pieces, piece], data + more
     checksum, rows = formats.encode_rows(pieces)
-    manifest = small_file.encode(formats.encode_manifest(formats.Manifest(0, {1: checksum})))
+    manifest = small_file.encode(
+        formats.encode_manifest(formats.Manifest(complete_through=0, checksums={1: checksum}))
+    )
     return Directory(Directory.of(world) | {formats.file_name(1): data + rows, "kept": manifest})
 
 

@@ -142,7 +142,7 @@ class KeptFetcher:
     def _gaps(self, machine: Retaining) -> Iterator[tuple[Key, _Ranges]]:
         """One step's work at a time, which may have found none."""
         for visited, kept in enumerate(machine.kept(), 1):
-            key = kept.queue, kept.partition, kept.arrival
+            key = Key(kept.queue, kept.partition, kept.arrival)
             for gaps in self._group.log.below.gaps(kept, kept.end):
                 yield key, gaps
             if not visited % _STEP_PARTITIONS:

@@ -15,6 +15,7 @@ from raftq.ids import Index, Micros, ReplicaId
 from raftq.limits import REPAIR_RESPONSE_BYTES, SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.raft.membership import encode
 from raftq.storage.group_log import StoredBatch, suffix
+from raftq.storage.kept.format import Key
 from raftq.storage.kept.writer import STEP_BYTES
 from raftq.wire.repair_messages import (
     BatchesRequest,
@@ -90,7 +91,8 @@ class RepairServer:
 
     def _send_batches(self, request: BatchesRequest) -> int:
         """Only applied ones, since no chain would reject those that are truncated later."""
-        group, log, key = self._group, self._group.log, request[3:6]
+        group, log = self._group, self._group.log
+        key = Key(request.queue, request.partition, request.arrival)
         found: list[StoredBatch] = []
         at = size = 0
         is_whole = not log.holes

@@ -10,6 +10,7 @@ from raftq.limits import COMPACTION_BYTES_PER_SECOND, SECOND
 from raftq.machine import Retaining
 from raftq.observability.logs import logger
 from raftq.storage.kept import merging
+from raftq.storage.kept.format import Key
 
 _log = logger("raftq.host")
 
@@ -127,7 +128,7 @@ class Keeper:
             return
         if self._awaits_repair(found[0]):
             return
-        partitions = ((each.queue, each.partition, each.arrival) for each in machine.kept())
+        partitions = (Key(each.queue, each.partition, each.arrival) for each in machine.kept())
         if (yield from log.copier.copy(found[0], partitions, History(self._group, machine).live)):
             yield from self._wait_for_compaction()
             has_begun = compaction.release(*found)

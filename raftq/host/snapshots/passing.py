@@ -11,6 +11,7 @@ from raftq.machine import Retaining
 from raftq.storage.batch_index import BatchRun
 from raftq.storage.compaction import SCAN_MESSAGES
 from raftq.storage.group_log import GroupLog
+from raftq.storage.kept.format import Key
 
 _COPY_COST: Final = 3
 _STEP_RANGES: Final = 500
@@ -62,7 +63,7 @@ def weigh(
     for first, last, size, runs in log.compaction.parts(after, bound, (old_for_all, old_for_some)):
         stored = dead = rows = 0
         for run in runs:
-            key = run.queue, run.partition, run.arrival
+            key = Key(run.queue, run.partition, run.arrival)
             stored += sum(run.lengths)
             for start, stop in run.chunks(SCAN_MESSAGES):
                 live = history.live(key, start, stop)

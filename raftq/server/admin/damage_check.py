@@ -55,7 +55,7 @@ def _first_needed(group: Group, damage: UnrecordedLossError) -> int | None:
         with suppress(DamagedBatches):
             stops = group.log.kept.files.table(piece).stops
             start, stop = bases[0], next((each for each in stops if each > bases[0]), stop)
-    return group.log.below.first_needed(*damage.key[:2], start, stop)
+    return group.log.below.first_needed(damage.key.queue, damage.key.partition, start, stop)
 
 
 def _report(group: Group, damage: _Damage) -> None:
@@ -101,7 +101,9 @@ class DamageCheck:
         else:
             with suppress(RaftqError, OSError):  # A read records it, unless the file was replaced.
                 offset = Offset(damage.offset)
-                group.log.batches(*damage.key[:2], offset, Offset(offset + 1), 1)
+                group.log.batches(
+                    damage.key.queue, damage.key.partition, offset, Offset(offset + 1), 1
+                )
 
     async def _has_good_copy(self, group: Group, request: _Check) -> bool:
         for node in list(group.nodes.values()):
@@ -123,7 +125,7 @@ async def _check_entries(call: ServerCall, fields: ops.CheckEntries) -> ops.Entr
 async def _check_message(call: ServerCall, fields: ops.CheckMessage) -> ops.EntriesChecked:
     group, offset = call.context.host.groups.get(fields["group"]), Offset(fields["offset"])
     where = QueueId(fields["queue"]), Partition(fields["partition"])
-    if group is None or group.stopped or group.log.below.key(*where)[2] != fields["arrival"]:
+    if group is None or group.stopped or group.log.below.key(*where).arrival != fields["arrival"]:
         return {"intact": False}
     try:
         found = group.log.batches(*where, offset, Offset(offset + 1), 1, records_damage=False)

@@ -34,7 +34,7 @@ _RUNS_MAX: Final = 64
 
 
 def _key(partition: Partition) -> Key:
-    return partition.queue, partition.number, partition.arrival
+    return Key(partition.queue, partition.number, partition.arrival)
 
 
 class ReplicaIndexes:
@@ -44,7 +44,7 @@ class ReplicaIndexes:
         self._group = group
         stored: dict[Key, list[Run]] = {}
         for run in files.stored():
-            stored.setdefault(run[:3], []).append(run)  # type: ignore[arg-type]
+            stored.setdefault(run.key, []).append(run)
         self._files = files
         self._indexes = {key: KeyIndex(files, key, runs) for key, runs in stored.items()}
         self._unverified = set(stored)

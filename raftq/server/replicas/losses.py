@@ -87,7 +87,8 @@ def _replay(
         ):
             if len(header) == batch.STAMP_BYTES and header[0] == batch.PUBLISH:
                 stamp = batch.read_stamp(header)
-                starts.setdefault((stamp.queue, stamp.partition, stamp.arrival), stamp.base_offset)
+                key = Key(stamp.queue, stamp.partition, stamp.arrival)
+                starts.setdefault(key, stamp.base_offset)
             if is_new:
                 machine.apply(Meta(*at, position), header, body)
     return machine, starts
@@ -96,11 +97,16 @@ def _replay(
 def _lost(
     machine: QueueMachine, kept: Kept, files: KeptFiles, log_starts: dict[Key, Offset]
 ) -> Iterator[LostRange]:
-    key = kept.queue, kept.partition, kept.arrival
+    key = Key(kept.queue, kept.partition, kept.arrival)
     position, end = int(kept.released), min(kept.end, log_starts.get(key, kept.end))
     while position < end:
         gaps, position = files.gaps(key, position, end)
         for start, stop in gaps:
-            if (first := machine.first_needed(*key[:2], Offset(start), Offset(stop))) is not None:
-                settled = machine.settled(*key[:2], first, Offset(stop))
-                yield from (LostRange(*key[:2], *each) for each in complement(settled, first, stop))
+            if (
+                first := machine.first_needed(key.queue, key.partition, Offset(start), Offset(stop))
+            ) is not None:
+                settled = machine.settled(key.queue, key.partition, first, Offset(stop))
+                yield from (
+                    LostRange(key.queue, key.partition, *each)
+                    for each in complement(settled, first, stop)
+                )

@@ -200,7 +200,7 @@ def live_batches(entries: list[Entry], live: dict[Key, Live]) -> dict[Key, list[
             ):
                 continue
             stamp = batch.read_stamp(header)
-            key, start = (stamp.queue, stamp.partition, stamp.arrival), stamp.base_offset
+            key, start = Key(stamp.queue, stamp.partition, stamp.arrival), stamp.base_offset
             if key in live and live[key].overlaps(start, start + stamp.count):
                 log_time = published_at(stamp, entry.log_time)
                 stored = StoredBatch(start, stamp.count, entry.index, log_time, bytes(body))

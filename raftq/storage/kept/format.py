@@ -36,8 +36,17 @@ _MAGIC: Final = (b"rqkf", 1)
 _NUMBER: Final = Struct("<Q")
 _LISTED: Final = Struct("<QQ")
 
-Key = tuple[QueueId, Partition, int]
-"""Queue, partition and arrival."""
+
+class Key(NamedTuple):
+    """One arrival of a partition in a group.
+
+    The arrival number rises each time that the partition moves into the group, so that batches
+    left from an earlier stay, or from an aborted move, are not mistaken for the current ones.
+    """
+
+    queue: QueueId
+    partition: Partition
+    arrival: int
 
 
 def file_name(number: int) -> str:
@@ -68,7 +77,7 @@ class Piece(NamedTuple):
 
     @property
     def key(self) -> Key:
-        return self.queue, self.partition, self.arrival
+        return Key(self.queue, self.partition, self.arrival)
 
 
 class Table(NamedTuple):

@@ -46,7 +46,7 @@ class KeptLookup:
     def key(self, queue: QueueId, partition: Partition) -> Key:
         """That of the partition's highest stored arrival."""
         in_log = self._contents.batches.arrival(queue, partition)
-        return queue, partition, max(in_log, self._files.arrival(queue, partition))
+        return Key(queue, partition, max(in_log, self._files.arrival(queue, partition)))
 
     def _log_start(self, queue: QueueId, partition: Partition) -> Offset:
         bounds = self._contents.batches.bounds(queue, partition)
@@ -125,7 +125,7 @@ class KeptLookup:
 
     def gaps(self, kept: Stored, end: Offset) -> Iterator[list[tuple[int, int]]]:
         """A partition's unreleased ranges below the log that have no batch, in steps."""
-        key = (kept.queue, kept.partition, kept.arrival)
+        key = Key(kept.queue, kept.partition, kept.arrival)
         self._contents.batches.note_arrival(key)
         yield from self.gaps_within(key, kept.released, min(end, self._log_start(*key[:2])))
 
@@ -148,7 +148,7 @@ class KeptLookup:
             for kept in machine.kept():
                 # The newest batches may be applied, but still on their way to the log.
                 for gaps in self.gaps(kept, kept.passed):
-                    self.check_gaps((kept.queue, kept.partition, kept.arrival), gaps)
+                    self.check_gaps(Key(kept.queue, kept.partition, kept.arrival), gaps)
                     yield STEP_BYTES
         except Corrupted:
             return  # The repair examines all partitions.

@@ -17,6 +17,8 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from raftq.env import Disk, File
+from raftq.ids import Partition, QueueId
+from raftq.storage.kept.format import Key
 
 ROW: Final = Struct(">QQ")
 PAGE_ROWS: Final = 255
@@ -32,14 +34,18 @@ _MERGED_PAGES: Final = 32
 class Run(NamedTuple):
     """It has a row for every retained message with a key in [start, stop)."""
 
-    queue: int
-    partition: int
+    queue: QueueId
+    partition: Partition
     arrival: int
     start: int
     stop: int
     checksum: int
     """That of the batch at `stop` - 1."""
     rows: int
+
+    @property
+    def key(self) -> Key:
+        return Key(self.queue, self.partition, self.arrival)
 
     @property
     def name(self) -> str:
@@ -120,7 +126,7 @@ class RunFiles:
 
     def stored(self) -> list[Run]:
         matches = map(_NAME.fullmatch, self.disk.names(self._directory))
-        return [Run(*map(int, each.groups())) for each in matches if each]
+        return [Run._make(map(int, each.groups())) for each in matches if each]
 
     def write(self, run: Run, rows: Sequence[bytes]) -> None:
         """It is not synced: a torn run is built again."""
