@@ -1,10 +1,9 @@
-"""Starts third-party servers for a test, and waits for conditions."""
+"""Starts third-party servers for a test."""
 
 import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import contextmanager, suppress
 
 
@@ -25,11 +24,3 @@ def running(*arguments, env=None, **options):
         yield process
     finally:
         kill(process)
-
-
-def wait_for(condition, seconds=60):
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.05)
-    return result

@@ -146,6 +146,27 @@ def no_vague_failures(source: str) -> Iterator[Finding]:
             yield Finding(number, f"any {found[1]} passes: name the expected one with `match`")
 
 
+def no_own_waiting(source: str) -> Iterator[Finding]:
+    """A loop that only sleeps until a parameter of its function, when called, returns true."""
+    if "sleep(" not in source:
+        return
+    for function in nodes_of(source):
+        if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+            continue
+        parameters = {parameter.arg for parameter in function.args.args}
+        for loop in ast.walk(function):
+            if isinstance(loop, ast.While) and only_polls(loop, parameters):
+                yield Finding(loop.lineno, "a condition is polled by hand: use tests/waiting.py")
+
+
+def only_polls(loop: ast.While, conditions: set[str]) -> bool:
+    called = {ast.unparse(node.func) for node in ast.walk(loop.test) if isinstance(node, ast.Call)}
+    if not called & conditions:
+        return False
+    steps = [ast.unparse(step) for step in loop.body if not isinstance(step, ast.Assert)]
+    return len(steps) == 1 and "sleep(" in steps[0]
+
+
 def imported_names(nodes: Iterable[ast.AST]) -> dict[str, str]:
     """What each imported local name stands for, as a dotted name."""
     names: dict[str, str] = {}

@@ -71,6 +71,13 @@ SERVER = [name for name in SOURCE if name.startswith("raftq/server/")]
 CALLERS = [name for name in SERVER if "/routing/" not in name and not name.endswith("/listener.py")]
 HANDLERS = [name for name in SERVER if not name.endswith("/shutdown.py")]
 DOCUMENTED = [name for name in PYTHON if name.startswith(("raftq/", "bench/", "tools/"))]
+# Programs that run outside pytest import these, and tests/waiting.py is not on their path.
+SELF_CONTAINED = (
+    "tests/cluster/kubernetes_plane.py",
+    "tests/compat/compat_processes.py",
+    "tests/worker/worker_tasks.py",
+)
+TESTS = [name for name in PYTHON if name.startswith("tests/") and name not in SELF_CONTAINED]
 
 Rule = Callable[[str], Iterator[rules.Finding]]
 
@@ -88,6 +95,7 @@ SCOPES: dict[Rule, set[str]] = {
     rules.no_own_backoff: set(SOURCE),
     rules.no_own_requests: set(CALLERS),
     rules.no_current_task: set(HANDLERS),
+    rules.no_own_waiting: set(TESTS),
 }
 """The files to which each rule applies."""
 
@@ -198,6 +206,8 @@ BAD_SAMPLES = [
     (rules.no_own_requests, "Request(kind, body, answered)\n"),
     (rules.no_own_requests, "links.link(node).request(kind, 1, body, answered)\n"),
     (rules.no_current_task, "async def f():\n    async with asyncio.timeout(1): ...\n"),
+    (rules.no_own_waiting, "def f(c):\n  while not (x := c()):\n    assert t\n    time.sleep(1)\n"),
+    (rules.no_own_waiting, "async def f(c):\n  while not c():\n    await asyncio.sleep(1)\n"),
     (rules.no_floats, "x = 0.5\n"),
     (rules.no_floats, "x = a / b\n"),
     (rules.no_floats, "def f(x: float): pass\n"),
@@ -220,6 +230,7 @@ GOOD_SAMPLES = [
     (rules.no_set_iteration, "def f(y: set[int]): ...\ndef g(y: list[int]):\n    return list(y)\n"),
     (rules.no_own_backoff, "pause = 2 * round_trip\nsize = min(2 * size, LIMIT)\n"),
     (rules.no_vague_failures, "with pytest.raises(Violated, match='lost'):\n    f()\n"),
+    (rules.no_own_waiting, "def f(c):\n  while not c():\n    send()\n    time.sleep(1)\n"),
     (rules.no_floats, "x = a // b\n"),
     (rules.no_bare_levels, "levels.BACKUPS.at(state.level) and len(groups) < 2\n"),
     (rules.no_bare_levels, "state.level < command.level <= FEATURE_LEVEL\n"),

@@ -12,10 +12,10 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 from pathlib import Path
 
 import pytest
+from waiting import until
 
 from raftq.embedded.ledger import read_ledger
 from raftq.errors import ConnectionFailed, InvalidArgument
@@ -42,13 +42,6 @@ def exists(process):
     except FileNotFoundError:
         return False
     return state != "Z"
-
-
-def until(condition, seconds=20.0):
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "it did not happen in time"
-        time.sleep(0.01)
 
 
 def test_a_node_is_killed_and_comes_back(tmp_path):
@@ -111,7 +104,7 @@ def test_no_node_outlives_its_parent(tmp_path, stopped):
         parent.kill()
         parent.wait()
         parent.stdout.close()
-    until(lambda: not exists(node))
+    until(lambda: not exists(node), seconds=20, every=0.01)
 
 
 def test_dev_serves_the_commands_and_stops_on_ctrl_c(tmp_path):
@@ -174,7 +167,7 @@ def test_dev_makes_a_lost_replica_anew(tmp_path):
         told = iter(dev.stderr.readline, b"")
         assert any(line.startswith(b"data and logs are in") for line in told)
         # The others are a majority, and do not wait for the replica that comes back.
-        until(lambda: any(lost.glob("segment-*")))
+        until(lambda: any(lost.glob("segment-*")), seconds=20, every=0.01)
     finally:
         dev.send_signal(signal.SIGINT)
         dev.communicate(timeout=30)

@@ -9,13 +9,13 @@ import subprocess
 import sys
 import textwrap
 import threading
-import time
 import typing
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from unittest import mock
 
 import pytest
+from waiting import until
 
 import raftq
 from raftq.client.administration.cluster import ClusterAdmin
@@ -340,7 +340,7 @@ def test_closing_flushes_requeues_and_ends_every_use(client, run, queue, node, o
     run(client.close())
     run(client.close())
     assert pending.result().offset == 1
-    wait_until(lambda: observer.describe_queue(queue).ready == 2)
+    until(lambda: observer.describe_queue(queue).ready == 2, seconds=30, every=0.02)
     for call in (
         lambda: client.connect(),  # noqa: PLW0108
         lambda: client.send(queue, b"x"),
@@ -366,13 +366,6 @@ def test_closing_without_a_flush_fails_what_is_buffered(client, run, queue, node
     assert stored(node, queue) == []
 
 
-def wait_until(condition, pause=time.sleep):
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        pause(0.02)
-
-
 def test_a_dropped_client_is_closed_after_its_last_message(kind, run, queue, node, observer):
     observer.send(queue, b"x")
     client = kind(node.url)
@@ -387,11 +380,12 @@ def test_a_dropped_client_is_closed_after_its_last_message(kind, run, queue, nod
     run(message.ack())
     del message
 
-    def pause(seconds):
-        run(asyncio.sleep(seconds))
+    def are_closed():
+        run(asyncio.sleep(0.02))
         gc.collect()
+        return all(router.is_closed for router in routers)
 
-    wait_until(lambda: all(router.is_closed for router in routers), pause)
+    until(are_closed, seconds=30, every=0)
 
 
 PRELUDE = """

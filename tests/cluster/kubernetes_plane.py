@@ -20,6 +20,7 @@ TOKEN = "a-token-for-the-tests"
 
 
 def until(condition):
+    """The scenarios run as a program of their own, so this module cannot use `waiting.until`."""
     deadline = time.monotonic() + WAIT_SECONDS
     while not (result := condition()):
         assert time.monotonic() < deadline, f"timed out: {condition.__code__}"

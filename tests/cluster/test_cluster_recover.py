@@ -13,6 +13,7 @@ import sys
 
 import pytest
 from replication import replicated
+from waiting import until_async
 
 import raftq
 from raftq.cli.logs.log import entries_of, find_replicas, read_directory
@@ -92,9 +93,9 @@ async def grow_back(processes, client, *, start=True):
     for name in ("n2", "n3") if start else ():
         processes.start_node(name)
     for name in ("n2", "n3"):
-        await until(lambda status, name=name: candidate(status, name), client)
+        await until_status(lambda status, name=name: candidate(status, name), client)
         assert await client.replace_node(name) == GROUPS
-    await until(lambda status: not status["changing"], client)
+    await until_status(lambda status: not status["changing"], client)
     await processes.ready()
 
 
@@ -102,12 +103,8 @@ def candidate(status, name):
     return next(node["replacement"] for node in status["nodes"] if node["name"] == name)
 
 
-async def until(holds, client):
-    for _ in range(600):
-        if holds(await client.status()):
-            return
-        await asyncio.sleep(0.1)
-    raise AssertionError("it did not come to be")
+async def until_status(holds, client):
+    await until_async(client.status, holds=holds, seconds=90, every=0.1)
 
 
 async def recovered(directory):

@@ -5,10 +5,11 @@ import json
 import re
 import shlex
 import shutil
-import time
+from functools import partial
 from pathlib import Path
 
 import pytest
+import waiting
 from typer.testing import CliRunner
 
 import raftq
@@ -19,19 +20,14 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
 PAGE = Path(__file__).parents[2] / "docs" / "operating" / "losses.md"
 BODIES = [b"%d" % number for number in range(60)]
 
+until = partial(waiting.until, seconds=90, every=0.2)
+
 
 def runbook(heading, block=0):
     """The words of each command in a section's code block."""
     section = PAGE.read_text().partition(f"# {heading}\n")[2]
     text = re.findall(r"```text\n(.*?)```", section, re.DOTALL)[block]
     return [shlex.split(line, comments=True) for line in text.splitlines()]
-
-
-def eventually(attempt, seconds=90):
-    deadline = time.monotonic() + seconds
-    while not attempt():
-        assert time.monotonic() < deadline, "it did not come to be"
-        time.sleep(0.2)
 
 
 class Site(Processes):
@@ -55,7 +51,7 @@ class Site(Processes):
                 }
                 self.groups = [each.group for each in client.describe_queue("q").partitions]
                 self.hosts = {row["group"]: row["nodes"] for row in client.status()["placement"]}
-            eventually(self.is_replicated)
+            until(self.is_replicated)
         except BaseException:
             self.kill_all()
             raise
@@ -99,9 +95,9 @@ class Site(Processes):
                 with Path(file).open("a") as reports:
                     reports.write(done.stdout)
         elif words[1] == "status":
-            eventually(lambda: self.succeeds([*words, "--json"]) and self.is_settled())
+            until(lambda: self.succeeds([*words, "--json"]) and self.is_settled())
         elif words[1] == "replace":
-            eventually(lambda: self.succeeds(words))  # Refused until the new node has been heard.
+            until(lambda: self.succeeds(words))  # Refused until the new node has been heard.
         else:
             assert self.succeeds(words), self.output[words[1]]
 
@@ -190,7 +186,7 @@ def test_abandon_a_group(tmp_path):
         (group,) = [group for group, hosts in site.hosts.items() if hosts == ["n3"]]
         site.lose("n3")
         listing, abandoning = runbook("Abandon a group")
-        eventually(lambda: not site.succeeds(listing[1:]))
+        until(lambda: not site.succeeds(listing[1:]))
         assert "n3 may only be down" in site.output["abandon"]
         site.follow([abandoning], {"4": str(group)})
         site.follow([listing])

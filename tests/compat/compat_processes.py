@@ -67,6 +67,7 @@ def clock_set_to(wall_ns):
 
 
 def wait_for(what, condition):
+    """The scripts that old releases run import this module, so it cannot use `waiting.until`."""
     deadline = time.monotonic() + WAIT_SECONDS
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for {what}"

@@ -6,8 +6,9 @@ from contextlib import ExitStack
 import celery
 import celery_scenarios
 from celery_pools import POOLS, PYTHONPATH
-from contrib_processes import running, wait_for
+from contrib_processes import running
 from kombu import Queue, pools
+from waiting import until
 
 
 class Site(ExitStack):
@@ -45,7 +46,7 @@ class Site(ExitStack):
             process = self.enter_context(running(*command, **options))
         process.log = log.read_text
         self.callback(lambda: print(process.log()))
-        wait_for(lambda: ready in process.log() or process.poll() is not None)
+        until(lambda: ready in process.log() or process.poll() is not None)
         assert ready in process.log()
         return process
 
@@ -73,4 +74,4 @@ class Site(ExitStack):
         connection = self.enter_context(self.broker.connect())
         queue = Queue(f"{self.broker.prefix}dead")(connection.default_channel)
         queue.declare()
-        return lambda: wait_for(lambda: queue.get(no_ack=True))
+        return lambda: until(lambda: queue.get(no_ack=True))

@@ -8,7 +8,8 @@ from celery.exceptions import TaskRevokedError
 from celery.worker.consumer import Consumer
 from celery_pools import CONCURRENT, PROCESSES, on_pools
 from celery_site import Site
-from contrib_processes import kill, wait_for
+from contrib_processes import kill
+from waiting import until
 
 import raftq
 
@@ -39,7 +40,7 @@ def test_two_workers_of_one_name_do_not_disturb_each_other(site):
     old, new = site.worker("-Q", "other"), site.worker()
     assert len(app.control.ping(timeout=60, limit=2)) == 2
     site.send("record", "long", "go")
-    wait_for(site.events)
+    until(site.events)
     stop(old)
     assert len(app.control.ping(timeout=60, limit=1)) == 1
     site.release()
@@ -64,7 +65,7 @@ def test_revocations_outlive_all_workers(site):
     app.control.revoke([site.send("record", "revoked", countdown=0.1).id, "reused"], timeout=60)
     site.send("record", "reused", task_id="reused", countdown=0.2)
     site.worker()
-    assert wait_for(lambda: site.events("done")) == ["done-reused"]
+    assert until(lambda: site.events("done")) == ["done-reused"]
 
 
 @on_pools(PROCESSES)
@@ -88,7 +89,7 @@ def test_a_task_that_kills_its_worker_takes_no_other_task_with_it(site):
         site.worker().wait(60)
     site.worker()
     assert dead_letter().headers["task"] == "poison"
-    wait_for(lambda: "done-innocent" in site.events())
+    until(lambda: "done-innocent" in site.events())
     assert len(site.events("poison")) == 3
 
 
@@ -99,7 +100,7 @@ def test_a_worker_uses_its_whole_pool_after_evictions(site, arguments):
         site.send("record", number, "go")
     for started in (3, 6, 9):
         worker = site.worker("-P", "threads", "-c", 3)
-        wait_for(lambda: len(site.events("start")) == started, 25)  # noqa: B023
+        until(lambda: len(site.events("start")) == started, seconds=25)  # noqa: B023
         kill(worker)
 
 
@@ -125,7 +126,7 @@ def test_a_countdown_survives_a_restart(site):
     site.send("record", "later", countdown=10)
     kill(worker)
     site.worker()
-    wait_for(lambda: site.events("done"))
+    until(lambda: site.events("done"))
     assert time.time() >= due
     assert site.events() == ["start-later", "done-later"]
 
@@ -138,7 +139,7 @@ def test_a_stale_backlog_expires(site):
     time.sleep(2)
     site.worker()
     site.send("record", "fresh")
-    assert wait_for(lambda: site.events("done")) == ["done-fresh"]
+    assert until(lambda: site.events("done")) == ["done-fresh"]
 
 
 @on_pools(default=["gevent"])
@@ -161,7 +162,7 @@ def use_the_pool(site, size, *options):
     worker = site.worker("-E", "-n", "w@test", *options, mingle=True)
     for number in range(size):
         site.send("record", number, "go")
-    wait_for(lambda: len(site.events("start")) == size)
+    until(lambda: len(site.events("start")) == size)
     site.release()
     total = app.tasks["total"]
     assert group(total.s([n, 1]) for n in range(5))().get(timeout=60) == [1, 2, 3, 4, 5]
@@ -202,7 +203,9 @@ def test_a_chord_header_that_is_published_twice_runs_twice(site):
     site.callback(signals.before_task_publish.disconnect, publish_a_copy)
     header = [app.tasks["record"].si(1), app.tasks["record"].si(2)]
     assert chord(header)(app.tasks["total"].s(), interval=0.1).get(timeout=60, interval=0.1) == 3
-    wait_for(lambda: sorted(site.events("done")) == ["done-1", "done-1", "done-2", "done-2"], 20)
+    until(
+        lambda: sorted(site.events("done")) == ["done-1", "done-1", "done-2", "done-2"], seconds=20
+    )
 
 
 @on_pools()
@@ -211,7 +214,7 @@ def test_broadcast_reaches_every_worker(site):
     site.worker("-n", "a@test")
     site.worker("-n", "b@test")
     site.send("record", "all", exchange=f"{site.broker.prefix}all", routing_key="all")
-    wait_for(lambda: site.events("done") == ["done-all"] * 2)
+    until(lambda: site.events("done") == ["done-all"] * 2)
 
 
 @on_pools()
@@ -223,7 +226,7 @@ def test_events_arrive_in_order(site):
         with receiver.consumer_context(wakeup=False) as (events, *_):
             worker = site.worker("-E")
             site.send("record", 1)
-            wait_for(lambda: site.events("done"))
+            until(lambda: site.events("done"))
             stop(worker)
             while "task-succeeded" not in seen:
                 events.drain_events(timeout=60)
@@ -236,12 +239,12 @@ def test_priorities_and_prefetch(site):
     app = site.configure({"x-max-priority": 9}, worker_prefetch_multiplier=1)
     site.worker("-n", "w@test")
     site.send("record", "first", "go")
-    wait_for(site.events)
+    until(site.events)
     for priority in (1, 9, 0, 5):
         site.send("record", priority, priority=priority)
     assert app.control.inspect(["w@test"], timeout=60).reserved() == {"w@test": []}
     site.release()
-    wait_for(lambda: len(site.events("done")) == 5)
+    until(lambda: len(site.events("done")) == 5)
     assert site.events("done") == [f"done-{name}" for name in ("first", 9, 5, 1, 0)]
 
 
@@ -250,7 +253,7 @@ def test_beat(site):
     site.configure(beat_schedule={"tick": {"task": "record", "schedule": 0.3, "args": ["tick"]}})
     site.worker()
     beat = site.start("beat", ready="beat: Starting")
-    wait_for(lambda: len(site.events("done")) >= 3)
+    until(lambda: len(site.events("done")) >= 3)
     stop(beat)
 
 

@@ -13,8 +13,8 @@ from celery.app.defaults import DEFAULTS
 from celery_brokers import Broker
 from celery_pools import CONCURRENT, PROCESSES, on_pools
 from celery_site import Site
-from contrib_processes import wait_for
 from kombu.exceptions import OperationalError
+from waiting import until
 
 import raftq
 from raftq.contrib.kombu import hooks
@@ -134,10 +134,10 @@ def test_a_worker_stops_although_it_cannot_send_a_result(site, cluster, outage, 
     site.configure(options={"timeout": 120}, broker_connection_timeout=120, result_backend="rpc://")
     worker = site.worker("-E", "-c", 2)
     site.send("record", 1, "go")
-    wait_for(site.events)
+    until(site.events)
     getattr(cluster, outage)("n1")
     site.release()
-    wait_for(lambda: site.events("done"))
+    until(lambda: site.events("done"))
     worker.send_signal(number)
     worker.wait(60)
 
@@ -149,7 +149,7 @@ def test_a_cold_shutdown_that_interrupts_a_greenlet_stops_the_worker(site, clust
     site.configure(result_backend="rpc://")
     worker = site.worker()
     site.send("quit_worker", "go")
-    wait_for(site.events)
+    until(site.events)
     cluster.pause("n1")
     site.release()
     worker.wait(40)
@@ -161,13 +161,13 @@ def end_tasks_in_an_outage(site, cluster, worker, running):
     site.send("retry_after", "go", timeout=60)
     site.send("record", "plain", "go", timeout=60)
     (record.si("first", "go") | record.si("second")).apply_async(timeout=60)
-    wait_for(lambda: len(site.events("start")) == running)
-    wait_for(lambda: not cluster_has_ready_tasks(cluster))
+    until(lambda: len(site.events("start")) == running)
+    until(lambda: not cluster_has_ready_tasks(cluster))
     cluster.kill("n1")
     site.release()
-    wait_for(lambda: "raised unexpected" in worker.log() and "reject requeue" in worker.log())
+    until(lambda: "raised unexpected" in worker.log() and "reject requeue" in worker.log())
     cluster.start_node("n1")
-    wait_for(lambda: {"done-try-1", "done-second"} <= set(site.events()))
+    until(lambda: {"done-try-1", "done-second"} <= set(site.events()))
     assert site.events("start-plain") == ["start-plain"]
 
 
@@ -193,9 +193,9 @@ def test_nor_does_it_in_processes_that_start_later(site, cluster, options):
     worker = site.worker(*options.split())
     for number in range(3):
         site.send("record", number, "first")
-    wait_for(lambda: len(site.events()) == 3)
+    until(lambda: len(site.events()) == 3)
     (site.directory / "first").touch()
-    wait_for(lambda: len(site.events()) == 6)
+    until(lambda: len(site.events()) == 6)
     (site.directory / "events").write_text("")
     end_tasks_in_an_outage(site, cluster, worker, 3)
 
@@ -207,7 +207,7 @@ def test_tasks_run_once_through_an_outage_longer_than_the_visibility_timeout(sit
     worker = site.worker("-E", "-c", 3)
     site.send("record", 1, "go", ignore_result=True)
     lasting = site.send("record", 2, "later")
-    wait_for(lambda: len(site.events()) == 2)
+    until(lambda: len(site.events()) == 2)
     cluster.kill("n1")
     site.release()
     time.sleep(8)

@@ -9,7 +9,7 @@ import pytest
 from celery_brokers import Broker, new_prefix
 from celery_pools import PROCESSES, on_pools
 from celery_site import Site
-from contrib_processes import wait_for
+from waiting import until
 
 import raftq
 from raftq.contrib.kombu.worker import CeleryWorker
@@ -25,19 +25,19 @@ def site(raftq_url, tmp_path, pool):
         yield site
 
 
-def fill(site, until):
+def fill(site, gate):
     """Send tasks that wait for the file `until`. The first runs alone for a moment."""
     for number in range(TASKS):
-        site.send("record", f"{until}-{number}", until)
-        wait_for(lambda: site.events(f"start-{until}"))
+        site.send("record", f"{gate}-{number}", gate)
+        until(lambda: site.events(f"start-{gate}"))
 
 
-def assert_running(site, until, count):
-    wait_for(lambda: len(site.events(f"start-{until}")) >= count, 30)
+def assert_running(site, gate, count):
+    until(lambda: len(site.events(f"start-{gate}")) >= count, seconds=30)
     time.sleep(0.5)  # The worker must not take more.
     with raftq.Client(site.broker.url) as client:
         ready = client.describe_queue(f"{site.broker.prefix * 2}jobs").ready
-    assert (len(site.events(f"start-{until}")), ready) == (count, TASKS - count)
+    assert (len(site.events(f"start-{gate}")), ready) == (count, TASKS - count)
 
 
 @on_pools(default=["gevent"])
@@ -46,7 +46,7 @@ def test_the_pool_is_filled(site, pool):
     fill(site, "go")
     assert_running(site, "go", 1 if pool == "solo" else 3)
     site.release()
-    wait_for(lambda: len(site.events("done")) == TASKS)
+    until(lambda: len(site.events("done")) == TASKS)
 
 
 @on_pools([*PROCESSES, "gevent"])
@@ -58,8 +58,8 @@ def test_a_pool_that_is_resized(site):
     assert control.pool_grow(2, reply=True, limit=1, timeout=60)
     assert_running(site, "go", 4)
     site.release()
-    wait_for(lambda: len(site.events("done")) == TASKS)
-    wait_for(lambda: not any(control.inspect(limit=1, timeout=60).active().values()))
+    until(lambda: len(site.events("done")) == TASKS)
+    until(lambda: not any(control.inspect(limit=1, timeout=60).active().values()))
     assert control.pool_shrink(3, reply=True, limit=1, timeout=60)
     fill(site, "later")
     assert_running(site, "later", 1)

@@ -5,8 +5,9 @@ import time
 import celery_application
 import pytest
 from celery_pools import CONCURRENT, POOLS, PYTHONPATH, on_pools
-from contrib_processes import kill, running, wait_for
+from contrib_processes import kill, running
 from kombu import pools
+from waiting import until
 
 from raftq.contrib.kombu.mapping import queue_name
 
@@ -46,15 +47,15 @@ def test_no_task_is_lost_when_a_worker_and_the_leader_are_killed(
     with worker("first") as first:
         for number in range(30):
             record.delay(number, until="go")
-        wait_for(lambda: len(events()) >= size)
+        until(lambda: len(events()) >= size)
         with worker("second"):
-            wait_for(lambda: len(events()) >= 2 * size)
+            until(lambda: len(events()) >= 2 * size)
             kill(first)
             raftq_cluster.kill_leader(QUEUE)
             (tmp_path / "go").touch()
             for number in range(30, 60):
                 record.delay(number)
-            wait_for(lambda: raftq_client.describe_queue(QUEUE).counts.settled == 60)
+            until(lambda: raftq_client.describe_queue(QUEUE).counts.settled == 60)
             assert set(events()) >= {f"done-{number}" for number in range(60)}
             assert app.control.ping(timeout=30, limit=1) == [{"second@test": {"ok": "pong"}}]
 
@@ -67,7 +68,7 @@ def test_long_tasks_and_countdowns_run_once_even_through_a_warm_shutdown(
     with worker("only") as process:
         record.apply_async(["tomorrow"], countdown=86_400)
         record.delay("long", until="go")
-        wait_for(events)
+        until(events)
         assert record.apply_async(["later"], countdown=4).get(timeout=60) == "later"
         app.backend.result_consumer.stop()
         process.terminate()

@@ -11,7 +11,8 @@ from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 
 import pytest
-from contrib_processes import running, wait_for
+from contrib_processes import running
+from waiting import until
 
 from raftq.embedded import Node, process
 
@@ -93,7 +94,7 @@ def test_a_request_in_progress_can_send_after_every_process_is_signalled(
 ):
     with ThreadPoolExecutor() as pool, service(tmp_path, mode, server) as (master, get):
         slow = pool.submit(get, "/slow")
-        wait_for((tmp_path / "begun").exists)
+        until((tmp_path / "begun").exists)
         _, node = get("/fast")
         os.killpg(master.pid, number)
         if node:
@@ -114,13 +115,13 @@ def test_a_reload_keeps_the_service_and_its_messages(tmp_path, mode):
         service(tmp_path, mode, "gunicorn -k gevent") as (master, get),
     ):
         slow = pool.submit(get, "/slow")
-        wait_for((tmp_path / "begun").exists)
+        until((tmp_path / "begun").exists)
         master.send_signal(signal.SIGHUP)
         with pytest.raises(subprocess.TimeoutExpired):
             master.wait(1.5)
         (tmp_path / "go").touch()
         old, _ = slow.result()
-        wait_for(lambda: get("/fast")[0] != old)
+        until(lambda: get("/fast")[0] != old)
         master.terminate()
         assert master.wait(60) == 0
     if mode == "thread":
@@ -153,7 +154,7 @@ def test_a_terminated_node_process_exits_and_is_replaced_while_the_service_runs(
                     os.kill(first, signal.SIGTERM)  # The second signal does not wait.
             return node.pid not in (None, first)
 
-        wait_for(is_replaced)
+        until(is_replaced)
         client.send("q", b"")
 
 
@@ -162,7 +163,7 @@ def test_stop_does_not_wait_forever_for_a_stuck_node_process(tmp_path, monkeypat
     with Node(data=tmp_path, run_in="process") as node:
         os.kill(pid := node.pid, signal.SIGSTOP)
     assert not node.is_running
-    wait_for(lambda: not is_alive(pid))
+    until(lambda: not is_alive(pid))
 
 
 def is_alive(pid):

@@ -8,8 +8,8 @@ from datetime import datetime
 import pytest
 from amqp.exceptions import MessageNacked, PreconditionFailed, ResourceLocked
 from celery_brokers import NEEDS_RABBITMQ, Broker, new_prefix
-from contrib_processes import wait_for
 from kombu import Exchange, Queue
+from waiting import until
 
 
 class Session:
@@ -53,7 +53,7 @@ class Session:
         return Queue(self.prefix + queue)(self.channel).get()
 
     def take(self, queue):
-        return wait_for(lambda: self.get(queue))
+        return until(lambda: self.get(queue))
 
     def drain(self, queue):
         return [message.payload for message in iter(lambda: self.get(queue), None)]
@@ -231,7 +231,7 @@ def test_conflicting_or_invalid_arguments_are_refused(session, arguments):
 def test_an_exclusive_queue_in_use_is_locked(session, broker):
     queue = Queue(session.prefix + "q", exclusive=True)
     session.connection.Consumer([queue], on_message=print).consume()
-    wait_for(lambda: queue(session.channel).queue_declare(passive=True).consumer_count)
+    until(lambda: queue(session.channel).queue_declare(passive=True).consumer_count)
     with broker.connect() as other, pytest.raises(ResourceLocked):
         queue(other.default_channel).declare()
 
@@ -353,7 +353,7 @@ class RandomRun:
             self.declare()
         for operation in self.random.choices([*operations], [*operations.values()], k=steps):
             operation()
-            wait_for(lambda: self.agree() and self.agree(), 20)
+            until(lambda: self.agree() and self.agree(), seconds=20)
         for queue in self.queues:
             while self.get(queue):
                 pass

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 from amqp.exceptions import ChannelError, NotFound, PreconditionFailed
-from contrib_processes import wait_for
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
+from waiting import until
 
 import raftq
 from raftq.contrib.kombu import lengths, mapping, queues, topology
@@ -133,7 +133,7 @@ def test_ttl_and_length_limits(connect, node, prefix):
     publish(0, routing_key="b")
     publish(1, routing_key="b", expiration=0.05)
     with node.client() as client:
-        wait_for(lambda: [client.describe_queue(prefix + name).ready for name in "ab"] == [0, 1])
+        until(lambda: [client.describe_queue(prefix + name).ready for name in "ab"] == [0, 1])
     for number in (2, 3):
         publish(number, routing_key="b", expiration=600)
     assert (drain(short), drain(bounded)) == ([], [2, 3])
@@ -172,7 +172,7 @@ def test_limits_spare_countdowns_while_workers_are_busy(connect, node, prefix, l
         for number in range(3):
             due = datetime.fromtimestamp(time.time() + 1, UTC).isoformat()
             publish(number, routing_key="q", headers={"task": "t", "eta": due})
-        wait_for(lambda: not client.describe_queue(f"{prefix}q").delayed)
+        until(lambda: not client.describe_queue(f"{prefix}q").delayed)
     time.sleep(0.4)
     publish(3, routing_key="q")
     assert drain(queue)[:3] == [0, 1, 2]
@@ -209,7 +209,7 @@ def test_a_queue_of_release_0_2_0_gets_the_arguments_it_ignored(connect, node, p
         for number in range(2):
             connection.Producer().publish(number, routing_key="q")
         assert drain(queue) == [1]
-        [kept] = wait_for(lambda: client.dead_letters(f"{prefix}kombu.dead-letters"))
+        [kept] = until(lambda: client.dead_letters(f"{prefix}kombu.dead-letters"))
         assert "for exchange 'dlx'" in kept.error
 
 
@@ -241,7 +241,7 @@ def test_batched_acks_are_sent(connect, node, prefix, closes):
     if closes:
         connection.release()
     with node.client() as client:
-        wait_for(lambda: client.describe_queue(f"{prefix}q").settled == 35)
+        until(lambda: client.describe_queue(f"{prefix}q").settled == 35)
 
 
 def test_rejected_and_foreign_messages_become_dead_letters(connect, node, prefix):
@@ -286,7 +286,7 @@ def test_only_abandoned_temporary_queues_expire(connect, node, prefix, monkeypat
             found = (each.name for each in client.list_queues())
             return {name.removeprefix(prefix) for name in found if name.startswith(prefix)}
 
-        wait_for(lambda: "abandoned" not in names())
+        until(lambda: "abandoned" not in names())
         assert names() == {"kombu.topology", "permanent", "used"}
 
 

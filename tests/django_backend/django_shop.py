@@ -7,7 +7,8 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
-from contrib_processes import running, wait_for
+from contrib_processes import running
+from waiting import until
 
 PROJECT = Path(__file__).parent / "django_project"
 BACKEND = "raftq.contrib.django.RaftqBackend"
@@ -61,7 +62,7 @@ class Shop:
         return self.start("manage", "raftq_worker", *arguments, env=env)
 
     def wait_for_log(self, text):
-        wait_for(lambda: text in self.log.read_text())
+        until(lambda: text in self.log.read_text())
 
 
 def stop(process):

@@ -15,13 +15,13 @@ from zoneinfo import ZoneInfo
 import django_in_process as here
 import pytest
 from asgiref.sync import sync_to_async
-from contrib_processes import wait_for
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 from django_in_process import called, calls, receiving, working
 from django_shop import BACKEND
+from waiting import until
 
 import raftq
 from raftq.contrib.django import RaftqBackend
@@ -181,11 +181,11 @@ def test_workers_make_one_task_of_a_tick_in_the_projects_time_zone(configured, c
         assert client.get_queue(queue).options["dedup_window"] > 3 * 86_400 + 300
         client.pause_queue(queue)
         with working("--queue=default"), working("--queue=mail"):
-            wait_for(lambda: client.describe_queue(queue).ready == 2)
+            until(lambda: client.describe_queue(queue).ready == 2)
             client.resume_queue(queue)
             (attempt, first), *later = called(), called(), called()
             later.remove((("overtaken",), {}))
-            wait_for(lambda: client.describe_queue(queue).depth == 0)
+            until(lambda: client.describe_queue(queue).depth == 0)
     assert (attempt, first.task.run_after, first.task.priority) == (1, tick, 100)
     assert [(attempt, result.id) for attempt, result in later] == [(2, first.id)]
 
@@ -213,7 +213,7 @@ def test_threads_share_a_client_and_race_to_create_a_queue(configured, client, p
             assert len(set(pool.map(enqueue, range(8)))) == 1
         assert client.describe_queue(f"{prefix}default").ready == 16
         client.delete_queue(f"{prefix}default", force=True)
-        wait_for(lambda: f"{prefix}default" not in [each.name for each in client.list_queues()])
+        until(lambda: f"{prefix}default" not in [each.name for each in client.list_queues()])
         echo.enqueue()
     assert client.describe_queue(f"{prefix}default").ready == 1
     assert client.describe_queue(f"{prefix}dead").ready == 16
@@ -233,7 +233,7 @@ def test_bad_messages_become_dead_letters_with_their_reasons(configured, client,
         client.send_many(queue, list(reasons))
         renamed_task.enqueue()
         assert called() == "renamed"
-        wait_for(lambda: client.describe_queue(queue).dead == len(reasons))
+        until(lambda: client.describe_queue(queue).dead == len(reasons))
     for letter in client.dead_letters(queue):
         reason, error = reasons[letter.body]
         assert letter.reason == reason
@@ -409,7 +409,7 @@ def test_a_task_whose_code_has_not_run_is_not_acknowledged(configured, client, p
         decorated.enqueue()
         generating.enqueue()
         with working():
-            wait_for(lambda: client.describe_queue(f"{prefix}default").depth == 0)
+            until(lambda: client.describe_queue(f"{prefix}default").depth == 0)
     assert calls.get_nowait() == (1, "awaited")
     [letter] = client.dead_letters(f"{prefix}default")
     assert "cannot be a generator" in letter.error

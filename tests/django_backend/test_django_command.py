@@ -13,8 +13,9 @@ from pathlib import Path
 
 import django
 import pytest
-from contrib_processes import running, wait_for
+from contrib_processes import running
 from django_shop import Shop, stop
+from waiting import until
 
 from raftq.cli.messages.worker import worker as raftq_worker
 from raftq.contrib.django.management.commands.raftq_worker import Command
@@ -60,11 +61,11 @@ def test_processes_set_up_django_before_hooks_and_get_the_flags(
     with shop.worker("--processes=1", "--url", raftq_cluster.url, "--json", *hooks) as worker:
         shop.wait_for_log("consuming 'default'")
         send(raftq_client, "forward", "forwarded")
-        wait_for(lambda: query(shop, "SELECT * FROM shop_run"))
+        until(lambda: query(shop, "SELECT * FROM shop_run"))
         # A worker that fetched ahead would requeue the second one, and so raise its attempt.
         send(raftq_client, "record", "slow", 1.2)
         send(raftq_client, "record", "waiting")
-        wait_for(lambda: len(query(shop, "SELECT * FROM shop_run")) == 3)
+        until(lambda: len(query(shop, "SELECT * FROM shop_run")) == 3)
         stop(worker)
     runs = query(shop, f"SELECT name, attempt, process = {worker.pid} FROM shop_run")
     assert runs == [("forwarded", 1, False), ("slow", 1, False), ("waiting", 1, False)]
@@ -112,8 +113,8 @@ def test_the_guide(tmp_path, raftq_cluster):
             "django", "raftq_worker", env=env, cwd=tmp_path, stdout=file, stderr=file
         ) as worker,
     ):
-        wait_for(lambda: "receipt for order 17" in output.read_text())
-        wait_for(lambda: "schedule 'digest': next run at" in output.read_text())
+        until(lambda: "receipt for order 17" in output.read_text())
+        until(lambda: "schedule 'digest': next run at" in output.read_text())
         stop(worker)
 
 

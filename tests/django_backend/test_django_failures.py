@@ -4,8 +4,8 @@ import json
 import re
 
 import pytest
-from contrib_processes import wait_for
 from django_shop import Shop
+from waiting import until
 
 pytestmark = pytest.mark.cluster
 
@@ -43,7 +43,7 @@ def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, r
         for name in ("uses_loop", "uses_signals", *failures):
             raftq_client.send("default", json.dumps({"task": f"shop.unruly.{name}"}).encode())
             shop.wait_for_log(f"finished {name}")
-        wait_for(lambda: len(raftq_client.dead_letters("default")) == len(failures))
+        until(lambda: len(raftq_client.dead_letters("default")) == len(failures))
         if flags:  # Otherwise `hangs` still has the slot. To be abandoned is no failure.
             raftq_client.send("default", b'{"task": "shop.unruly.waits"}')
             shop.wait_for_log("waiting\n")

@@ -11,8 +11,8 @@ import sys
 from contextlib import closing, suppress
 
 import pytest
-from contrib_processes import wait_for
 from django_shop import PROJECT, Shop, stop
+from waiting import until
 
 from raftq.embedded.address import free_addresses
 from raftq.env.entropy import RealEntropy
@@ -114,7 +114,7 @@ def test_it_is_live_while_it_waits_to_create_the_queues(shop):
 
     shop.configure(url=f"raftq://{nowhere}")
     with shop.worker(f"--admin-listen={admin}") as worker:
-        wait_for(lambda: status("/health/live") == 200)
+        until(lambda: status("/health/live") == 200)
         assert (status("/health/ready"), status("/metrics")) == (503, 200)
         stop(worker)
 

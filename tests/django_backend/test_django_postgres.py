@@ -7,9 +7,9 @@ from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
 import pytest
-from contrib_processes import wait_for
 from django_shop import Shop, stop
 from postgres_server import running_postgres
+from waiting import until
 
 import raftq
 from raftq.launcher.processes import Processes
@@ -71,7 +71,7 @@ def attempts(postgres, *names):
         rows = dict(postgres.query("SELECT name, attempt FROM shop_run"))
         return rows.keys() >= set(names) and [rows[name] for name in names]
 
-    return wait_for(runs)
+    return until(runs)
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,9 @@ import sys
 
 import django
 import pytest
-from contrib_processes import running, wait_for
+from contrib_processes import running
 from django_shop import BACKEND, stop
+from waiting import until
 
 pytestmark = [
     pytest.mark.cluster,
@@ -70,7 +71,7 @@ def test_a_killed_task_has_its_own_attempts_and_a_result(site, tmp_path, raftq_c
     with running(
         "django", "raftq_worker", *flags, env=ENV, cwd=tmp_path, stdout=subprocess.PIPE
     ) as worker:
-        wait_for(lambda: raftq_client.describe_queue("default").dead == 2)
+        until(lambda: raftq_client.describe_queue("default").dead == 2)
         stop(worker)
         counts = json.loads(worker.communicate()[0])
     assert (counts["succeeded"], counts["failed"]) == (0, 3)
@@ -86,6 +87,6 @@ def test_the_next_worker_ends_a_task_that_kills_workers(site, tmp_path, raftq_cl
         with running("django", "raftq_worker", env=ENV, cwd=tmp_path) as worker:
             assert worker.wait(60) == -9
     with running("django", "raftq_worker", env=ENV, cwd=tmp_path) as worker:
-        wait_for(lambda: raftq_client.describe_queue("default").dead)
+        until(lambda: raftq_client.describe_queue("default").dead)
         stop(worker)
     assert site(f"outcomes(*{ids})") == [["FAILED", "ProcessDied"]]

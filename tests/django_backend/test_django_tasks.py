@@ -10,12 +10,12 @@ import django
 import django_in_process as here
 import pytest
 from asgiref.sync import async_to_sync
-from contrib_processes import wait_for
 from django.core.cache.backends.db import DatabaseCache
 from django.core.cache.backends.locmem import LocMemCache
 from django.db import transaction
 from django.test import override_settings
 from django_in_process import called, calls, receiving, working
+from waiting import until
 
 import raftq
 from raftq.contrib.django import declared, transactions
@@ -75,7 +75,7 @@ def orders(client, queue):
 
 
 def finished(result):
-    wait_for(lambda: result.refresh() or result.is_finished)
+    until(lambda: result.refresh() or result.is_finished)
     return result
 
 
@@ -232,7 +232,7 @@ def test_ticks_have_their_schedules_key_or_one_each(configured, client, queue):
     often = {"task": ship.module_path, "args": [7], "every": 0.1}
     schedules = {"keyed": often | {"key": "sync-{order}"}, "free": often}
     with configured(queue_options={"ordering": "key"}, schedules=schedules), working("-q", "mail"):
-        wait_for(lambda: client.describe_queue(queue).depth >= 6)
+        until(lambda: client.describe_queue(queue).depth >= 6)
     keys = {name: [] for name in schedules}
     for each in drain(client, queue):
         keys[each.headers["raftq-schedule"]].append(each.key)
@@ -258,7 +258,7 @@ def test_a_task_has_its_own_attempts_up_to_the_queues(configured, client, queue,
         for _ in range(4):
             client.receive(queue, wait=60)[0].nack(count=False)
         with working() as worker:
-            wait_for(lambda: client.describe_queue(queue).dead)
+            until(lambda: client.describe_queue(queue).dead)
         assert finished(result).status == "FAILED"
     assert [each.exception_class for each in result.errors] == [OSError] * attempts
     assert result.attempts == worker.stats.failed == attempts
@@ -274,9 +274,9 @@ def test_a_task_out_of_time_gets_its_backoff_and_ends_once(configured, client, q
         result = held.enqueue()
         with working():
             called()
-            wait_for(lambda: client.describe_queue(queue).delayed)
+            until(lambda: client.describe_queue(queue).delayed)
             gate.set()
-        wait_for(lambda: result.refresh() or result.errors)
+        until(lambda: result.refresh() or result.errors)
     assert (result.status, result.errors[0].exception_class, seen) == (
         "READY",
         TimeoutError,
@@ -292,7 +292,7 @@ def test_a_result_follows_its_task(configured):
         assert asyncio.run(held.aget_result(waiting.id)) == waiting
         with working():
             called()
-            wait_for(lambda: held.get_result(waiting.id).status == "RUNNING")
+            until(lambda: held.get_result(waiting.id).status == "RUNNING")
             gate.set()
             assert (finished(retried).return_value, retried.attempts, len(retried.errors)) == (
                 2,
@@ -327,7 +327,7 @@ def test_a_broken_cache_neither_fails_nor_repeats_a_task(
     with configured(results="default"), working() as worker:
         for order in range(3):
             ship.enqueue(order)
-        wait_for(lambda: client.describe_queue(queue).depth == 0)
+        until(lambda: client.describe_queue(queue).depth == 0)
     assert (worker.stats.succeeded, worker.stats.failed) == (3, 0)
     assert "the cache 'default'" in caplog.text
 
@@ -356,10 +356,10 @@ def test_an_unknown_task_waits_an_hour_without_spending_attempts(configured, cli
         client.send(queue, deferred, timestamp=old)
         client.send(queue, body, timestamp=old, headers={"raftq-schedule": "late"})
         overdue = client.send(queue, json.dumps(call | {"id": "overdue"}).encode(), timestamp=old)
-        wait_for(lambda: overdue.offset in [each.offset for each in client.dead_letters(queue)])
+        until(lambda: overdue.offset in [each.offset for each in client.dead_letters(queue)])
         result = finished(base.task(undeclared).get_result("overdue"))
         assert (result.status, result.errors[0].exception_class) == ("FAILED", declared.UnknownTask)
-        wait_for(lambda: client.describe_queue(queue).depth == 0)
+        until(lambda: client.describe_queue(queue).depth == 0)
     assert (worker.stats.succeeded, worker.stats.failed) == (3, 1)
 
 

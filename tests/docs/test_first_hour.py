@@ -5,13 +5,13 @@ import re
 import signal
 import subprocess
 import sys
-import time
 import tomllib
 import urllib.request
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
+from waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
 DEV_URL = "raftq://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
@@ -21,14 +21,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
 
 def blocks(page, language):
     return re.findall(f"```{language}\n(.*?)```", (ROOT / page).read_text("utf-8"), re.DOTALL)
-
-
-def until(find):
-    deadline = time.monotonic() + 60
-    while not (found := find()):
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-    return found
 
 
 class Terminals:
@@ -72,7 +64,7 @@ class Terminals:
         return stop
 
     def shows(self, name, pattern):
-        return until(lambda: re.search(pattern, (self.directory / name).read_text()))
+        return until(lambda: re.search(pattern, (self.directory / name).read_text()), every=0.1)
 
     def start_cluster(self, block):
         install, dev = (line.partition(" #")[0].strip() for line in block.splitlines())
@@ -115,7 +107,7 @@ def test_the_tutorial(terminals, tmp_path):
     assert "stored bob@example.org at offset 1" in terminals.run(send)
     stop = terminals.start("worker", worker)
     terminals.shows("worker", "delivered to ada")
-    until(lambda: "KeyError" in terminals.run(look.splitlines()[0]))
+    until(lambda: "KeyError" in terminals.run(look.splitlines()[0]), every=0.1)
     assert "bob@example.org" in terminals.run(look)
 
     assert stop() == 0

@@ -8,6 +8,7 @@ import logging
 
 import pytest
 from prometheus_client import REGISTRY
+from waiting import until_async
 
 from raftq.embedded import Cluster, Node
 from raftq.errors import ClusterMismatch, InvalidArgument, NoQuorum
@@ -19,9 +20,7 @@ def one_node(tmp_path, **options):
 
 
 async def until_ready(node):
-    async with asyncio.timeout(10):
-        while node.not_ready():  # noqa: ASYNC110 - a state without an event.
-            await asyncio.sleep(0.01)
+    await until_async(node.not_ready, holds=lambda reasons: not reasons, seconds=10, every=0.01)
 
 
 async def page(node, path):
@@ -143,9 +142,7 @@ def test_what_is_missing_is_named(tmp_path):
             for name in ("n1", "n2"):
                 cluster.kill_node(name)
             # The last one still believes in a leader for a moment; then it says what it lacks.
-            async with asyncio.timeout(10):
-                while not cluster.not_ready():  # noqa: ASYNC110 - as above.
-                    await asyncio.sleep(0.01)
+            await until_async(cluster.not_ready, seconds=10, every=0.01)
             with pytest.raises(NoQuorum, match="n3: group"):
                 await cluster.ready(seconds=0.01)
 

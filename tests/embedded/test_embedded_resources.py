@@ -8,6 +8,7 @@ import os
 import resource
 
 import pytest
+from waiting import until_async
 
 from raftq import AsyncClient
 from raftq.embedded import Node
@@ -18,12 +19,6 @@ from raftq.env.disk import RealDisk
 
 def one_node(path):
     return Node("n1", data=path, listen="127.0.0.1:0", members={"n1": "127.0.0.1:0"})
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 - a state without an event.
-            await asyncio.sleep(0.02)
 
 
 @pytest.fixture
@@ -64,11 +59,13 @@ def test_the_ballast_is_deleted_to_start_on_an_exhausted_disk(tmp_path, monkeypa
 
     async def main():
         async with one_node(tmp_path):
-            await until(lambda: ballast.exists() and "node ready" in caplog.text)
+            await until_async(
+                lambda: ballast.exists() and "node ready" in caplog.text, seconds=30, every=0.02
+            )
         monkeypatch.setattr(RealDisk, "free_bytes", lambda _: 0)
         monkeypatch.setattr(AioSync, "probe", no_space)
         async with one_node(tmp_path) as node:
-            await until(lambda: not node.not_ready())
+            await until_async(lambda: not node.not_ready(), seconds=30, every=0.02)
             assert not ballast.exists()
 
     asyncio.run(main())

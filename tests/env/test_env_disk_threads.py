@@ -8,16 +8,11 @@ import threading
 import time
 
 import pytest
+from waiting import until_async
 
 from raftq.env import aio as aio_module
 from raftq.env.aio import AioSync, AioUnavailableError
 from raftq.env.disk_threads import DiskThreads
-
-
-async def until(predicate):
-    async with asyncio.timeout(25):
-        while not predicate():  # noqa: ASYNC110 - nothing here sets an event.
-            await asyncio.sleep(0.001)
 
 
 def descriptors():
@@ -69,7 +64,7 @@ def test_threads_start_only_while_all_are_busy():
             threads.submit(release.wait, results.append)
             assert len(threads._threads) == min(count, 3)
         release.set()
-        await until(lambda: len(results) == 5)
+        await until_async(lambda: len(results) == 5, seconds=25, every=0.001)
         threads.submit(lambda: None, results.append)
         assert len(threads._threads) == 3
         threads.close()
@@ -178,7 +173,7 @@ def test_aio_queues_what_the_kernel_has_no_room_for(aio, tmp_path, monkeypatch):
         for number in range(20):
             with written(tmp_path / f"f{number}", 1000) as file:
                 aio.sync(file.fileno(), results.append)
-        await until(lambda: len(results) == 20)
+        await until_async(lambda: len(results) == 20, seconds=25, every=0.001)
         assert results == [None] * 20
 
     before = descriptors()
@@ -231,7 +226,7 @@ def test_a_completion_may_close_the_context_while_others_are_waiting_to_be_told(
             aio.sync(file.fileno(), told.append)
         # The loop is kept busy until all of them are done: they come in one batch.
         time.sleep(0.3)  # noqa: ASYNC251 - that is what is wanted here.
-        await until(lambda: len(told) == 3)
+        await until_async(lambda: len(told) == 3, seconds=25, every=0.001)
         for file in files:
             file.close()
 

@@ -10,11 +10,13 @@ import subprocess
 import sys
 import threading
 from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
 from pathlib import Path
 
 import psycopg
 import pytest
 from postgres_server import running_postgres
+from waiting import until, until_async
 
 import raftq
 from raftq.embedded import Cluster
@@ -54,10 +56,9 @@ def database(postgres):
         yield connection
 
 
-async def until(condition):
-    async with asyncio.timeout(120):
-        while not await asyncio.to_thread(condition):  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+async def until_in_thread(condition):
+    """Queries block, and the relay needs the loop meanwhile."""
+    await until_async(partial(asyncio.to_thread, condition), seconds=120)
 
 
 class Scenario:
@@ -191,9 +192,9 @@ def test_rows_wait_for_a_missing_queue_and_a_stopped_cluster(
     monkeypatch.setattr(outbox, "SEND_SECONDS", 2)
 
     async def fails_then_is_sent(repair):
-        await until(lambda: postgres.query("SELECT id FROM outbox WHERE failures > 0"))
+        await until_in_thread(lambda: postgres.query("SELECT id FROM outbox WHERE failures > 0"))
         await repair()
-        await until(lambda: not postgres.query("SELECT id FROM outbox"))
+        await until_in_thread(lambda: not postgres.query("SELECT id FROM outbox"))
 
     async def main():
         async with Cluster(1, data=tmp_path) as cluster, cluster.client(timeout=60) as client:
@@ -267,7 +268,7 @@ class Programs:
 def test_the_programs_post_payments_before_and_after_a_database_crash(postgres, raftq_cluster):
     def wait_for_postings(expected):
         postings = "SELECT cents FROM postings ORDER BY id"
-        asyncio.run(until(lambda: postgres.query(postings) == expected))
+        until(lambda: postgres.query(postings) == expected, seconds=120)
 
     with closing(Programs(raftq_cluster.url)) as programs:
         programs.run("setup")
@@ -286,7 +287,7 @@ async def inject_faults(postgres, nodes, client, programs):
     async def progress():
         count = "SELECT count(*) FROM postings"
         [(before,)] = postgres.query(count)
-        await until(lambda: postgres.query(count)[0][0] > before + 20)
+        await until_in_thread(lambda: postgres.query(count)[0][0] > before + 20)
 
     # The table lock stops a process just before it commits, which is where it is killed.
     for table, statement, names in (
@@ -299,7 +300,9 @@ async def inject_faults(postgres, nodes, client, programs):
             waiting = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE "
             waiting += f"'{statement}%{table}%'"
             with suppress(TimeoutError):  # The outbox was empty when it was locked.
-                await asyncio.wait_for(until(lambda query=waiting: postgres.query(query)), 2)
+                await asyncio.wait_for(
+                    until_in_thread(lambda query=waiting: postgres.query(query)), 2
+                )
             for name in names:
                 programs.restart(name)
     await progress()
@@ -339,7 +342,7 @@ def test_each_row_has_its_effect_once_under_sigkill(postgres, tmp_path, rounds):
                 finally:
                     stopping.set()
                     await writers
-                await until(lambda: not postgres.query("SELECT id FROM outbox"))
+                await until_in_thread(lambda: not postgres.query("SELECT id FROM outbox"))
                 while (await client.describe_queue(QUEUE)).depth:  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
 

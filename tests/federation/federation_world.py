@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
 
+import waiting
 from xxhash import xxh3_64_intdigest
 
 from raftq import AsyncFederatedClient
@@ -30,6 +31,8 @@ FORGETFUL = Tuning(
     sizes=Sizes(segment_bytes_first=8_192, segment_bytes_max=8_192),
 )
 """Removes settled messages from disk within seconds, if `audit_retention` is 0."""
+
+until = partial(waiting.until_async, seconds=50)
 
 
 class World:
@@ -145,12 +148,6 @@ async def audit(source, target, queue="q"):
 
 def bodies(messages):
     return [message.body for message in messages]
-
-
-async def until(condition):
-    async with asyncio.timeout(50):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
 
 
 class Load:

@@ -7,15 +7,15 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from contextlib import AsyncExitStack, closing, contextmanager
-from functools import cache
+from functools import cache, partial
 from http.client import HTTPConnection
 from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import boto3
 import pytest
+import waiting
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
@@ -32,6 +32,8 @@ _ITEMS = {
     "QueueUrlList": "QueueUrl",
     "TagKeyList": "TagKey",
 }
+
+until = partial(waiting.until, seconds=30)
 
 
 def _query_model(model):
@@ -142,14 +144,6 @@ def refused(code):
     with pytest.raises(ClientError) as caught:
         yield
     assert caught.value.response["Error"]["Code"].rpartition(".")[2] == code, caught.value
-
-
-def until(condition, seconds=30):
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.05)
-    return result
 
 
 def create(sqs, name, **attributes):

@@ -70,7 +70,7 @@ def test_a_worker_finishes_a_job_that_began_before_a_move(site, native):
                 assert begun.get(timeout=WAIT_SECONDS) == (body, 1)
                 move(native, "jobs")
                 may_end.release()
-            until(lambda: native.describe_queue("jobs").settled == 3, WAIT_SECONDS)
+            until(lambda: native.describe_queue("jobs").settled == 3, seconds=WAIT_SECONDS)
         finally:
             may_end.release(3)
             worker.stop()
@@ -88,4 +88,4 @@ def test_a_kombu_consumer_acknowledges_after_a_move(site, native):
             assert (message.payload, message.delivery_info["redelivered"]) == (number, False)
             move(native, "tasks")
             message.ack()
-        until(lambda: native.describe_queue("tasks").settled == 3, WAIT_SECONDS)
+        until(lambda: native.describe_queue("tasks").settled == 3, seconds=WAIT_SECONDS)

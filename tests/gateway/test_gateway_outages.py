@@ -25,7 +25,7 @@ def test_the_front_page_shows_dead_nodes_and_no_false_zero(tmp_path):
                     page = visitor.read("/ui")
                     return all(text in page for text in texts) and page
 
-                return await asyncio.to_thread(until, has_all, 60)
+                return await asyncio.to_thread(until, has_all, seconds=60)
 
             await asyncio.to_thread(visitor.get, "/ui/create")
             await asyncio.to_thread(visitor.do, "/ui/create", queue="jobs")

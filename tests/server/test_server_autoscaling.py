@@ -15,6 +15,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 import yaml
 from server_prometheus import NEEDS_PROMETHEUS, check_queries, prometheus_server
+from waiting import until
 
 from raftq import Client
 from raftq.embedded import Node
@@ -87,11 +88,8 @@ def test_the_query_follows_a_real_worker_through_a_failover(tmp_path):
     def values(query):
         return [float(row["value"][1]) for row in api("query", {"query": query})["result"]]
 
-    def wait_for(query, value):
-        deadline = time.monotonic() + 40
-        while (found := values(query)) != [value]:
-            assert time.monotonic() < deadline, (query, found)
-            time.sleep(0.1)
+    def until_result(query, value):
+        until(lambda: values(query), holds=lambda found: found == [value], seconds=40, every=0.1)
 
     with ExitStack() as stack:
         nodes = start_nodes(stack, tmp_path)
@@ -105,12 +103,12 @@ def test_the_query_follows_a_real_worker_through_a_failover(tmp_path):
             client.create_queue(queue, partitions=3, visibility_timeout=600)
         client.send("other", b"another queue")
         client.send("pictures", b"not due", delay=3600)
-        wait_for(QUERY, 0)
+        until_result(QUERY, 0)
         assert values(QUERY.replace("pictures", "misspelt")) == []
 
         for key in range(30):
             client.send("pictures", b"work", key=b"%d" % key)
-        wait_for(QUERY, 30)
+        until_result(QUERY, 30)
         started = time.time()
         (tmp_path / "tasks.py").write_text(TASKS)
         [admin] = asyncio.run(free_addresses(RealNetwork(), RealEntropy(), 1))
@@ -121,7 +119,7 @@ def test_the_query_follows_a_real_worker_through_a_failover(tmp_path):
         worker = subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE)
         stack.enter_context(worker)
         stack.callback(worker.kill)
-        wait_for("sum(raftq_queue_in_flight) >= bool 8", 1)
+        until_result("sum(raftq_queue_in_flight) >= bool 8", 1)
         for probe in ("livenessProbe", "readinessProbe"):
             path = POD["containers"][0][probe]["httpGet"]["path"]
             with build_opener(ProxyHandler({})).open(f"http://{admin}{path}") as response:
@@ -130,8 +128,8 @@ def test_the_query_follows_a_real_worker_through_a_failover(tmp_path):
         leading = 'topk(1, raftq_queue_depth{queue="pictures"})'
         [leader] = api("query", {"query": leading})["result"]
         next(each for each in nodes if each.admin_address == leader["metric"]["instance"]).kill()
-        wait_for("sum(up)", 2)
-        wait_for("sum(raftq_group_is_leader)", 4)
+        until_result("sum(up)", 2)
+        until_result("sum(raftq_group_is_leader)", 4)
         time.sleep(1.5)
         assert values("max by (member) (raftq_member_is_self) == 0") == [0]
         span = {"query": QUERY, "start": started, "end": time.time(), "step": 0.1}
@@ -140,8 +138,8 @@ def test_the_query_follows_a_real_worker_through_a_failover(tmp_path):
         assert len(history["values"]) >= (span["end"] - started) // 0.1 - 1
 
         worker.terminate()
-        wait_for("sum(raftq_queue_in_flight)", 8)
+        until_result("sum(raftq_queue_in_flight)", 8)
         (tmp_path / "finish").touch()
         stats = json.loads(worker.communicate(timeout=60)[0])
         assert (worker.returncode, stats["abandoned"]) == (0, 0)
-        wait_for(QUERY, 22)
+        until_result(QUERY, 22)

@@ -2,11 +2,12 @@
 
 import asyncio
 import pickle
-import time
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
 from unittest import mock
+
+from waiting import until
 
 import raftq
 from raftq.embedded import Cluster
@@ -16,13 +17,6 @@ from raftq.spark.pipeline import live
 from raftq.spark.pipeline.connection import Connection, loop_thread
 
 KEY = bytes(range(32))
-
-
-def wait_until(condition, seconds=60):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "the condition was not reached"
-        time.sleep(0.02)
 
 
 class LiveCluster:
@@ -73,14 +67,14 @@ class LiveCluster:
             partitions = self.client.describe_queue(name).partitions
             return all(each.first_offset == each.next_offset for each in partitions)
 
-        wait_until(is_empty)
+        until(is_empty, every=0.02)
         self.client.update_queue(name, retain_seconds=3600)
 
     def crash_leader(self, name):
         """Kill the leader of partition 0, and start it again once another node has taken over."""
         leader = self.client.describe_queue(name).partitions[0].leader
         self.thread.call(lambda: self.cluster.kill_node(leader))
-        wait_until(lambda: self.client.describe_queue(name).partitions[0].leader != leader)
+        until(lambda: self.client.describe_queue(name).partitions[0].leader != leader, every=0.02)
         self.thread.run(self.cluster.start_node(leader))
 
 

@@ -9,11 +9,12 @@ from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
+from waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from pyspark.sql import types
-from spark_live import KEY, live_cluster, read, rows_of, wait_until
+from spark_live import KEY, live_cluster, read, rows_of
 
 import raftq
 from raftq import batch
@@ -231,7 +232,9 @@ def test_a_reused_plan_reads_what_the_queue_holds_now(cluster, messages, options
     query = planned(cluster.options(name, **options))
     assert query() == list(range(messages))
     cluster.client.update_queue(name, partitions=5)
-    wait_until(lambda: cluster.fill(name, range(7)) or cluster.messages(name)[-1].partition > 1)
+    until(
+        lambda: cluster.fill(name, range(7)) or cluster.messages(name)[-1].partition > 1, every=0.02
+    )
     assert query() == sorted(cluster.numbers(name))
     cluster.expire(name)
     cluster.fill(name, range(50, 60))
@@ -427,10 +430,10 @@ def test_a_batch_read_takes_a_time_without_an_offset_in_the_sessions_zone(
         cluster.fill(name, [number])
     text = local_time_of_the_last_message(cluster, name, zone)
     since = planned(cluster.options(name, startingTimestamp=text, minPartitions="2"))
-    until = planned(cluster.options(name, endingTimestamp=text, minPartitions="2"))
+    ending = planned(cluster.options(name, endingTimestamp=text, minPartitions="2"))
     task = SimpleNamespace(getLocalProperty={"spark.sql.session.timeZone": zone}.get)
     monkeypatch.setattr("pyspark.TaskContext.get", lambda: task)
-    assert (since(), until()) == ([3], [1, 2])
+    assert (since(), ending()) == ([3], [1, 2])
 
 
 def test_a_zone_that_spark_does_not_tell_draws_a_warning(cluster):

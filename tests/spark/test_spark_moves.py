@@ -4,13 +4,14 @@ import json
 import re
 
 import pytest
+from waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.streaming.datasource import ReadAllAvailable
-from spark_live import live_cluster, read, rows_of, shipped, wait_until
+from spark_live import live_cluster, read, rows_of, shipped
 
 from raftq.errors import OffsetOutOfRange
 from raftq.spark.pipeline import live
@@ -33,7 +34,7 @@ def move(cluster, name):
 
     (queue,) = call(ops.METADATA(queue=name, fresh=True))["queues"]
     call(ops.MOVE_PARTITION(name=name, partition=0, group=3 - queue["partitions"][0]["group"]))
-    wait_until(lambda: call(ops.PARTITION_MOVES())["moves"][-1]["finished"])
+    until(lambda: call(ops.PARTITION_MOVES())["moves"][-1]["finished"], every=0.02)
     assert call(ops.PARTITION_MOVES())["moves"][-1]["phase"] == "switched"
 
 

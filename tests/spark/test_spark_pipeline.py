@@ -10,11 +10,12 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import pytest
+from waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyspark
-from spark_live import KEY, live_cluster, wait_until
+from spark_live import KEY, live_cluster
 
 import raftq
 from raftq.spark.java import find_java
@@ -139,7 +140,7 @@ def standalone(directory, workers=("worker1", "worker2")):
         stack.enter_context(
             process(log, launcher, "org.apache.spark.deploy.master.Master", *common)
         )
-        wait_until(lambda: "ALIVE" in log.read_text(), 120)
+        until(lambda: "ALIVE" in log.read_text(), seconds=120, every=0.02)
         url = re.search(r"spark://127\.0\.0\.1:\d+", log.read_text())[0]
         for name in workers:
             own = ("--cores", "1", "--memory", "1g", "--work-dir", directory / name, url)
@@ -162,7 +163,7 @@ def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
         secrets = {"RAFTQ_URL": cluster.url, "RAFTQ_ENCRYPTION_KEYS": f"out={KEY.hex()}"}
         with process(log, sys.executable, DRIVER, "batch", master, tmp_path, **secrets) as driver:
             task = stalled_task(tmp_path, driver)
-            wait_until(lambda: cluster.client.describe_queue("out").ready)
+            until(lambda: cluster.client.describe_queue("out").ready, every=0.02)
             assert cluster.client.describe_queue("out").ready < 2000
             os.kill(task, signal.SIGKILL)
             cluster.crash_leader("out")
@@ -243,7 +244,11 @@ def check_settings(found, expected):
 def stalled_task(directory, driver):
     """The process id of the writing task that waits to be killed."""
     marker = directory / "stalled"
-    wait_until(lambda: driver.poll() is not None or (marker.exists() and marker.read_text()), 300)
+    until(
+        lambda: driver.poll() is not None or (marker.exists() and marker.read_text()),
+        seconds=300,
+        every=0.02,
+    )
     assert driver.poll() is None, (directory / "driver.log").read_text()[-5000:]
     return int(marker.read_text())
 

@@ -15,11 +15,12 @@ from contextlib import nullcontext
 from itertools import count, pairwise
 
 import pytest
+from waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
-from spark_live import InProcess, live_cluster, wait_until
+from spark_live import InProcess, live_cluster
 
 from raftq import batch
 from raftq.spark import tasks as spark_tasks
@@ -48,7 +49,7 @@ def no_jvm(monkeypatch):
 
 def drain(client, name):
     """Everything that a consumer gets once nothing is delayed any more."""
-    wait_until(lambda: not client.describe_queue(name).delayed)
+    until(lambda: not client.describe_queue(name).delayed, every=0.02)
     found = []
     while client.describe_queue(name).ready:
         messages = client.receive(name, max_messages=1000)

@@ -11,12 +11,13 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
+from waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
 from pyspark.sql.pandas.types import from_arrow_schema
-from spark_live import KEY, TaskKilled, live_cluster, shipped, wait_until
+from spark_live import KEY, TaskKilled, live_cluster, shipped
 
 import raftq
 from raftq.client.partitions import Columns, PartitionWriter
@@ -277,7 +278,7 @@ def test_a_stalled_attempt_is_fenced_by_its_successor(cluster):
 
     def stalled():
         yield rows([1])
-        wait_until(lambda: cluster.numbers(name))
+        until(lambda: cluster.numbers(name), every=0.02)
         write(cluster, name, [rows([1, 2, 3])])
         yield rows([2, 3])
 
@@ -407,7 +408,7 @@ def test_tasks_of_a_repeat_neither_fence_each_other_nor_share_new_rows(
 
         def batches(slow=slow, before=before):
             yield rows([1, 2])
-            wait_until(lambda: 2 in cluster.numbers(name)[before:])
+            until(lambda: 2 in cluster.numbers(name)[before:], every=0.02)
             slow.finish()
             yield rows([3])
 
@@ -433,7 +434,7 @@ def test_a_task_of_an_abandoned_version_is_fenced(cluster, plan, run):
 
     def stalled():
         yield rows([1])
-        wait_until(lambda: cluster.numbers(name))
+        until(lambda: cluster.numbers(name), every=0.02)
         run(name, [[3]], **version_of("batch", 1))
         yield rows([2])
 

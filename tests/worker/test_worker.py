@@ -11,20 +11,17 @@ import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
+import waiting
 from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
 from raftq.client.blocking.bridge import Bridge
 
-
-def until(condition):
-    deadline = time.monotonic() + 40
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+until = partial(waiting.until, seconds=40, every=0.02)
 
 
 @contextmanager

@@ -3,28 +3,24 @@
 import http.client
 import socket
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 
 import pytest
+import waiting
 from prometheus_client.parser import text_string_to_metric_families
 
 import raftq
 from raftq.worker import health
+
+until = partial(waiting.until, seconds=40)
 
 
 @pytest.fixture(autouse=True)
 def quick_checks(monkeypatch):
     monkeypatch.setattr(health, "_CHECK_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr(health, "_CHECK_SECONDS", 1.0)
-
-
-def until(condition):
-    deadline = time.monotonic() + 40
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def get(worker, path):

@@ -9,9 +9,11 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
+import waiting
 
 import raftq
 from raftq.worker import watchdog
@@ -19,12 +21,7 @@ from raftq.worker import watchdog
 pytestmark = pytest.mark.cluster
 soak = pytest.mark.soak
 
-
-def until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+until = partial(waiting.until, every=0.02)
 
 
 def is_dead(pid):

@@ -48,6 +48,7 @@ def count(event):
 
 
 def wait_for(condition):
+    """Workers import a copy of this file, so it cannot use `waiting.until`."""
     while not condition():
         time.sleep(0.02)
 
