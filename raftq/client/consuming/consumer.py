@@ -252,7 +252,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
                 await self._acks.settle()
                 with suppress(StaleReceipt):
                     await self._settling.settle(runs_of(unused), NACK, count=False)
-                self.feed.skipped.release()
+                self.feed.skipped.make_all_due()
                 await self._requeue_skipped()
                 if failure is not None and self._unacked.count == 1:
                     reason = sendable(str(failure) or type(failure).__name__)

@@ -140,7 +140,7 @@ class Feed(Generic[AnyMessage]):
     def set_prefetch(self, prefetch: int | None) -> None:
         self.prefetch = DEFAULT_PREFETCH if prefetch is None else prefetch
         self.is_automatic = prefetch is None
-        self.skipped.release()
+        self.skipped.make_all_due()
 
     def set_available(self, is_available: bool) -> None:
         """Its part of a federated queue has come into use, or gone out of it."""
@@ -155,7 +155,7 @@ class Feed(Generic[AnyMessage]):
     def stall(self) -> None:
         """All its handlers are overdue."""
         self.is_stalled = True
-        self.skipped.release()
+        self.skipped.make_all_due()
 
     def configure(self, info: QueueInfo) -> list[AnyMessage]:
         """The queue's options are known, and may have changed."""
@@ -330,10 +330,10 @@ class Feed(Generic[AnyMessage]):
     def _review_skipped(self) -> None:
         skipped = self.skipped
         skipped.recount(self.buffer.pending, is_drained=not self.has_supply)
-        pause = min(2 * max(skipped.deliveries() - _PROMPT_OFFERS, 0), _OFFER_TICKS_MAX)
+        pause = min(2 * max(skipped.lowest_delivery_count() - _PROMPT_OFFERS, 0), _OFFER_TICKS_MAX)
         may_skip = self._search_ticks and self.is_automatic and self.is_available
         if skipped.count > 2 * self._skip_limit or not may_skip:
-            skipped.release()
+            skipped.make_all_due()
         elif self._blocked_ticks >= self._patience() + pause and not self._is_under_way():
             skipped.offer(min(_OFFER_FACTOR * (self.rate.recent() + 1), self.prefetch))
             self._blocked_ticks = 0

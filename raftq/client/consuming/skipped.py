@@ -1,13 +1,23 @@
 """The backlog of busy keys, which a worker skips to reach the messages behind it.
 
-A queue without order per key delivers its oldest message first, whatever the key. So the worker keeps
-the deliveries of skipped messages alive, but remembers only their offsets. It requeues the oldest
-ones to get them again, or to offer them to other workers.
+A worker handles the messages of one key in order. A queue without order per key delivers its oldest message
+first, whatever the key, so one busy key can fill the worker's buffer while its other slots are idle. The
+worker then *skips* that key's surplus: it drops the messages from memory and remembers only their offsets.
+It keeps their deliveries alive, so that the queue delivers what lies behind them.
 
-A key stays in order because:
+    queue --receive--> buffer --start--> handler
+      ^                  | skip
+      `---- requeue -- backlog
+
+Skipped messages become *due* for requeuing in three ways. A *refill* gets a few back when their key is
+running out in the buffer. An *offer* lets other workers have some. `make_all_due` ends the skipping.
+The consumer's `Feed` (`feed.py`) decides when to skip and to offer. This module does no I/O.
+
+Rules, each of which keeps a later message of a key from being handled before an earlier one:
 
 1. A message is skipped if an earlier one of its key is.
-2. No receive is in flight while skipped messages are requeued (`Consumer._take`).
+2. A key's skipped messages are requeued oldest first, whichever deliveries they are in.
+3. No receive is in flight while skipped messages are requeued. `Consumer._take` sees to that.
 """
 
 from array import array
@@ -16,8 +26,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
-from itertools import groupby
-from typing import Final
+from itertools import pairwise
+from typing import Final, NamedTuple
 
 from raftq.client.consuming.settle import Runs
 from raftq.client.message import AnyMessage, BaseMessage, DeliveryReceipt, Target
@@ -25,31 +35,44 @@ from raftq.ids import Offset, Partition
 from raftq.wire.requests import Item
 
 CHUNKS_MAX: Final = 10_000
-"""Bounds the memory, and the work of extending. A chunk has up to a thousand messages."""
+"""This bounds the memory, and the work of extending deliveries. A chunk has up to a thousand messages."""
 
 _OFFER_MIN: Final = 4
 
 _Key = tuple[Partition, bytes | None]
+"""A partition and a message key. It is made for each message, so it is a plain tuple, which is faster."""
+
+
+class _Delivery(NamedTuple):
+    partition: Partition
+    number: int
 
 
 @dataclass(slots=True)
 class _Chunk:
-    """The skipped messages of one key in one delivery."""
+    """The skipped messages of one key in one delivery. Chunks are ordered by their oldest message."""
 
     target: Target
-    partition: Partition
-    delivery: int
+    delivery: _Delivery
     delivery_count: int
     offsets: Sequence[int]
+    """They ascend, and there is at least one."""
 
     def __lt__(self, other: "_Chunk") -> bool:
         return self.offsets[0] < other.offsets[0]
 
     def items(self, count: int) -> Iterator[Item]:
-        """The first `count` messages, as ranges."""
-        for _, run in groupby(enumerate(self.offsets[:count]), lambda it: it[1] - it[0]):
-            offsets = [Offset(offset) for _, offset in run]
-            yield Item(self.partition, self.delivery, offsets[0], Offset(offsets[-1] + 1))
+        """Yield the first `count` messages, as one item for each range of consecutive offsets."""
+        offsets = self.offsets[:count]
+        start = offsets[0]
+        for previous, offset in pairwise(offsets):
+            if offset != previous + 1:
+                yield self._item(start, previous + 1)
+                start = offset
+        yield self._item(start, offsets[-1] + 1)
+
+    def _item(self, start: int, stop: int) -> Item:
+        return Item(self.delivery.partition, self.delivery.number, Offset(start), Offset(stop))
 
 
 @dataclass(slots=True)
@@ -57,54 +80,84 @@ class _Backlog:
     """One key's skipped messages."""
 
     chunks: list[_Chunk] = field(default_factory=list)
-    """A heap, and never empty."""
+    """A heap, so the first chunk has the oldest message. A backlog without chunks is removed."""
     buffered: int = 0
+    """How many messages of the key are in the worker's buffer."""
     expected: int = 0
-    """Requeued, and thought to be still in the queue."""
+    """How many were requeued and have not come back, and so are thought to be still in the queue."""
     used: int = 0
-    """Requeued since the last offer, and not skipped again."""
+    """How many were requeued since the last offer, less those that came back and were skipped again.
+
+    The others have found a place in the buffer of this worker or of another, or still wait in the queue.
+    """
 
 
 class SkippedMessages:
-    """The messages that one feed has skipped; `count` is their number."""
+    """The messages that one consumer has skipped."""
 
     def __init__(self) -> None:
         self.count = 0
+        """How many messages are skipped."""
         self.due: dict[_Key, int] = {}
-        """How many of each key `take_due` will return."""
+        """For each key, the most messages that `take_due` will return."""
         self._backlogs: dict[_Key, _Backlog] = {}
         self._quota = 1
+        """How many messages of one key the buffer should hold, as of the last `skip`."""
 
     # --- Skipping ----------------------------------------------------------------------------
 
     def arrived(self, messages: Iterable[BaseMessage]) -> None:
+        """Note that a receive has brought these messages, so they are no longer expected."""
         for key, count in Counter(map(_key, messages)).items():
-            if backlog := self._backlogs.get(key):
+            backlog = self._backlogs.get(key)
+            if backlog is not None:
                 backlog.expected = max(backlog.expected - count, 0)
 
     def skip(self, buffered: Iterable[AnyMessage], quota: int) -> list[AnyMessage]:
-        """Leave at most `quota` messages of each key in the buffer, and return the others."""
-        self._quota, kept = quota, Counter[_Key]()
-        found = defaultdict[tuple[_Key, Target, int], list[AnyMessage]](list)
+        """Skip all but `quota` messages of each key. Returns those that the caller must drop from its buffer."""
+        self._quota = quota
+        kept = Counter[_Key]()
+        by_chunk = defaultdict[tuple[_Key, Target, int], list[AnyMessage]](list)
         for message in buffered:
-            backlog = self._backlogs.get(key := _key(message))
-            is_behind = backlog and message.offset > backlog.chunks[0].offsets[0]
-            if is_behind or (key[1] and kept[key] >= quota):
-                found[key, message.source.target, message.source.delivery].append(message)
+            key = _key(message)
+            _, message_key = key
+            backlog = self._backlogs.get(key)
+            follows_skipped = backlog is not None and message.offset > backlog.chunks[0].offsets[0]
+            # Messages without a key do not wait for each other, so they have no quota.
+            if follows_skipped or (message_key and kept[key] >= quota):
+                by_chunk[key, message.source.target, message.source.delivery].append(message)
             else:
                 kept[key] += 1
-        for (key, target, delivery), messages in found.items():
-            backlog = self._backlogs.setdefault(key, _Backlog())
-            chunk = _Chunk(target, key[0], delivery, messages[0].delivery_count, _offsets(messages))
-            heappush(backlog.chunks, chunk)
-            backlog.used -= sum([each.delivery_count > 1 for each in messages])
-            self.count += len(messages)
-        if self.is_full() and 2 * sum(it.delivery_count == 1 for it in self._chunks()) > CHUNKS_MAX:
-            self.release()  # Messages that trickled in come back in few deliveries.
-        return [message for messages in found.values() for message in messages]
+        for messages in by_chunk.values():
+            self._add_chunk(messages)
+        if self.is_full() and self._has_mostly_first_deliveries():
+            # Messages that arrived one by one have a chunk each. Once requeued, they come back in a few
+            # large deliveries, which makes room. That would not help with chunks that have already come
+            # back, and requeuing those again would never end.
+            self.make_all_due()
+        return [message for messages in by_chunk.values() for message in messages]
+
+    def _add_chunk(self, messages: Sequence[BaseMessage]) -> None:
+        first = messages[0]
+        chunk = _Chunk(
+            target=first.source.target,
+            delivery=_Delivery(partition=first.partition, number=first.source.delivery),
+            delivery_count=first.delivery_count,
+            offsets=_sorted_offsets(messages),
+        )
+        backlog = self._backlogs.setdefault(_key(first), _Backlog())
+        heappush(backlog.chunks, chunk)
+        # A redelivered message is taken for one that was requeued here, and that no worker had room for.
+        redelivered = [message for message in messages if message.delivery_count > 1]
+        backlog.used -= len(redelivered)
+        self.count += len(messages)
+
+    def _has_mostly_first_deliveries(self) -> bool:
+        first_deliveries = [chunk for chunk in self._chunks() if chunk.delivery_count == 1]
+        return 2 * len(first_deliveries) > CHUNKS_MAX
 
     def is_full(self) -> bool:
-        return sum([len(each.chunks) for each in self._backlogs.values()]) >= CHUNKS_MAX
+        return sum([len(backlog.chunks) for backlog in self._backlogs.values()]) >= CHUNKS_MAX
 
     def partitions(self) -> list[Partition]:
         return sorted({partition for partition, _ in self._backlogs})
@@ -115,7 +168,11 @@ class SkippedMessages:
     # --- Requeuing ---------------------------------------------------------------------------
 
     def recount(self, buffered: Iterable[BaseMessage], *, is_drained: bool = False) -> None:
-        """Note what is buffered. If the queue `is_drained`, other workers have what was expected."""
+        """Note what the buffer holds, and refill the keys that are running out.
+
+        If the queue `is_drained`, other workers have taken the expected messages. Waiting for those
+        would keep their keys from ever being refilled.
+        """
         counts = Counter(map(_key, buffered))
         for key, backlog in self._backlogs.items():
             backlog.buffered = counts[key]
@@ -124,86 +181,130 @@ class SkippedMessages:
             self._refill(key, backlog)
 
     def started(self, message: BaseMessage) -> bool:
-        """Returns whether its key has skipped messages."""
-        if backlog := self._backlogs.get(key := _key(message)):
-            backlog.buffered -= 1
-            self._refill(key, backlog)
-        return backlog is not None
+        """Note that a message has left the buffer for a handler, and refill its key if necessary.
+
+        Returns whether its key has a backlog. If not, the skipping has just let another key through.
+        """
+        key = _key(message)
+        backlog = self._backlogs.get(key)
+        if backlog is None:
+            return False
+        backlog.buffered -= 1
+        self._refill(key, backlog)
+        return True
 
     def _refill(self, key: _Key, backlog: _Backlog) -> None:
-        if not backlog.expected and (missing := self._missing(backlog)):
+        if (
+            backlog.expected
+        ):  # Requeuing more than the buffer takes would only have them skipped again.
+            return
+        missing = self._missing(backlog)
+        if missing:
             self.due.setdefault(key, missing)
 
     def _missing(self, backlog: _Backlog) -> int:
-        return self._quota - backlog.buffered if 2 * backlog.buffered < self._quota else 0
+        """Return how many messages would fill the key's quota, once less than half of it is left.
+
+        A refill costs a requeue and a receive, which is too much to spend on each message.
+        """
+        if 2 * backlog.buffered >= self._quota:
+            return 0
+        return self._quota - backlog.buffered
 
     def missing(self) -> int:
-        """How many messages to fetch for the keys that are running out."""
+        """Return how many messages to fetch for the keys that are running out."""
         return sum(map(self._missing, self._backlogs.values()))
 
-    def deliveries(self) -> int:
-        """The lowest delivery count among the keys' oldest messages."""
-        return min(each.chunks[0].delivery_count for each in self._backlogs.values())
+    def lowest_delivery_count(self) -> int:
+        """Return the lowest delivery count among the keys' oldest skipped messages.
+
+        If it is high, offers keep coming back unused, and the feed makes them less often.
+        """
+        return min(backlog.chunks[0].delivery_count for backlog in self._backlogs.values())
 
     def offer(self, most: int) -> None:
-        """Make twice as many of each key due as all workers have used since the last offer."""
+        """Make up to `most` messages of each key due, so that other workers can take them.
+
+        An offer is twice what was `used` since the last one. So offers grow quickly while workers take
+        them, and stay small while they only come back, which costs a delivery each time.
+        """
         for key, backlog in self._backlogs.items():
             count = min(max(2 * backlog.used, _OFFER_MIN), most)
-            self.due[key], backlog.used = max(self.due.get(key, 0), count), 0
+            self.due[key] = max(self.due.get(key, 0), count)
+            backlog.used = 0
 
-    def release(self) -> None:
-        """Make all due."""
+    def make_all_due(self) -> None:
+        # No key has more messages than all keys together.
         self.due = dict.fromkeys(self._backlogs, self.count)
 
     def take_due(self) -> Runs:
-        """Forget the messages that are due. The caller requeues them."""
+        """Forget the messages that are due, and return them. The caller must requeue them."""
         runs: Runs = {}
         for key, backlog in self._backlogs.items():
-            chunks, left = backlog.chunks, self.due.get(key, 0)
-            while chunks and left:
+            chunks = backlog.chunks
+            wanted = self.due.get(key, 0)
+            while chunks and wanted:
                 chunk = heappop(chunks)
-                offsets = chunk.offsets
-                oldest = bisect_left(offsets, chunks[0].offsets[0]) if chunks else len(offsets)
-                count = min(max(oldest, 1), left)
+                # The offsets of chunks can interleave, so this one gives only the messages that are
+                # older than the next chunk's first (rule 2).
+                older_count = len(chunk.offsets)
+                if chunks:
+                    older_count = bisect_left(chunk.offsets, chunks[0].offsets[0])
+                # Two chunks begin with the same offset if a delivery ended unnoticed and its message
+                # came again. Taking none would then loop forever.
+                count = min(max(older_count, 1), wanted)
                 runs.setdefault(chunk.target, []).extend(chunk.items(count))
-                chunk.offsets = offsets[count:]
+                chunk.offsets = chunk.offsets[count:]
                 if chunk.offsets:
                     heappush(chunks, chunk)
-                left -= count
+                wanted -= count
                 self.count -= count
                 backlog.expected += count
                 backlog.used += count
         self.due = {}
-        self._prune()
+        self._remove_empty_backlogs()
         return runs
 
-    def _prune(self) -> None:
-        self._backlogs = {key: each for key, each in self._backlogs.items() if each.chunks}
+    def _remove_empty_backlogs(self) -> None:
+        self._backlogs = {key: backlog for key, backlog in self._backlogs.items() if backlog.chunks}
 
-    # --- Keeping them alive ------------------------------------------------------------------
+    # --- Keeping the deliveries alive --------------------------------------------------------
 
     def add_deliveries(self, runs: Runs) -> None:
-        """Add one message of each delivery, which is enough to extend it."""
-        for chunk in {(it.target, it.partition, it.delivery): it for it in self._chunks()}.values():
+        """Add one message of each delivery to the `runs` to extend. That extends the whole delivery."""
+        one_per_delivery = {(chunk.target, chunk.delivery): chunk for chunk in self._chunks()}
+        for chunk in one_per_delivery.values():
             runs.setdefault(chunk.target, []).extend(chunk.items(1))
 
     def lose(self, receipts: Iterable[DeliveryReceipt]) -> None:
-        """Forget the deliveries in which a skipped message turned out to be stale."""
-        stale = {(it.partition, it.delivery, int(it.offset)) for it in receipts}
-        firsts = {(it.partition, it.delivery, it.offsets[0]) for it in self._chunks()}
-        ended = {each[:2] for each in stale & firsts}
-        for each in self._backlogs.values():
-            each.chunks = [it for it in each.chunks if (it.partition, it.delivery) not in ended]
-            heapify(each.chunks)
+        """Forget the deliveries that have ended, given the stale receipts of an extension.
+
+        Only the receipt of a chunk's first message counts, since `add_deliveries` names no other. The same
+        extension also names messages that are not skipped. One of those can be stale just because it was
+        settled meanwhile, and forgetting its delivery would leave the skipped ones in flight until it expires.
+        """
+        stale_offsets = defaultdict[_Delivery, set[int]](set)
+        for receipt in receipts:
+            delivery = _Delivery(partition=receipt.partition, number=receipt.delivery)
+            stale_offsets[delivery].add(int(receipt.offset))
+        ended = {
+            chunk.delivery
+            for chunk in self._chunks()
+            if chunk.offsets[0] in stale_offsets.get(chunk.delivery, ())
+        }
+        for backlog in self._backlogs.values():
+            backlog.chunks = [chunk for chunk in backlog.chunks if chunk.delivery not in ended]
+            heapify(backlog.chunks)
         self.count = sum([len(chunk.offsets) for chunk in self._chunks()])
-        self._prune()
+        self._remove_empty_backlogs()
 
 
 def _key(message: BaseMessage) -> _Key:
     return message.partition, message.key
 
 
-def _offsets(messages: Sequence[BaseMessage]) -> Sequence[int]:
+def _sorted_offsets(messages: Sequence[BaseMessage]) -> Sequence[int]:
+    """Return the offsets in little memory: as a range if they are consecutive, or else as an array."""
     offsets = sorted([int(message.offset) for message in messages])
-    whole = range(offsets[0], offsets[-1] + 1)
-    return whole if len(whole) == len(offsets) else array("q", offsets)
+    span = range(offsets[0], offsets[-1] + 1)
+    return span if len(span) == len(offsets) else array("q", offsets)
