@@ -3,12 +3,20 @@
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, NamedTuple
 
-Block = tuple[int, int, int, bytes]
-"""The three parts of a key, and pickled items."""
+Key = tuple[int, int, int]
+"""What a shuffle groups and sorts by. Each caller gives the parts a meaning; none may be negative."""
 
 _CACHE_KIB: Final = 16 * 1024
+
+
+class Block(NamedTuple):
+    """Some of the items of one key."""
+
+    key: Key
+    data: bytes
+    """A pickled list of the items."""
 
 
 class SortedBlocks:
@@ -31,8 +39,9 @@ class SortedBlocks:
 
     def extend(self, blocks: Iterable[Block]) -> None:
         """Raises: OSError."""
+        rows = ((*block.key, block.data) for block in blocks)
         with _file_errors():
-            self._database.executemany("INSERT INTO blocks VALUES (?, ?, ?, ?)", blocks)
+            self._database.executemany("INSERT INTO blocks VALUES (?, ?, ?, ?)", rows)
 
     def __iter__(self) -> Iterator[Block]:
         """All blocks, by key. Raises: OSError."""
@@ -40,8 +49,9 @@ class SortedBlocks:
             cursor = self._database.execute("SELECT a, b, c, data FROM blocks ORDER BY a, b, c")
             # `yield from` would close the cursor of an abandoned read, which fails once the
             # database is closed.
-            while block := cursor.fetchone():
-                yield block
+            while row := cursor.fetchone():
+                a, b, c, data = row
+                yield Block(key=(a, b, c), data=data)
 
     def close(self) -> None:
         self._database.close()
