@@ -1,1 +1,10 @@
-"""The parts of a reader (`consuming/reader.py`): its requests, its place in a partition, and duplicates."""
+"""The parts of a reader (`consuming/reader.py`), which reads stored messages without consuming them.
+
+requests.py            the requests that readers send, each tied to one queue
+partition.py           the position in one partition, and the unpacking of its batches
+ahead.py               the early request that overlaps the node's work with the client's
+skipped.py             the offsets that the promotion of a standby has skipped
+duplicate_records.py   a partition's records of duplicates, which copies and replays also use
+duplicates.py          how a reader applies those records
+by_key.py              the messages of one key, for `read_key`
+"""

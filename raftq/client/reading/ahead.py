@@ -1,4 +1,8 @@
-"""Keeps one request ahead of a reader that is behind, so that node and client work at the same time."""
+"""Requests a reader's next batches while it handles the present ones, so node and client work at once.
+
+That request is the *early request*. It is only an optimization: if it fails, or the reader turns out to
+want another offset, its result is dropped and an ordinary request is sent.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -11,39 +15,50 @@ from raftq.ids import Offset, Partition
 from raftq.wire.reading import Batches
 
 _STEPS_TO_SEND: Final = 2
-"""Loop iterations until a new task's request is written. The application may allow none."""
+"""The iterations of the event loop that a new task needs to write its request.
+
+`read` waits for them, because the application may not yield to the loop until it needs the next batches.
+"""
 
 
 class ReadAhead:
-    """Reads one partition. It gets ahead from the second response on, so a short read costs no more."""
+    """Reads one partition, with at most one request ahead of the reader."""
 
     def __init__(self, reads: QueueReads, partition: Partition) -> None:
         self._reads = reads
         self._partition = partition
         self._has_read = False
-        self._task: asyncio.Task[None] | None = None
-        self._found: dict[Offset, Batches] = {}
+        self._early_request: asyncio.Task[None] | None = None
+        self._early_reply: dict[Offset, Batches] = {}
+        """The reply to the early request, if it has come, under the offset that was requested."""
 
     async def read(self, offset: Offset, end: int, *, wait_us: int, share: int) -> Batches:
-        """As `QueueReads.read`. If the early request has failed, it is repeated in the time left."""
-        reads, task, deadline = self._reads, self._task, None
+        """Return the batches from `offset` on, as `QueueReads.read` does. The reader stops at `end`."""
+        deadline = None
+        task = self._early_request
+        # A task that was started on another event loop cannot be awaited here.
         if task and not task.done() and task.get_loop() is asyncio.get_running_loop():
-            deadline = reads.deadline()
+            # This wait counts against the timeout, or an outage would take twice as long to report.
+            deadline = self._reads.deadline()
             await asyncio.gather(task, return_exceptions=True)
-        reply, self._found = self._found.get(offset), {}
-        reply = reply or await reads.read(
-            self._partition, offset, wait_us=wait_us, share=share, deadline=deadline
-        )
+        reply = self._early_reply.get(offset)
+        self._early_reply = {}
+        if reply is None:
+            reply = await self._reads.read(
+                self._partition, offset, wait_us=wait_us, share=share, deadline=deadline
+            )
+        # The first reply starts no early request, so that a short read costs only one request.
+        # Neither does one of several partitions that are read at once: those share a bounded buffer.
         if self._has_read and share == 1 and reply.batches:
-            with suppress(RaftqError):  # A damaged batch is reported in its turn.
+            with suppress(RaftqError):  # A damaged batch is reported when the reader unpacks it.
                 last = reply.batches[-1]
-                after = Offset(last.base_offset + read_header(last.data).count)
-                if after < min(end, reply.end_offset):
-                    self._task = reads.in_background(self._fetch(after))
+                next_offset = Offset(last.base_offset + read_header(last.data).count)
+                if next_offset < min(end, reply.end_offset):
+                    self._early_request = self._reads.in_background(self._read_early(next_offset))
                     for _ in range(_STEPS_TO_SEND):
                         await asyncio.sleep(0)
         self._has_read = True
         return reply
 
-    async def _fetch(self, offset: Offset) -> None:
-        self._found = {offset: await self._reads.read(self._partition, offset)}
+    async def _read_early(self, offset: Offset) -> None:
+        self._early_reply = {offset: await self._reads.read(self._partition, offset)}

@@ -1,11 +1,22 @@
 """A reader's position in one partition, and the batches that it has fetched there.
 
+    node --fetch--> _batches --unpack--> ready --> the application
+                                         ^    ^
+                                  position    _next
+
+A *gap* is a range of offsets that are no longer retained. *Skipped* offsets (`skipped.py`) were left out
+when a standby was promoted; they are no gap. A *single* is a batch of one message, and a *run* is a sequence
+of singles with consecutive offsets, which is decoded in one step.
+
 Rules:
 
-1. The position moves only past a message that is taken, a skipped duplicate, offsets that a promotion has
-   skipped, or a gap as it is raised. A failed or cancelled call changes nothing.
-2. One batch or run of singles is unpacked at a time, because compressed ones may expand greatly.
-3. Another thread may take messages from `ready` at any time.
+1. The position moves only past a message that the application has taken, a duplicate that it asked to skip,
+   skipped offsets, or a gap that is being raised as OffsetOutOfRange. Any other move would lose messages
+   silently. A failed or cancelled call leaves the position alone, so the caller can try again.
+2. Each gap is raised once, and the position is then after it. Otherwise the reader could never get past it.
+3. One batch or run is unpacked at a time, because compressed batches may expand greatly.
+4. Another thread may take messages from `ready`, or read `position`, at any time. So messages enter `ready`
+   before `_next` moves past them. Otherwise that thread could commit a position after unread messages.
 """
 
 from collections import deque
@@ -21,6 +32,7 @@ from raftq.client.reading.ahead import ReadAhead
 from raftq.client.reading.duplicates import Duplicates
 from raftq.client.reading.requests import QueueReads
 from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
+from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, SessionId
 from raftq.wire.reading import LATEST, BatchFields, fields_of
@@ -32,23 +44,38 @@ class Unpacking(NamedTuple, Generic[AnyMessage]):
     kind: type[AnyMessage]
     settler: Settler
     times: HybridClock
+    """It is told the time of each batch, so that what the client sends afterwards has a later time."""
     skips_duplicates: bool
 
 
 class Beginning(NamedTuple):
-    """Where a reader begins. None is the first message that is retained when it reads."""
+    """Where a reader begins in a partition."""
 
     offset: int | None
+    """None means "earliest": the first message that is retained when the reader first asks."""
     is_complete: bool = True
-    """False if messages since the start time may be gone."""
+    """False if the reader begins at a time, and messages since that time may be gone."""
 
 
 class _ReadSource(Source):
+    """A source that can have duplicates. A plain `Source` has no slot for them, since no delivery has any."""
+
     __slots__ = ("duplicates",)
 
 
+def reader_target(info: QueueInfo, partition: Partition) -> Target:
+    """Return the target of messages that are read and not received: it has no subscription or session."""
+    return Target(
+        queue=info.name,
+        queue_id=info.id,
+        subscription="",
+        group=info.groups[partition],
+        session=SessionId(0),
+    )
+
+
 class PartitionReader(Generic[AnyMessage]):
-    """`fetch` gets batches, and `unpack` moves their messages to `ready`, up to the offset `end`."""
+    """`fetch` gets batches, and `unpack` moves their messages to `ready`."""
 
     def __init__(
         self,
@@ -60,63 +87,83 @@ class PartitionReader(Generic[AnyMessage]):
         self.number = number
         self.ready: deque[AnyMessage] = deque()
         self.end: int = LATEST
+        """The offset at which the reader stops. The partition once ended there, so no batch crosses it."""
         self._reads = reads
         self._ahead = ReadAhead(reads, number)
         self._unpacking = unpacking
-        info = reads.info
-        self._name = f"{info.name!r}/{number}"
-        self._target = Target(info.name, info.id, "", info.groups[number], SessionId(0))
+        self._name = f"{reads.info.name!r}/{number}"
+        self._target = reader_target(reads.info, number)
         self._duplicates = Duplicates(reads, number, are_skipped=unpacking.skips_duplicates)
         self._skipped = NOTHING_SKIPPED
-        self._open: Open | None = None
-        self._next = beginning.offset or 0
-        """The offset after those in `ready`."""
+        self._decrypt: Open | None = None
+        self._next = 0 if beginning.offset is None else beginning.offset
+        """The first offset that has not been unpacked."""
         self._seeks_earliest = beginning.offset is None
+        """The reader begins at "earliest" and has not learned that offset, so `_next` is a placeholder."""
         self._is_complete = beginning.is_complete
         self._retained_from = 0
-        self._stored: list[BatchFields] = []
+        """Any offsets from `_next` up to this one are a gap."""
+        self._batches: list[BatchFields] = []
+        """The batches that are fetched and not yet used up. They are plain tuples, for speed."""
 
     @property
     def position(self) -> int:
-        after = self._next
+        """The offset of the first message that the application has not taken."""
+        # `_next` is read first (rule 4). If it were read after `ready` was found empty, another thread
+        # could unpack a batch in between, and the position would be after that batch.
+        unpacked_until = self._next
         try:
             return self.ready[0].offset
         except IndexError:
-            return after
+            return unpacked_until
 
     async def commit(self, cursor: str, position: int, *, reads_all: bool) -> None:
-        if self._seeks_earliest:  # A cursor at 0 would report what was gone before as a gap.
-            held = await self._reads.held(self.number)
-            position = held.start if self._seeks_earliest else position
+        """Store `position` in the cursor. `reads_all` records that the reader reads every partition."""
+        if self._seeks_earliest:
+            # With the placeholder 0 in its cursor, the next reader would report a gap for messages
+            # that were gone before this one began.
+            retained = await self._reads.held(self.number)
+            # A concurrent fetch may have found the beginning during that request. `retained.start`
+            # could then be after messages that the application has not taken.
+            if self._seeks_earliest:
+                position = retained.start
         await self._reads.commit(cursor, self.number, position, reads_all=reads_all)
 
     async def find_end(self) -> None:
-        """Stop at the partition's present end."""
-        held = await self._reads.held(self.number)
-        self._check_exists(held.stop)
-        self.end = held.stop
-        if not held:
-            self._note_retained(held.stop)
+        """Make the reader stop at the partition's present end."""
+        retained = await self._reads.held(self.number)
+        self._check_exists(retained.stop)
+        self.end = retained.stop
+        if retained.start >= retained.stop:
+            # No message is retained, so a fetch would only wait for a new one. `unpack` can reach
+            # the end, and report any gap, without it.
+            self._note_retained(retained.stop)
 
     async def fetch(self, *, wait_us: int, share: int = 1) -> None:
-        """Get the next batches, once `unpack` has returned False."""
-        reads, start = self._reads, Offset(self._next)
-        self._open = await reads.opener()
+        """Get the next batches, once `unpack` has returned False. `share` partitions are read at once."""
+        start = Offset(self._next)
+        self._decrypt = await self._reads.opener()
         reply = await self._ahead.read(start, self.end, wait_us=wait_us, share=share)
         self._check_exists(reply.end_offset)
         batches = fields_of(reply.batches)
-        first: int = max(
-            reply.first_offset, _base_offset(batches[0]) if batches else reply.end_offset
-        )
+        first_sent = _base_offset(batches[0]) if batches else reply.end_offset
+        retained_from: int = max(reply.first_offset, first_sent)
+
         if start < reply.end_offset:
-            self._skipped = await reads.skipped(self.number)
+            self._skipped = await self._reads.skipped(self.number)
         if self._skipped:
-            batches = [each for each in batches if not _is_skipped(each, self._skipped)]
-        if (stop := _end_of_ids(batches)) > self._duplicates.known_until:
-            first = max(first, await self._duplicates.learn(start, stop))
-            first = self._duplicates.first_recorded(first)
-        self._note_retained(first)
-        self._stored.extend(batches)
+            batches = [stored for stored in batches if not _is_skipped(stored, self._skipped)]
+
+        dedup_end = _end_of_dedup_ids(batches)
+        if dedup_end > self._duplicates.known_until:
+            # Retention or folding may have removed the records of fetched messages. Those messages
+            # become a gap, because a duplicate among them would pass for a new message.
+            records_from = await self._duplicates.learn(start, dedup_end)
+            retained_from = self._duplicates.folded.first_outside(max(retained_from, records_from))
+
+        # The batches are kept only after the last await, so none is unpacked without its records.
+        self._note_retained(retained_from)
+        self._batches.extend(batches)
 
     def _check_exists(self, end: int) -> None:
         if self._next > end:
@@ -125,106 +172,138 @@ class PartitionReader(Generic[AnyMessage]):
             )
 
     def _note_retained(self, first: int) -> None:
-        if self._seeks_earliest:
-            self._next, self._seeks_earliest = first, False
-        if not self._stored:
+        if self._seeks_earliest:  # What is gone before the reader begins is no gap.
+            self._next = first
+            self._seeks_earliest = False
+        # Batches that were fetched earlier can still be unpacked, and must not be reported as a gap.
+        if not self._batches:
             self._retained_from = first
 
     def unpack(self) -> bool:
-        """Whether a message is `ready`. Raises: OffsetOutOfRange once for each gap."""
+        """Return whether a message is `ready`. If none is, the reader is at `end` or needs a `fetch`.
+
+        Raises:
+            OffsetOutOfRange: The reader has reached a gap. The next call continues after it.
+        """
         if not self._is_complete:
             self._is_complete = True
             raise OffsetOutOfRange(
                 f"messages before offset {self._next} of {self._name} are no longer retained, "
                 f"and some may be newer than the start time; resume from {self._next}"
             )
-        stored = self._stored
+        batches = self._batches
         while not self.ready:
             if self._skipped:
                 self._next = self._skipped.first_from(self._next)
             if self._next >= self.end:
                 return False
-            first = max(self._retained_from, _base_offset(stored[0]) if stored else 0)
-            first = self._duplicates.first_recorded(max(first, self._next))
-            if first > self._next:
-                missing, self._next = self._next, first
+            next_fetched = _base_offset(batches[0]) if batches else 0
+            next_retained = max(self._next, self._retained_from, next_fetched)
+            next_readable = self._duplicates.folded.first_outside(next_retained)
+            if next_readable > self._next:
+                gap_start = self._next
+                self._next = next_readable
                 raise OffsetOutOfRange(
-                    f"offsets {missing} to {first - 1} of {self._name} are no longer retained; "
-                    f"resume from {first}"
+                    f"offsets {gap_start} to {next_readable - 1} of {self._name} "
+                    f"are no longer retained; resume from {next_readable}"
                 )
-            if not stored:
+            if not batches:
                 return False
             try:
-                del stored[: self._take(stored)]
+                used_up = self._take(batches)
             except RaftqError:
-                stored.clear()  # The next attempt fetches the batch again.
+                # The next attempt fetches the batch again, and may get an intact copy or a new key.
+                batches.clear()
                 raise
+            del batches[:used_up]
         return True
 
-    def _take(self, stored: list[BatchFields]) -> int:
-        """Unpack the first batches, and return how many are used up."""
-        is_next = stored[0][:2] == (self.number, self._next)
-        if is_next and (run := read_singles(stored, 0, self._target.queue_id)):
-            return self._take_singles(stored, *run)
-        return self._take_batch(stored[0])
+    # The methods below run for each batch or run. They build sources with positional arguments, which is
+    # faster. The two zeros are the delivery and the delivery count, which a read does not have.
 
-    def _take_singles(self, stored: list[BatchFields], run: Singles, bodies: list[bytes]) -> int:
-        kind, settler, times, skips_duplicates = self._unpacking
+    def _take(self, batches: list[BatchFields]) -> int:
+        """Unpack the first batch or run into `ready`, and return how many batches are used up."""
+        partition, base_offset, _, _ = batches[0]
+        # The messages of a run are numbered from `_next`, so it must begin exactly there.
+        # `_take_batch` deals with a batch that begins earlier, or is of another partition.
+        if base_offset == self._next and partition == self.number:
+            decoded = read_singles(batches, 0, self._target.queue_id)
+            if decoded is not None:
+                run, bodies = decoded
+                return self._take_singles(batches, run, bodies)
+        return self._take_batch(batches[0])
+
+    def _take_singles(self, batches: list[BatchFields], run: Singles, bodies: list[bytes]) -> int:
+        unpacking = self._unpacking
         start = Offset(self._next)
-        stop = Offset(self._duplicates.recorded_until(start, min(start + len(bodies), self.end)))
-        source = SinglesSource(self._target, settler, run, stored[0], 0, 0, start, stop)
-        times.saw(*run.times)
-        messages = list(map(kind, bodies, range(start, stop), repeat(source)))
-        found: set[int] = set()
-        for offset in self._duplicates.discarded(start, stop):
-            *_, data = stored[offset - start]
-            if (header := read_header(data)).flags & DEDUP:
-                found.update(self._duplicates.among(header, offset, offset + 1))
-        source.duplicates = found or ()
-        if found and skips_duplicates:
-            messages = [each for each in messages if each.offset not in found]
-        if self._open is not None:
-            for at, message in enumerate(messages):
+        run_end = min(start + len(bodies), self.end)
+        # Unpacking stops before folded messages, which `unpack` then reports as a gap.
+        stop = Offset(self._duplicates.folded.next_start(start, run_end))
+        source = SinglesSource(self._target, unpacking.settler, run, batches[0], 0, 0, start, stop)
+        unpacking.times.saw(*run.times)
+        messages = list(map(unpacking.kind, bodies, range(start, stop), repeat(source)))
+
+        duplicates: set[int] = set()
+        for offset in self._duplicates.candidates(start, stop):
+            _, _, _, data = batches[offset - start]
+            header = read_header(data)
+            if (
+                header.flags & DEDUP
+            ):  # A message without a dedup id was discarded for another reason.
+                duplicates.update(self._duplicates.among(header, offset, offset + 1))
+        if duplicates:
+            source.duplicates = duplicates
+            if unpacking.skips_duplicates:
+                messages = [message for message in messages if message.offset not in duplicates]
+
+        if self._decrypt is not None:
+            for index, message in enumerate(messages):
                 try:
-                    message.body = self._open(message.body)
+                    message.body = self._decrypt(message.body)
                 except RaftqError:
                     if message.offset == start:
                         raise
-                    messages, stop = messages[:at], message.offset  # It fails in its turn.
+                    # The messages before it are other batches, and must not fail with it. This one
+                    # raises its error when it begins the next run.
+                    messages = messages[:index]
+                    stop = message.offset
                     break
         self.ready.extend(messages)
         self._next = stop
         return stop - start
 
-    def _take_batch(self, stored: BatchFields) -> bool:
-        """Returns whether the batch is used up."""
-        kind, settler, times, skips_duplicates = self._unpacking
+    def _take_batch(self, stored: BatchFields) -> int:
+        unpacking = self._unpacking
         _, base_offset, _, data = stored
         batch = Batch(bytes(data))
         header = batch.header
-        if (header.queue, header.partition) != (self._target.queue_id, self.number):
+        if header.queue != self._target.queue_id or header.partition != self.number:
             raise ProtocolError("a batch of another queue was read")
-        start, end = Offset(self._next), base_offset + header.count
-        if end <= start:
-            return True
-        stop = Offset(self._duplicates.recorded_until(start, end))
-        source = _ReadSource(self._target, settler, batch, stored, 0, 0, start, stop)
-        found = self._duplicates.among(header, start, stop) if header.flags & DEDUP else ()
-        source.duplicates = found
-        times.saw(source.latest_us)
-        messages = messages_of(source, kind)
-        if found and skips_duplicates:
-            messages = [each for each in messages if each.offset not in found]
-        if self._open is not None:
+        start = Offset(self._next)
+        batch_end = base_offset + header.count
+        if batch_end <= start:  # The position has already passed all of its messages.
+            return 1
+        # Unpacking stops before folded messages. The batch then stays, for the messages after them.
+        stop = Offset(self._duplicates.folded.next_start(start, batch_end))
+        source = _ReadSource(self._target, unpacking.settler, batch, stored, 0, 0, start, stop)
+        # In a batch without dedup ids, any discarded message was discarded for another reason.
+        duplicates = self._duplicates.among(header, start, stop) if header.flags & DEDUP else ()
+        source.duplicates = duplicates
+        unpacking.times.saw(source.latest_us)
+        messages = messages_of(source, unpacking.kind)
+        if duplicates and unpacking.skips_duplicates:
+            messages = [message for message in messages if message.offset not in duplicates]
+        if self._decrypt is not None:
             for message in messages:
-                message.body = self._open(message.body)
+                message.body = self._decrypt(message.body)
         self.ready.extend(messages)
         self._next = stop
-        return stop == end
+        return 1 if stop == batch_end else 0
 
 
 def _base_offset(stored: BatchFields) -> Offset:
-    return stored[1]
+    _, base_offset, _, _ = stored
+    return base_offset
 
 
 def _is_skipped(stored: BatchFields, skipped: Skipped) -> bool:
@@ -232,8 +311,11 @@ def _is_skipped(stored: BatchFields, skipped: Skipped) -> bool:
     return skipped.has_batch(base_offset, data)
 
 
-def _end_of_ids(batches: Sequence[BatchFields]) -> int:
-    """The offset after the last batch that has dedup ids, or 0."""
+def _end_of_dedup_ids(batches: Sequence[BatchFields]) -> int:
+    """Return the offset after the last batch that has dedup ids, or 0 if none has.
+
+    This runs for every fetched batch, so it looks at the byte of flags without decoding the header.
+    """
     for _, base_offset, _, data in reversed(batches):
         if len(data) > FLAGS_AT and data[FLAGS_AT] & DEDUP:
             return base_offset + read_header(data).count

@@ -1,4 +1,17 @@
-"""The requests of readers. Each is for one queue, and never reaches another of the same name."""
+"""The requests that readers send about one queue.
+
+A queue can be deleted and created again under the same name. It then has a new id, and its offsets start
+at 0 again. A request is *pinned* if it carries the id, so that a node refuses it for any other queue.
+
+Rules:
+
+1. Requests are pinned wherever the protocol allows it. Otherwise a reader could continue at its old offset
+   in a new queue, or commit that offset there. The few methods that go by name alone say so.
+2. QueueNotFound is believed only once the metadata confirms it, because a node also reports a new partition
+   as missing until it has opened it. A reader would otherwise fail whenever partitions are added.
+3. Only a node's real answer about skipped offsets (`skipped.py`) is cached. If an older node's silence
+   were cached as "none", the client would go on yielding skipped messages after the node's upgrade.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
@@ -14,7 +27,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound
-from raftq.ids import Offset, Partition
+from raftq.ids import GroupId, Offset, Partition
 from raftq.wire import frames, handshake, reading
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
@@ -24,7 +37,7 @@ Result = TypeVar("Result")
 
 READ_BYTES: Final = 1024 * 1024
 _BUFFER_BYTES: Final = 16 * READ_BYTES
-"""For all partitions that are read at once. Each gets at least one batch."""
+"""The partitions that are read at once share this many bytes. Each still gets at least one batch."""
 _CACHED_QUEUES: Final = 256
 """A client remembers the skipped offsets of this many queues."""
 
@@ -33,12 +46,13 @@ class Cursor(NamedTuple):
     """A cursor as the cluster stores it."""
 
     offsets: dict[int, int]
-    """By partition."""
+    """The committed offsets, by partition."""
     reads_all: bool
+    """Whether a reader of all partitions committed it. Such a cursor also covers partitions added later."""
 
 
 class QueueReads:
-    """Requests for the queue `info`. Each is retried for `seconds`; a slow download takes longer."""
+    """Sends requests for the queue `info`, and retries each for `seconds`. A slow download may take longer."""
 
     def __init__(self, router: Router, info: QueueInfo, seconds: float) -> None:
         self.info = info
@@ -46,11 +60,16 @@ class QueueReads:
         self._seconds = seconds
 
     async def refresh(self) -> None:
-        """Learn of every partition that was added before this call. Raises: QueueNotFound."""
+        """Update `info` with every partition that was added before this call.
+
+        Raises:
+            QueueNotFound: The queue was deleted, even if another now has its name.
+        """
         info = await self._router.current_queue(self.info.name, self._seconds)
         if info.id != self.info.id:
             raise QueueNotFound(f"queue {info.name!r} was deleted and recreated")
-        if len(info.groups) >= len(self.info.groups):  # Concurrent calls end in any order.
+        # Concurrent calls end in any order, and an older reply must not take partitions away.
+        if len(info.groups) >= len(self.info.groups):
             self.info = info
 
     async def read(
@@ -62,24 +81,26 @@ class QueueReads:
         share: int = 1,
         deadline: RetryDeadline | None = None,
     ) -> Batches:
-        """One READ from the partition's leader, as one of `share` that run at once."""
+        """Send one READ to the partition's leader. `share` is the number of reads that run at once."""
+        router = self._router
+        info = self.info
+        group = self._group_of(partition)
         max_bytes = min(READ_BYTES, _BUFFER_BYTES // share)
-        router, info = self._router, self.info
-        group = router.latest(info).groups[partition]
         parts = reading.encode_read(Read(info.id, partition, offset, max_bytes, wait_us))
 
         async def attempt(deadline: RetryDeadline) -> Batches:
             leader = await router.to_leader(group, deadline.left())
             frame = await leader.request(FrameKind.READ, parts, deadline.left(), is_patient=True)
-            if frame.was_forwarded:
+            if frame.was_forwarded:  # Another node leads the group, or the partition has moved.
                 router.find_leader_later(group)
                 router.suspect_move(info.name, QUEUE_CACHE_US)
-            known = self._known_skipped()
+            skipped_ranges = self._cached_skipped()
             if frame.flags & frames.NOTHING_SKIPPED:
-                known[partition] = []
-            elif not frame.was_forwarded and known.get(partition) == []:
-                # The leader no longer says so. A new queue can become a standby, and be promoted.
-                del known[partition]
+                skipped_ranges[partition] = []
+            elif not frame.was_forwarded and skipped_ranges.get(partition) == []:
+                # The leader no longer says that nothing is skipped, so `skipped` must ask again.
+                # A new queue can become a standby, and be promoted.
+                del skipped_ranges[partition]
             return reading.decode_batches(frame.body)
 
         return await self._once_open(
@@ -93,31 +114,44 @@ class QueueReads:
         return self._router.in_background(request)
 
     async def held(self, partition: Partition) -> range:
-        """The readable offsets. They end after every message acknowledged before this call."""
+        """Return the retained offsets. They end after every message acknowledged before this call."""
         reply = await self.read(partition, LATEST)
         return range(reply.first_offset, reply.end_offset)
 
     async def opener(self) -> Open | None:
-        """The function that decrypts bodies, if any may be encrypted."""
+        """Return the function that decrypts bodies, or None if there is nothing to decrypt."""
         keyring = self._router.keyring
-        return (
-            await keyring.opener(self.info, self._call) if keyring.may_decrypt(self.info) else None
-        )
+        if not keyring.may_decrypt(self.info):
+            return None
+        return await keyring.opener(self.info, self._call)
 
     async def unsettled(self, partition: Partition, start: int) -> ops.Unsettled:
-        """This goes by name, so the response counts only once a later `held` has succeeded."""
+        """Return one page of the partition's records of needed and discarded messages.
+
+        This goes by name. The caller may trust the page once a later `held`, which is pinned, has succeeded.
+        """
         request = ops.UNSETTLED(name=self.info.name, partition=partition, start=start)
-        group = self._router.latest(self.info).groups[partition]
+        return await self._call_leader(partition, request)
+
+    async def key_page(self, partition: Partition, request: ops.Call[ops.KeyPage]) -> ops.KeyPage:
+        group = self._group_of(partition)
         return await self._once_open(
-            partial(self._router.call, request, self._seconds, group=group)
+            partial(self._router.call, request, self._seconds, group=group, is_patient=True)
         )
 
-    async def skipped(self, partition: Partition) -> Skipped:
-        """The offsets that promotions have skipped. A client asks once, unless a READ says there are none.
+    async def offsets_at(self, time_us: int) -> list[ops.FoundOffset]:
+        reply = await self._pinned(ops.OFFSETS_AT(name=self.info.name, time=time_us))
+        return reply["offsets"]
 
-        An older node reports none. That is not kept, since the node may be upgraded, so call this for each READ.
+    # --- Skipped offsets ---------------------------------------------------------------------
+
+    async def skipped(self, partition: Partition) -> Skipped:
+        """Return the offsets that promotions have skipped. An older node reports none.
+
+        Call this after each READ, since that node may be upgraded (rule 3). It is cheap: a client asks
+        once for each partition, and not at all if a READ has said that nothing is skipped.
         """
-        ranges = self._known_skipped().get(partition)
+        ranges = self._cached_skipped().get(partition)
         if ranges is None:
             ranges = await self._ask_skipped(partition)
         return Skipped(ranges) if ranges else NOTHING_SKIPPED
@@ -125,49 +159,53 @@ class QueueReads:
     async def _ask_skipped(self, partition: Partition) -> list[tuple[int, int]]:
         if self.has_older_leader(partition):
             return []
-        group = self._router.latest(self.info).groups[partition]
         request = ops.SKIPPED_OFFSETS(name=self.info.name, id=self.info.id, partition=partition)
         try:
-            reply = await self._once_open(
-                partial(self._router.call, request, self._seconds, group=group)
-            )
+            reply = await self._call_leader(partition, request)
         except ProtocolError as error:
             if not older_nodes.lacks_operation(error):
                 raise
             return []
         ranges = [(start, stop) for start, stop in reply["ranges"]]
-        self._known_skipped()[partition] = ranges
+        self._cached_skipped()[partition] = ranges
         return ranges
 
     def has_older_leader(self, partition: Partition) -> bool:
-        """Whether the leader is known to have neither `skipped_offsets` nor `reads_all`, which came together."""
-        leader = self._router.open_to(self._router.latest(self.info).groups[partition])
+        """Return whether the leader is known to lack `skipped_offsets` and `reads_all`.
+
+        Both came in the same release, so one feature of the handshake stands for them.
+        """
+        leader = self._router.open_to(self._group_of(partition))
         return leader is not None and handshake.SKIPPED not in leader.features
 
-    def _known_skipped(self) -> dict[int, list[tuple[int, int]]]:
-        """The client's cache for this queue, by partition."""
+    def _cached_skipped(self) -> dict[int, list[tuple[int, int]]]:
+        """Return this queue's skipped ranges by partition, from the cache that a client's readers share."""
         by_queue = self._router.skipped_ranges
         if self.info.id not in by_queue and len(by_queue) >= _CACHED_QUEUES:
-            del by_queue[next(iter(by_queue))]
+            oldest_queue = next(iter(by_queue))
+            del by_queue[oldest_queue]
         return by_queue.setdefault(self.info.id, {})
 
-    async def key_page(self, partition: Partition, request: ops.Call[ops.KeyPage]) -> ops.KeyPage:
-        group = self._router.latest(self.info).groups[partition]
-        return await self._once_open(
-            partial(self._router.call, request, self._seconds, group=group, is_patient=True)
-        )
+    # --- A worker's look behind busy keys (`consuming/lookahead.py`) -------------------------
 
     async def ready(self, subscription: str, partition: Partition) -> list[range]:
-        """The offsets of the ready messages. This goes by name."""
-        found: list[range] = []
-        page: ops.MessageStates = {"ranges": [], "stop": 0, "more": True}
-        while page["more"]:
-            page = await self._states(subscription, partition, page["stop"], skipping=False)
-            found += [range(row[0], row[1]) for row in page["ranges"] if row[2] == "ready"]
-        return found
+        """Return the offsets of the subscription's ready messages. This goes by name."""
+        ready: list[range] = []
+        page_start = 0
+        while True:
+            page = await self._states(subscription, partition, page_start, skipping=False)
+            for start, stop, state, *_ in page["ranges"]:
+                if state == "ready":
+                    ready.append(range(start, stop))
+            if not page["more"]:
+                return ready
+            page_start = page["stop"]
 
     async def may_skip(self, subscription: str, partition: Partition) -> bool:
-        """Take or renew the lease for skipping a backlog. This goes by name."""
+        """Give or renew a skip notice, and return whether the worker may skip a backlog. This goes by name.
+
+        The request starts past every offset, so that the reply lists no messages.
+        """
         reply = await self._states(subscription, partition, OFFSET_MAX, skipping=True)
         return reply.get("may_skip", False)
 
@@ -182,31 +220,35 @@ class QueueReads:
             start=start,
             skipping=skipping,
         )
-        group = self._router.latest(self.info).groups[partition]
-        return await self._router.call(request, self._seconds, group=group)
+        return await self._router.call(request, self._seconds, group=self._group_of(partition))
 
-    async def offsets_at(self, time_us: int) -> list[ops.FoundOffset]:
-        return (await self._pinned(ops.OFFSETS_AT(name=self.info.name, time=time_us)))["offsets"]
+    # --- Cursors -----------------------------------------------------------------------------
 
     async def cursors(self) -> dict[str, Cursor]:
-        """The queue's cursors, by name."""
-        found: dict[str, Cursor] = {}
+        """Return the queue's cursors by name. The offsets of one cursor may be spread over several pages."""
+        cursors: dict[str, Cursor] = {}
         pages = await fetch_pages(self._pinned, ops.CURSORS(name=self.info.name))
         reading_all = {name for page in pages for name in page.get("reading_all", ())}
         for page in pages:
-            for name, rows in page["cursors"].items():
-                cursor = found.setdefault(name, Cursor({}, reads_all=name in reading_all))
-                cursor.offsets.update((row[0], row[1]) for row in rows)
-        return found
+            for name, positions in page["cursors"].items():
+                cursor = cursors.setdefault(name, Cursor(offsets={}, reads_all=name in reading_all))
+                for partition, offset, *_ in positions:
+                    cursor.offsets[partition] = offset
+        return cursors
 
     async def cursor(self, name: str) -> Cursor:
-        """One that does not exist has no offsets."""
-        return (await self.cursors()).get(name, Cursor({}, reads_all=False))
+        """Return the cursor, which has no offsets if it does not exist."""
+        cursors = await self.cursors()
+        return cursors.get(name, Cursor(offsets={}, reads_all=False))
 
     async def commit(
         self, cursor: str, partition: Partition, offset: int, *, reads_all: bool = False
     ) -> None:
-        """`reads_all`, in partition 0, records that the reader reads all. An older node records nothing."""
+        """Store an offset in a cursor.
+
+        With `reads_all`, partition 0 also records that the reader reads every partition. An older node
+        refuses that field, so it gets the commit without it.
+        """
         request = ops.COMMIT_CURSOR(
             name=self.info.name, partition=partition, cursor=cursor, offset=offset
         )
@@ -219,31 +261,48 @@ class QueueReads:
                     raise
         await self._pinned(request)
 
+    # --- Sending -----------------------------------------------------------------------------
+
+    def _group_of(self, partition: Partition) -> GroupId:
+        """Return the group that hosts the partition. It differs from the one in `info` after a move."""
+        return self._router.latest(self.info).groups[partition]
+
     async def _call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         return await self._router.call(request, self._seconds)
 
+    async def _call_leader(self, partition: Partition, request: ops.Call[ops.Reply]) -> ops.Reply:
+        group = self._group_of(partition)
+        return await self._once_open(
+            partial(self._router.call, request, self._seconds, group=group)
+        )
+
     async def _pinned(self, request: ops.Call[ops.Reply]) -> ops.Reply:
-        """Send a request with the fields of `ops.KnownQueue`."""
+        """Send a request with the queue's id and number of partitions, the fields of `ops.KnownQueue`.
+
+        An older node refuses those fields. The client then checks the id itself, and sends the request by name.
+        """
         pinned = ops.Call[ops.Reply](request, id=self.info.id, partitions=len(self.info.groups))
         try:
             return await self._once_open(lambda: self._call(pinned))
         except InvalidArgument as error:
-            # Sending it again without the pin would not help with another field, and the refresh
-            # would make a commit wait for the metadata group.
+            # A refusal of `reads_all` is left to `commit`. Dropping the pin would not cure it, and the
+            # refresh would make the commit wait for the metadata group.
             if not older_nodes.lacks_field(error) or older_nodes.lacks_field(error, "reads_all"):
                 raise
         await self.refresh()
         return await self._call(request)
 
     async def _once_open(self, request: Callable[[], Awaitable[Result]]) -> Result:
-        """Nodes also report a new partition as missing, until they have heard of it and opened it."""
+        """Repeat a request while the node reports the queue as missing, but the metadata has it (rule 2)."""
         deadline = self._router.deadline(self._seconds)
         while True:
             try:
                 return await request()
             except QueueNotFound as error:
                 self._router.forget(self.info.name)
-                if " has moved to " in str(error):
+                if " has moved to " in str(
+                    error
+                ):  # It is in another cluster, so waiting is useless.
                     raise
                 await self.refresh()
                 await deadline.after(Busy(str(error)))

@@ -1,76 +1,113 @@
-"""Finds the messages with a dedup id that the source of a copy has discarded.
+"""Finds the messages that the source of a copy has discarded as duplicates.
 
-The target cannot decide that: its `dedup_window` runs by the time of copying.
+The copy must not deliver them either. Its target cannot find them by itself, because its `dedup_window`
+runs by the time of copying, not by the time at which the source got the messages.
+
+Rules:
+
+1. The source's records decide wherever it has them (`client/reading/duplicate_records.py`).
+2. Where it has none, the finder *guesses*: it applies the source's window to the source's log times.
+   Otherwise a copy of old history would deliver all of its duplicates.
+3. In a folded partition, a guess never drops a message that a subscription of the source still needs.
+   Such messages lie between folded ones, whose batches may be gone, so a guess about them can be wrong.
 """
 
 from collections import OrderedDict
-from operator import itemgetter
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from raftq.batch import ALWAYS_REPEATED, DEDUP, NO_DEDUP, Batch, read_header
 from raftq.client.partitions import PartitionClient, StoredBatch
+from raftq.client.reading.duplicate_records import DuplicateRecords, Unexplained
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying import compat
-from raftq.federation.copying.paging import PagedRanges
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.wire import operations as ops
 
 
+class _BatchIds(NamedTuple):
+    """The dedup ids of one batch, for the messages that have one."""
+
+    log_time: int
+    by_offset: dict[int, bytes]
+
+
 class DuplicateFinder:
-    """For one partition, read in order. `holds` names subscriptions that settle nothing uncopied."""
+    """Finds the duplicates of one partition. Guesses depend on earlier messages, so it must be read in order."""
 
     def __init__(self, source: PartitionClient, queue: QueueInfo, partition: int) -> None:
         self.holds: list[str] = []
+        """The subscriptions of the source that settle no message before it is copied."""
         self._source = source
         self._request = ops.UNSETTLED(start=0, name=queue.name, partition=partition)
-        self._drops = "overflow" in queue.config
+        self._drops_on_overflow = "overflow" in queue.config
         self._first_seen: OrderedDict[bytes, int] = OrderedDict()
+        """For guessing: the log time at which each id within the window was first used, oldest first."""
 
     async def among(
         self, batches: list[StoredBatch], offsets: range, history: OptionHistory
     ) -> set[int]:
-        """Those of `offsets` in these batches that must not be delivered."""
-        messages = [
-            (offset, dedup, stored.log_time)
-            for stored in batches
-            if read_header(stored.data).flags & DEDUP
-            for offset, dedup in enumerate(
-                Batch(bytes(stored.data)).dedup_hashes, stored.base_offset
-            )
-            if dedup != NO_DEDUP and offset in offsets
-        ]
-        if not messages:
+        """Return those of `offsets` in these batches that are duplicates."""
+        with_ids = list(_dedup_ids(batches, offsets))
+        if not with_ids:
             return set()
-        start, stop = messages[0][0], messages[-1][0] + 1
-        listed = PagedRanges(lambda page: page.get("repeated", page["discarded"]), start, stop)
-        page = (await listed.fetch(self._source, self._request)).pages[-1]
-        discarded = set[int]().union(*listed.ranges)
-        recorded_from = page.get("recorded_from")
-        if recorded_from is None:
-            forgotten = compat.forgotten_discards(page, self.holds, drops=self._drops)
-            recorded_from = forgotten.start
-            discarded.update(at for at, _, _ in messages if at in forgotten)
-        found = {
-            offset
-            for offset, dedup, time in messages
-            if offset in discarded
-            or (
-                offset < recorded_from
-                and self._is_duplicate(dedup, time, history.at(offset).dedup_window_us)
-            )
-        }
-        if (guessed := found - discarded) and "folded" in listed.pages[0]:
-            # Live messages lie between folded ones, and a guess must not drop them.
-            needed = PagedRanges(itemgetter("ranges"), start, stop)
-            await needed.fetch(self._source, self._request)
-            return found - guessed | guessed.difference(*needed.ranges)
-        return found
+        start = min(with_ids[0].by_offset)
+        stop = max(with_ids[-1].by_offset) + 1
+        records = DuplicateRecords(start, stop, unexplained=Unexplained.OF_OLD_NODES)
+        await records.fetch(self._page_at)
 
-    def _is_duplicate(self, dedup: bytes, time: int, window: int) -> bool:
-        """Apply the window to settled history, by the source's log time."""
-        seen = self._first_seen
-        while seen and next(iter(seen.values())) <= time - window:
-            seen.popitem(last=False)
-        if dedup in seen or dedup == ALWAYS_REPEATED:
+        forgotten = range(0)
+        last_page = records.pages[-1]
+        if last_page.get("recorded_from") is None:
+            # A node of release 0.2.0 does not say where its list is complete, so that is inferred.
+            forgotten = compat.forgotten_discards(
+                last_page, self.holds, drops=self._drops_on_overflow
+            )
+            records.recorded_from = forgotten.start
+
+        recorded = records.duplicates_within(start, stop)
+        duplicates: set[int] = set()
+        guessed: set[int] = set()
+        for batch in with_ids:
+            for offset, dedup_id in batch.by_offset.items():
+                if offset in recorded or offset in forgotten:
+                    duplicates.add(offset)
+                elif offset < records.recorded_from:
+                    window_us = history.at(offset).dedup_window_us
+                    if self._guess(dedup_id, log_time=batch.log_time, window_us=window_us):
+                        guessed.add(offset)
+        if guessed:  # See rule 3.
+            await records.fetch_needed(self._page_at, stop)
+            duplicates.update(offset for offset in guessed if offset not in records.needed)
+        return duplicates
+
+    async def _page_at(self, start: int) -> ops.Unsettled:
+        return await self._source.call(ops.Call[ops.Unsettled](self._request, start=start))
+
+    def _guess(self, dedup_id: bytes, *, log_time: int, window_us: int) -> bool:
+        """Return whether the id was used within the window. If it was not, remember this use."""
+        first_seen = self._first_seen
+        while first_seen:
+            oldest_time = next(iter(first_seen.values()))
+            if oldest_time > log_time - window_us:
+                break
+            first_seen.popitem(last=False)
+        if dedup_id in first_seen or dedup_id == ALWAYS_REPEATED:
             return True
-        seen[dedup] = time
+        first_seen[dedup_id] = log_time
         return False
+
+
+def _dedup_ids(batches: list[StoredBatch], offsets: range) -> Iterator[_BatchIds]:
+    """Yield the ids of each batch that has any among `offsets`."""
+    for stored in batches:
+        if not read_header(stored.data).flags & DEDUP:
+            continue
+        dedup_ids = Batch(bytes(stored.data)).dedup_hashes
+        by_offset = {
+            offset: dedup_id
+            for offset, dedup_id in enumerate(dedup_ids, stored.base_offset)
+            if dedup_id != NO_DEDUP and offset in offsets
+        }
+        if by_offset:
+            yield _BatchIds(stored.log_time, by_offset)

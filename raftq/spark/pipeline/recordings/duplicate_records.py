@@ -1,17 +1,22 @@
-"""Which messages a source has discarded as duplicates, from its own records.
+"""Which messages the source of a replay has discarded as duplicates, according to its own records.
 
-Applying `dedup_window` to the recorded times cannot tell, because the window may have changed.
+Applying `dedup_window` to the recorded times cannot tell, because the window may have changed, and the first
+use of an id may be gone. A replay guesses in that way only for the offsets that are not `known` here.
+
+`client/reading/duplicate_records.py` collects the records, from a cluster, from a replica's files or from a
+backup. This module reduces them to a `DuplicateRecord`, which is sent to Spark tasks and stored in exports.
 """
 
 from bisect import bisect_right
 from collections import deque
+from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from raftq import levels
 from raftq.client.partitions import PartitionClient
+from raftq.client.reading.duplicate_records import DuplicateRecords
 from raftq.errors import AccessDenied, Corrupted, UnsupportedVersion
-from raftq.federation.copying.paging import PagedRanges
 from raftq.ids import Partition, QueueId
 from raftq.queue.administration.unsettled import unsettled
 from raftq.queue.machine import QueueMachine
@@ -24,7 +29,7 @@ from raftq.tasks import together
 from raftq.wire import operations as ops
 
 Ranges = list[tuple[int, int]]
-"""Ascending (start, stop) offsets that do not overlap."""
+"""Half-open (start, stop) pairs of offsets, which ascend and do not overlap."""
 
 
 class DuplicateRecord(NamedTuple):
@@ -34,76 +39,104 @@ class DuplicateRecord(NamedTuple):
     repeated: Ranges
 
     def is_repeat(self, offset: int) -> bool | None:
-        """None if that is not recorded."""
-        return _contains(self.repeated, offset) if _contains(self.known, offset) else None
+        """Return whether the message was a duplicate, or None if that is not known."""
+        if not _contains(self.known, offset):
+            return None
+        return _contains(self.repeated, offset)
 
     def merged(self, other: "DuplicateRecord") -> "DuplicateRecord":
         return DuplicateRecord(
-            list(union([*self.known, *other.known])), list(union([*self.repeated, *other.repeated]))
+            known=list(union([*self.known, *other.known])),
+            repeated=list(union([*self.repeated, *other.repeated])),
         )
 
 
 def _contains(ranges: Ranges, offset: int) -> bool:
-    at = bisect_right(ranges, offset, key=lambda each: each[1])
-    return at < len(ranges) and ranges[at][0] <= offset
+    index = bisect_right(ranges, offset, key=_stop_of)
+    if index == len(ranges):
+        return False
+    start, _ = ranges[index]
+    return start <= offset
 
 
-def _repeated() -> PagedRanges:
-    return PagedRanges(lambda page: page.get("repeated", ()))
+def _stop_of(pair: tuple[int, int]) -> int:
+    _, stop = pair
+    return stop
 
 
-def _record_of(listed: PagedRanges, released: int) -> DuplicateRecord:
-    """A partition forgets its records below `released`."""
-    start = max(released, *(page["recorded_from"] for page in listed.pages))
-    repeated = ((each.start, each.stop) for each in listed.ranges)
-    return DuplicateRecord(list(union([(start, listed.pages[0]["end"])])), list(union(repeated)))
+def _record_of(records: DuplicateRecords, truncated_below: int) -> DuplicateRecord:
+    """Reduce the records of a whole partition. It has forgotten those below `truncated_below`."""
+    end = records.pages[0]["end"]
+    repeated = list(records.repeated.ranges(0, end))
+    known = [(max(truncated_below, records.recorded_from), end)]
+    return DuplicateRecord(known=list(union(known)), repeated=list(union(repeated)))
 
 
 async def read_cluster(
     client: PartitionClient, name: str, partitions: int
 ) -> dict[int, DuplicateRecord]:
-    """By partition, where the cluster reports them. Nodes of release 0.2.0 do not."""
+    """Return the records by partition, except where the node is too old or the user may not read them."""
 
-    async def pages_of(partition: int) -> PagedRanges | None:
-        request = ops.UNSETTLED(name=name, partition=partition, start=0)
+    async def records_of(partition: int) -> DuplicateRecords | None:
+        async def page_at(start: int) -> ops.Unsettled:
+            return await client.call(ops.UNSETTLED(name=name, partition=partition, start=start))
+
+        records = DuplicateRecords()
         try:
-            listed = await _repeated().fetch(client, request)
+            await records.fetch(page_at)
         except (UnsupportedVersion, AccessDenied):
             return None
-        return listed if all("repeated" in page for page in listed.pages) else None
+        # A node of release 0.2.0 does not say why it has discarded a message.
+        has_reasons = all("repeated" in page for page in records.pages)
+        return records if has_reasons else None
 
-    found = dict(enumerate(await together(map(pages_of, range(partitions)))))
+    fetched = dict(enumerate(await together(map(records_of, range(partitions)))))
+    # This request must follow the pages, so that it covers whatever the partitions forgot meanwhile.
     described = await client.call(ops.DESCRIBE_QUEUE(name=name))
+    by_partition = {}
+    for description in described["partitions"]:
+        records = fetched.get(description["partition"])
+        if records is not None:
+            by_partition[description["partition"]] = _record_of(records, description["released"])
+    return by_partition
+
+
+def read_replica(planned: Planned) -> dict[tuple[int, int], DuplicateRecord]:
+    """Return the records by queue id and partition, from a replica's last snapshot and the entries after it."""
+    try:
+        starts = machine_replay.starts(planned.directory, planned.replica)
+        if not starts:
+            return {}
+        states = machine_replay.states(
+            planned.directory, planned.replica, start=starts[-1], stop=planned.replica.last_index
+        )
+        _, machine = deque(states, maxlen=1).pop()  # Only the last state is wanted.
+    except (
+        Corrupted,
+        FileNotFoundError,
+    ):  # A running node may replace a snapshot while it is read.
+        return {}
     return {
-        each["partition"]: _record_of(pages, each["released"])
-        for each in described["partitions"]
-        if (pages := found.get(each["partition"]))
+        (queue, partition): _read_machine(machine, queue, partition)
+        for queue, partition, _ in machine.partitions()
     }
 
 
-def read_replica(one: Planned) -> dict[tuple[int, int], DuplicateRecord]:
-    """By queue id and partition, from the replica's last snapshot and the entries after it."""
-    try:
-        starts = machine_replay.starts(one.directory, one.replica)
-        if not starts:
-            return {}
-        stop = one.replica.last_index
-        states = machine_replay.states(one.directory, one.replica, start=starts[-1], stop=stop)
-        [(_, machine)] = deque(states, maxlen=1)
-    except (Corrupted, FileNotFoundError):  # A running node replaces its snapshots.
-        return {}
-    return {(queue, at): _read_machine(machine, queue, at) for queue, at, _ in machine.partitions()}
-
-
 def read_partition(partition: PartitionState) -> DuplicateRecord:
-    """From the state that a backup has saved."""
+    """Return the record of a partition whose state a backup has saved."""
+    # A backup does not hold the group's state. Only its feature level matters here, and a group that was
+    # backed up had at least the level of backups.
     shared = State().shared
     shared.level = levels.BACKUPS.level
-    listed = _repeated().read(lambda start: unsettled(partition, start, shared))
-    return _record_of(listed, partition.released)
+    return _read_pages(lambda start: unsettled(partition, start, shared), partition.released)
 
 
 def _read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -> DuplicateRecord:
-    listed = _repeated().read(partial(machine.unsettled, queue, partition))
-    [state] = (each for each in machine.partitions_of(queue) if each.number == partition)
-    return _record_of(listed, state.released)
+    [state] = (state for state in machine.partitions_of(queue) if state.number == partition)
+    return _read_pages(partial(machine.unsettled, queue, partition), state.released)
+
+
+def _read_pages(page_at: Callable[[int], Any], truncated_below: int) -> DuplicateRecord:
+    records = DuplicateRecords()
+    records.read(page_at)
+    return _record_of(records, truncated_below)

@@ -1,0 +1,178 @@
+"""Collects a partition's records of duplicates, which readers, mirrors and Spark replays all rely on.
+
+A *duplicate* is a message whose dedup id was used within the queue's `dedup_window`. It is stored and has
+an offset, but no subscription delivers it. Its batch does not show that. Only the partition's state does,
+and the operation `unsettled` reports it in pages.
+
+The records are complete from the offset `recorded_from` on. Below it, they may be missing for two reasons:
+
+- The messages were published below feature level 3, when the reason for a discard could be lost. Such a
+  discard is *unexplained*. Nodes of release 0.2.0 give no reasons at all.
+- The messages are *folded*: they are finished, but an older one keeps the log from being truncated, so the
+  partition has replaced their records by totals. Messages that are still needed may lie between them.
+
+    offset       0             1         2       3         4         5
+    state        dead letter   folded    ready   folded    settled   repeated
+    duplicate?   no            unknown   no      unknown   no        yes
+                                                           ^ recorded_from
+
+Rules:
+
+1. A page has only the first ranges of each list. The records are therefore known only as far as the
+   shortest list reaches, and the next page starts there. Starting later would miss duplicates.
+2. A message that a subscription still needs is no duplicate. A caller that guesses where records are
+   missing must fetch the needed offsets of a folded partition, or a wrong guess would lose a live message.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from enum import Enum, auto
+
+from raftq.wire import operations as ops
+
+
+class ListedOffsets:
+    """The offsets in one list of ranges, collected over several pages.
+
+    The ranges are half-open. They ascend and do not overlap, so they can be searched by bisection.
+    """
+
+    def __init__(self) -> None:
+        self.starts: list[int] = []
+        self.stops: list[int] = []
+
+    def add_page(self, listed: Sequence[Sequence[int]], end: int) -> int:
+        """Add a page's ranges as far as `end`, and return the offset up to which the list is now known.
+
+        The ranges ascend, but may overlap each other and those of earlier pages. A page does not say
+        whether the node has cut the list short, so only an empty list proves that no range follows.
+        """
+        for start, stop in listed:
+            new_start = max(start, self.stops[-1]) if self.stops else start
+            new_stop = min(stop, end)
+            if new_start < new_stop:
+                self.starts.append(new_start)
+                self.stops.append(new_stop)
+        listed_until = max((stop for _, stop in listed), default=end)
+        return min(listed_until, end)
+
+    def __contains__(self, offset: int) -> bool:
+        return self.first_outside(offset) > offset
+
+    def first_outside(self, offset: int) -> int:
+        """Return the end of the range that holds `offset`, or `offset` if none does."""
+        begun = bisect_right(self.starts, offset)
+        return max(offset, self.stops[begun - 1]) if begun else offset
+
+    def next_start(self, offset: int, limit: int) -> int:
+        """Return the start of the first range that begins after `offset`, or `limit` if that is lower."""
+        following = bisect_right(self.starts, offset)
+        return min(limit, self.starts[following]) if following < len(self.starts) else limit
+
+    def within(self, start: int, stop: int) -> set[int]:
+        """Return the listed offsets from `start` to just before `stop`."""
+        offsets: set[int] = set()
+        for index in range(bisect_right(self.stops, start), bisect_left(self.starts, stop)):
+            offsets.update(range(max(self.starts[index], start), min(self.stops[index], stop)))
+        return offsets
+
+    def ranges(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """Yield the (start, stop) pairs, cut to the offsets from `start` to just before `stop`."""
+        for index in range(bisect_right(self.stops, start), bisect_left(self.starts, stop)):
+            yield max(self.starts[index], start), min(self.stops[index], stop)
+
+
+class Unexplained(Enum):
+    """Which unexplained discards a caller takes for duplicates."""
+
+    NONE = auto()
+    OF_OLD_NODES = auto()
+    """Only those that a node of release 0.2.0 reports."""
+    ALL = auto()
+
+
+class DuplicateRecords:
+    """The records of the offsets from `start` to `stop`, which defaults to the partition's end.
+
+    `fetch` takes the pages from a cluster, and `read` from a state in this process. Both get a function
+    that returns the page from a given offset on. Each list that is collected can cost further pages, so
+    the caller says whether it wants the `unexplained` and the `folded` offsets.
+    """
+
+    def __init__(
+        self,
+        start: int = 0,
+        stop: int | None = None,
+        *,
+        unexplained: Unexplained = Unexplained.NONE,
+        lists_folded: bool = False,
+    ) -> None:
+        self.repeated = ListedOffsets()
+        """The recorded duplicates."""
+        self.unexplained = ListedOffsets()
+        self.folded = ListedOffsets()
+        self.needed = ListedOffsets()
+        """The messages that some subscription needs. `fetch_needed` fills this."""
+        self.pages: list[ops.Unsettled] = []
+        """The pages of `fetch` or `read`."""
+        self.known_until = start
+        """The offset up to which the pages have been collected. The last page may take it past `stop`."""
+        self.recorded_from = 0
+        self._start = start
+        self._stop = stop
+        self._wanted_unexplained = unexplained
+        self._lists_folded = lists_folded
+
+    async def fetch(self, page_at: Callable[[int], Awaitable[ops.Unsettled]]) -> None:
+        while self._has_more():
+            self._add_page(await page_at(self.known_until))
+
+    def read(self, page_at: Callable[[int], ops.Unsettled]) -> None:
+        while self._has_more():
+            self._add_page(page_at(self.known_until))
+
+    def _has_more(self) -> bool:
+        return self._stop is None or self.known_until < self._stop
+
+    def _add_page(self, page: ops.Unsettled) -> None:
+        if self._stop is None:
+            self._stop = page["end"]
+        # An empty list must end the paging even if the page ends before `stop`.
+        end = max(page["end"], self._stop)
+        recorded_from = page.get("recorded_from")
+        is_from_old_node = recorded_from is None
+        if recorded_from is None:
+            recorded_from = end
+        wants_unexplained = self._wanted_unexplained is Unexplained.ALL or (
+            self._wanted_unexplained is Unexplained.OF_OLD_NODES and is_from_old_node
+        )
+
+        list_ends = [self.repeated.add_page(page.get("repeated", ()), end)]
+        if wants_unexplained and self.known_until < recorded_from:
+            list_ends.append(self.unexplained.add_page(page["discarded"], recorded_from))
+        if self._lists_folded:
+            list_ends.append(self.folded.add_page(page.get("folded", ()), end))
+        self.known_until = min(list_ends)  # See rule 1.
+        # The partition may fold more records between two pages, so the highest bound counts.
+        self.recorded_from = max(self.recorded_from, recorded_from)
+        self.pages.append(page)
+
+    @property
+    def has_folded(self) -> bool:
+        """Whether folding may have dropped the record of a duplicate among these offsets."""
+        return any("folded" in page for page in self.pages)
+
+    async def fetch_needed(
+        self, page_at: Callable[[int], Awaitable[ops.Unsettled]], stop: int
+    ) -> None:
+        """After `fetch`, collect the needed offsets below `stop` if the partition has folded (rule 2)."""
+        if not self.has_folded:
+            return
+        position = self._start
+        while position < stop:
+            page = await page_at(position)
+            position = self.needed.add_page(page["ranges"], stop)
+
+    def duplicates_within(self, start: int, stop: int) -> set[int]:
+        """Return the offsets from `start` to just before `stop` that count as duplicates."""
+        return self.repeated.within(start, stop) | self.unexplained.within(start, stop)
