@@ -68,7 +68,10 @@ def _record_of(records: DuplicateRecords, truncated_below: int) -> DuplicateReco
     """Reduce the records of a whole partition. It has forgotten those below `truncated_below`."""
     end = records.pages[0]["end"]
     repeated = list(records.repeated.ranges(0, end))
-    known = [(max(truncated_below, records.recorded_from), end)]
+    complete = (max(truncated_below, records.recorded_from), end)
+    # A needed message between folded ones is no duplicate. If it were left to a guess, the replay could
+    # take an earlier duplicate for the first use of its id, and drop it.
+    known = [complete, *records.needed.ranges(0, end)]
     return DuplicateRecord(known=list(union(known)), repeated=list(union(repeated)))
 
 
@@ -84,6 +87,7 @@ async def read_cluster(
         records = DuplicateRecords()
         try:
             await records.fetch(page_at)
+            await records.fetch_needed(page_at, records.recorded_from)
         except (UnsupportedVersion, AccessDenied):
             return None
         # A node of release 0.2.0 does not say why it has discarded a message.
@@ -139,4 +143,5 @@ def _read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -
 def _read_pages(page_at: Callable[[int], Any], truncated_below: int) -> DuplicateRecord:
     records = DuplicateRecords()
     records.read(page_at)
+    records.read_needed(page_at, records.recorded_from)
     return _record_of(records, truncated_below)
