@@ -4,25 +4,36 @@ A state machine is a function of its log. This package replays a private one, fr
 a snapshot, and queries it. Entries are verified by their hash chain and snapshots by their checksum.
 Nodes only serve the bytes.
 
-    states       `queue_at`: the state of a queue at a log index or a time
-    lives        `history`: the events of one message
-    difference   derives those events from a message's state before and after a command
-    events       the events of all messages in a group, for audits
-    moves        the steps of partition moves, and the groups that a partition has been in
-    replay       applies entries to a private state machine
-    record       the interface to one group's log, and the range that can be replayed
-    cluster      logs fetched from the leaders of a running cluster
-    files        logs in the data directories of nodes, running or not
-    directory    reads one replica's directory for a replay (also for audits)
-    kept         reads one replica's kept files
-    kept_checks  checks them against the state machine; `kept_comparison`, against other replicas
-    log_batches  reads the batches that are still in a log, for those checks
-    steps        divides scans and comparisons into tasks of bounded size
-    location     read-only access to a local or remote directory
-    inventory    finds the nodes and replicas in data directories
-    catalog      the groups and queues, replayed from the metadata group
-    coverage     compares the replicas found with those that must exist
-    verify       checks hash chains, and replicas against each other
+Questions about the past
+
+    states           `queue_at`: the state of a queue at a log index or a time
+    lives            `history`: chooses the logs to replay for one message
+    tracker          follows that message through a replay, and collects its events
+    difference       derives those events from the message's state before and after a command
+    events           the events of all messages in a group, for audits
+    moves            the steps of partition moves, and the groups that a partition has been in
+
+Logs to replay
+
+    replay           applies entries to a private state machine
+    record           the interface to one group's log, and the range that can be replayed
+    cluster          logs fetched from the leaders of a running cluster
+    lease            the log lease, which keeps those logs from being compacted during a replay
+    files            logs in the data directories of nodes, running or not
+    directory        reads one replica's directory for a replay
+    location         read-only access to a local or remote directory
+
+Checks of data directories
+
+    inventory        finds and scans the nodes and replicas in data directories
+    catalog          the groups and queues, replayed from the metadata group
+    coverage         compares the replicas found with those that must exist
+    verify           checks hash chains, and replicas against each other
+    kept             reads one replica's kept files
+    kept_checks      checks that they have every message that the state machine needs
+    kept_comparison  compares them between replicas
+    log_batches      reads the batches that are still in a log, for those two checks
+    steps            divides scans and comparisons into tasks of bounded size
 
 Rules
 

@@ -1,6 +1,12 @@
 """The groups and queues of a cluster, replayed from the files of its metadata group.
 
-The log may be truncated. Its snapshot then holds the deleted queues that a queue log refers to.
+Queue logs name queues only by id, and still refer to queues that were deleted. Offline tools get the
+names, and the list of replicas that must exist, from this *catalog*. If the metadata log is truncated,
+its snapshot holds those deleted queues.
+
+- One readable replica is enough. The most advanced is tried first, and a damaged one is skipped.
+- Replicas of different clusters give an empty catalog. Their ids overlap, so any name might be wrong.
+- An empty catalog is no error here. Each caller decides whether it can do without one.
 """
 
 from collections.abc import Iterable, Mapping
@@ -14,33 +20,36 @@ from raftq.past import directory as directories
 from raftq.past.inventory import ReplicaFiles, scan
 
 _ATTEMPTS: Final = 3
+_NAMES_IN_ERROR: Final = 20
 
 
 class Catalog(NamedTuple):
-    """Both tables are empty when the metadata group cannot be read."""
+    """What the metadata group knows. All tables are empty if it cannot be read."""
 
     groups: dict[int, Group]
     queues: dict[int, Queue]
-    """By id, including the deleted queues that a queue log may refer to."""
+    """The queues by id, including the deleted ones that a queue log may refer to."""
     moves: Mapping[int, tuple[PastMove, ...]] = {}
-    """By queue id, the moves that were switched or cancelled."""
+    """By queue id, the partition moves that were switched to their target or cancelled."""
 
     @property
     def moved(self) -> frozenset[tuple[int, int]]:
         """The queue and partition of each move."""
         return frozenset(
-            (queue, each.partition) for queue, all_of in self.moves.items() for each in all_of
+            (queue, move.partition) for queue, moves in self.moves.items() for move in moves
         )
 
     @property
     def groups_in_moves(self) -> frozenset[int]:
-        moves = (each for all_of in self.moves.values() for each in all_of)
-        return frozenset(group for each in moves for group in (each.source, each.target) if group)
+        """The sources and targets of all moves. Group 0 stands for another cluster, and is left out."""
+        moves = (move for queue_moves in self.moves.values() for move in queue_moves)
+        return frozenset(group for move in moves for group in (move.source, move.target) if group)
 
     def groups_of(self, queue: int) -> frozenset[int]:
         """The groups that have a partition of the queue, or had one."""
-        former = (each.source for each in self.moves.get(queue, ()) if each.source in self.groups)
-        return frozenset((*self.queues[queue].groups, *filter(None, former)))
+        sources = (move.source for move in self.moves.get(queue, ()))
+        former = (group for group in sources if group and group in self.groups)
+        return frozenset((*self.queues[queue].groups, *former))
 
     @property
     def names(self) -> dict[int, str]:
@@ -54,15 +63,26 @@ class Catalog(NamedTuple):
         named = [number for number, queue in self.queues.items() if queue.name == name]
         if named:
             return max(named)
-        if name.isdecimal() and (not self.groups or int(name) <= max(self.queues, default=0)):
-            return int(name)
+        if name.isdecimal():
+            # Without a catalog, any id may exist.
+            may_exist = not self.groups or int(name) <= max(self.queues, default=0)
+            if may_exist:
+                return int(name)
         if not self.groups:
             raise QueueNotFound(
                 f"cannot look up queue {name!r}: that needs the file 'node' and group-0 of "
                 "exactly one cluster"
             )
-        known = ", ".join(sorted(set(self.names.values()))[:20]) or "none"
-        raise QueueNotFound(f"these logs have no queue {name!r}; they have: {known}")
+        names = sorted(set(self.names.values()))[:_NAMES_IN_ERROR]
+        listed = ", ".join(names) if names else "none"
+        raise QueueNotFound(f"these logs have no queue {name!r}; they have: {listed}")
+
+
+class Metadata(NamedTuple):
+    """The groups, and the queues with their history. Both are empty if no replica can be read."""
+
+    groups: dict[int, Group]
+    queues: dict[QueueId, history.KnownQueue]
 
 
 class _Replayed(NamedTuple):
@@ -74,39 +94,54 @@ class _Replayed(NamedTuple):
 
 
 def read_catalog(replicas: Iterable[ReplicaFiles]) -> Catalog:
+    """The catalog from the metadata replicas among `replicas`."""
+    metadata = read_metadata(replicas)
+    queues: dict[int, Queue] = {}
+    moves: dict[int, tuple[PastMove, ...]] = {}
+    for queue_id, recorded in metadata.queues.items():
+        queues[queue_id] = recorded.queue
+        if recorded.history.moves:
+            moves[queue_id] = recorded.history.moves
+    return Catalog(metadata.groups, queues, moves)
+
+
+def read_metadata(replicas: Iterable[ReplicaFiles]) -> Metadata:
     """Replay the most advanced readable metadata replica, if all belong to one cluster."""
-    groups, known = read_metadata(replicas)
-    return Catalog(
-        groups,
-        {number: each.queue for number, each in known.items()},
-        {number: each.history.moves for number, each in known.items() if each.history.moves},
-    )
-
-
-def read_metadata(
-    replicas: Iterable[ReplicaFiles],
-) -> tuple[dict[int, Group], dict[QueueId, history.KnownQueue]]:
-    """The groups, and the queues with their history; both empty if no replica can be read."""
-    candidates = [each for each in replicas if each.group == METADATA_GROUP and each.node.identity]
-    if len({each.node.identity.cluster for each in candidates if each.node.identity}) != 1:
-        return {}, {}
-    candidates.sort(key=lambda each: (-each.replica.commit_index, -each.replica.last_index))
+    candidates = []
+    clusters = set()
+    for files in replicas:
+        if files.group == METADATA_GROUP and files.node.identity is not None:
+            candidates.append(files)
+            clusters.add(files.node.identity.cluster)
+    if len(clusters) != 1:
+        return Metadata(groups={}, queues={})
+    candidates.sort(key=lambda files: (-files.replica.commit_index, -files.replica.last_index))
     best: _Replayed | None = None
     for files in candidates:
         if best is None:
             best = _try_replay(files)
-        # The logs of a node that has been down for long may refer to queues that the others forgot.
-        elif files.replica.commit_index < best.start and (older := _try_replay(files)):
-            best = best._replace(start=older.start, queues=older.queues | best.queues)
-    return ({}, {}) if best is None else (best.groups, best.queues)
+        elif files.replica.commit_index < best.start:
+            # This node has been down since before the others truncated their logs. Its queue logs may
+            # refer to queues that they have forgotten, so its queues are added to theirs.
+            older = _try_replay(files)
+            if older is not None:
+                best = best._replace(start=older.start, queues=older.queues | best.queues)
+    if best is None:
+        return Metadata(groups={}, queues={})
+    return Metadata(best.groups, best.queues)
 
 
 def _try_replay(files: ReplicaFiles) -> _Replayed | None:
-    """A running node may truncate its log during the replay, which then starts again."""
+    """None if the replica is unreadable. Raises: Busy.
+
+    A running node may compact its log during the replay, so its replica is scanned and tried again.
+    """
     attempts = _ATTEMPTS if files.node.running else 1
     for attempt in range(attempts):
         try:
-            return _replay(scan(files.node, files.group, keep_snapshots=True) if attempt else files)
+            if attempt > 0:
+                files = scan(files.node, files.group, keep_snapshots=True)
+            return _replay(files)
         except Busy:
             if attempt == attempts - 1:
                 raise
@@ -120,14 +155,17 @@ def _replay(files: ReplicaFiles) -> _Replayed:
     starts = directories.starts(files.directory, files.replica)
     if identity is None or not starts or not files.replica.incarnation:
         raise Corrupted(f"{files.directory} cannot be replayed")
+    start = starts[0]  # The oldest start shows the most queues that were deleted since.
     machine = MetadataMachine(identity.first_cluster, identity.first_members())
-    replay = directories.begin(files.directory, files.replica, machine, starts[0])
+    replay = directories.begin(files.directory, files.replica, machine, start)
+    # From here on, the state machine notes every queue in `rows`, and never removes one from there.
     rows = machine.collect_history()
-    # Read past the commit mark: after a crash, the last committed entries lie beyond it.
-    for entry in directories.entries(files.directory, files.replica, starts[0]):
+    # The replay goes past the commit index that the files record. That index is written with a later
+    # entry, so after a crash the last committed entries lie beyond it, and their queues would be unknown.
+    for entry in directories.entries(files.directory, files.replica, start):
         replay.apply(entry)
-    # The replayed entries may include the history of queues from before an upgrade.
+    # The replayed entries may have added the history of queues that were deleted before an upgrade.
     for row in machine.queue_history.values():
         history.merge(rows, row)
     groups: dict[int, Group] = {group.group: group for group in machine.groups()}
-    return _Replayed(starts[0].index, groups, history.known_queues(machine.queues(), rows))
+    return _Replayed(start.index, groups, history.known_queues(machine.queues(), rows))

@@ -1,8 +1,10 @@
 """Fetches the logs of a running cluster from the groups' leaders, in chunks.
 
 Nodes serve them from the catch-up bandwidth budget, so a long replay does not delay other requests.
-Entries are verified by their hash chain, from the snapshot or the start of the log, and a snapshot
-by the checksum of its body.
+
+The chunks of one replay may come from different leaders. Each entry is therefore verified against the
+chain hash of the one before it, back to the snapshot or the beginning of the log. Otherwise a damaged
+entry, or one of another history, would silently lead to a wrong state. A snapshot has its own checksum.
 """
 
 from collections.abc import AsyncGenerator, Iterator, Sequence
@@ -31,14 +33,14 @@ from raftq.wire import operations as ops
 
 __all__ = ["Cluster", "Identity", "LiveLog", "parse_entries"]
 
-_NAME = "raftq-past"
+_CLIENT_NAME = "raftq-past"
 
 
 class LiveLog(RecordedLog, Protocol):
     """A group's log in a running cluster."""
 
     async def chain_at(self, index: Index) -> bytes:
-        """The chain value of an entry. Raises: MomentOutOfRange."""
+        """The chain hash of an entry. Raises: MomentOutOfRange."""
         ...
 
 
@@ -60,10 +62,12 @@ class Cluster:
         outside: Outside | None = None,
         tls_ca: Trust | None = None,
     ) -> None:
-        self._seconds = timeout
-        outside, servers = outside or real_outside(), parse_url(url)
+        self._timeout_seconds = timeout
+        if outside is None:
+            outside = real_outside()
+        servers = parse_url(url)
         network = network_for(outside.network, servers, tls_ca)
-        self._router = Router(outside, servers, _NAME, network=network)
+        self._router = Router(outside, servers, _CLIENT_NAME, network=network)
 
     async def __aenter__(self) -> Self:
         return self
@@ -79,53 +83,69 @@ class Cluster:
     async def queue(self, name: str, moment: Micros | None) -> QueueInfo:
         """Internal: the queue that has this name now. A running cluster knows no earlier ones."""
         del moment
-        await self._router.locate(name, self._seconds)
-        return await self._router.queue(name, self._seconds)
+        await self._router.locate(name, self._timeout_seconds)
+        return await self._router.queue(name, self._timeout_seconds)
 
     async def moves(self, queue: QueueId) -> Sequence[PastMove]:
         """Internal: the past moves of the queue's partitions."""
         try:
-            reply = await self._router.call(ops.LOG_MOVES(queue=queue), self._seconds)
-        except UnsupportedVersion:  # A release that does not move partitions.
+            reply = await self._router.call(ops.LOG_MOVES(queue=queue), self._timeout_seconds)
+        except UnsupportedVersion:  # The cluster's release is too old to move partitions.
             return ()
-        return [PastMove(*row[:5], note=row[5]) for row in reply["moves"]]
+        return [
+            PastMove(
+                move=move,
+                partition=partition,
+                source=source,
+                target=target,
+                decided_at=decided_at,
+                note=note,
+            )
+            for move, partition, source, target, decided_at, note, *_ in reply["moves"]
+        ]
 
     async def identity(self) -> Identity:
         """Internal: the identity of any node, which has the cluster's ids and initial members."""
         try:
-            await self.record(METADATA_GROUP).extent()  # Waits until the cluster has formed.
+            # This waits until the cluster has formed. Before that, a node's identity has no cluster id.
+            await self.record(METADATA_GROUP).extent()
         except InvalidArgument as error:
             raise UnsupportedVersion(
                 "this cluster's release cannot serve its metadata log to an archive; upgrade every node"
             ) from error
         request = ops.LOG_READ(file=identities.PATH, position=0, length=SNAPSHOT_CHUNK_BYTES)
-        reply = await self._router.call(request, self._seconds, group=METADATA_GROUP)
+        reply = await self._router.call(request, self._timeout_seconds, group=METADATA_GROUP)
         return identities.decode(small_file.decode(bytes(reply["data"]), identities.PATH))
 
     def lease(self, holder: str, **options: Any) -> LogLease:
-        """Internal: a lease on the logs, with the options of `LogLease`."""
+        """Internal: a log lease, with the options of `LogLease`."""
         return LogLease(self._router, holder, **options)
 
     def record(self, group: GroupId) -> LiveLog:
         """Internal: the log of a group."""
-        return _GroupRecord(self._router, self._seconds, group)
+        return _GroupRecord(self._router, self._timeout_seconds, group)
 
 
 class _GroupRecord:
     """One group's log, fetched from its leader."""
 
-    def __init__(self, router: Router, seconds: float, group: GroupId) -> None:
+    def __init__(self, router: Router, timeout_seconds: float, group: GroupId) -> None:
         self._router = router
-        self._seconds = seconds
+        self._timeout_seconds = timeout_seconds
         self._group = group
 
     async def _request(self, request: ops.Call[ops.Reply]) -> ops.Reply:
-        return await self._router.call(request, self._seconds, group=self._group)
+        return await self._router.call(request, self._timeout_seconds, group=self._group)
 
     async def extent(self) -> ReplayableRange:
         reply = await self._request(ops.LOG_EXTENT(group=self._group))
-        starts = tuple(Start(*row) for row in reply["starts"])
-        return ReplayableRange(self._group, starts, reply["since"], reply["last"], reply["until"])
+        starts = tuple(
+            Start(index=index, log_time=log_time, chain=chain)
+            for index, log_time, chain in reply["starts"]
+        )
+        return ReplayableRange(
+            self._group, starts, since=reply["since"], last=reply["last"], until=reply["until"]
+        )
 
     async def snapshot(self, start: Start) -> Iterator[bytes]:
         body = bytearray()
@@ -136,15 +156,15 @@ class _GroupRecord:
             )
             body += reply["data"]
             done = reply["done"]
-        return body_slices(
-            MemoryFile(bytes(body), f"snapshot {start.index} of group {self._group}"), 0
-        )
+        file = MemoryFile(bytes(body), f"snapshot {start.index} of group {self._group}")
+        return body_slices(file, 0)
 
     async def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry, None]:
-        index, chain = start.index, start.chain
+        index = start.index
+        chain = start.chain
         while index < stop:
             reply = await self._request(ops.LOG_ENTRIES(group=self._group, first=index + 1))
-            if not reply["entries"]:
+            if not reply["entries"]:  # Without this check, the loop would never end.
                 raise ProtocolError(f"the node sent neither entry {index + 1} nor an error")
             for entry in parse_entries(reply["entries"]):
                 if index == stop:
@@ -152,7 +172,8 @@ class _GroupRecord:
                 if entry.index != index + 1 or not verify(entry, chain):
                     raise Corrupted(f"entry {index + 1} of group {self._group} breaks the chain")
                 yield entry
-                index, chain = entry.index, entry.chain
+                index = entry.index
+                chain = entry.chain
 
     async def chain_at(self, index: Index) -> bytes:
         reply = await self._request(ops.LOG_ENTRIES(group=self._group, first=index))
@@ -169,7 +190,8 @@ class _GroupRecord:
 
 def parse_entries(data: bytes) -> Iterator[Entry]:
     """Internal: the entries in `data`, not yet verified."""
-    view, position = memoryview(data), 0
+    view = memoryview(data)
+    position = 0
     while position < len(view):
         entry = parse(view, position)
         position += entry.size

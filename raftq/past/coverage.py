@@ -1,12 +1,19 @@
 """Compares the replicas that were found with those that must exist.
 
-Node files, the metadata group and segment seals say what must exist. A replica is identified by
-the incarnations of its node and its segments, so a copy never counts as a second replica.
+A check of logs that sees only some of them could pass although the rest are damaged or gone. So missing
+evidence makes the verdict "incomplete", and directories of different clusters make it "failed".
+
+- The metadata group lists each group's replicas. For groups that are newer than its log, each node's
+  manifest lists the replicas that the node has created.
+- A log that has lost its last segments still verifies. Only a sealed segment without a successor, or
+  a snapshot beyond the end, shows the loss.
+- Nodes and replicas are identified by their *incarnation*, a random id in their files, and not by their
+  paths. Otherwise a copied directory would count as a second replica, and could fake a majority.
 """
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from raftq.ids import METADATA_GROUP
 from raftq.past.catalog import Catalog, read_catalog
@@ -14,8 +21,9 @@ from raftq.past.inventory import NodeFiles, ReplicaFiles
 
 Verdict = Literal["passed", "failed", "incomplete"]
 
-_VOTERS_MAX = 5
+_VOTERS_MAX: Final = 5
 """Further replicas of the metadata group are learners."""
+_QUEUES_LISTED: Final = 5
 
 
 class Coverage(NamedTuple):
@@ -29,10 +37,16 @@ class Coverage(NamedTuple):
     def verdict(self, *, has_violations: bool, allow_partial: bool) -> Verdict:
         if has_violations or self.conflicts:
             return "failed"
-        return "incomplete" if self.missing and not allow_partial else "passed"
+        if self.missing and not allow_partial:
+            return "incomplete"
+        return "passed"
 
     def plus(self, other: "Coverage") -> "Coverage":
-        return Coverage(*(mine + theirs for mine, theirs in zip(self, other, strict=True)))
+        return Coverage(
+            missing=self.missing + other.missing,
+            conflicts=self.conflicts + other.conflicts,
+            notes=self.notes + other.notes,
+        )
 
     def to_map(self) -> dict[str, list[str]]:
         return {name: list(lines) for name, lines in self._asdict().items()}
@@ -56,13 +70,29 @@ class Evidence(NamedTuple):
 
     @property
     def unknown_majorities(self) -> list[int]:
-        """Groups whose replicas, as found, may lack a voter or include a learner."""
-        found = Counter(each.group for each in self.replicas)
-        return [
-            number
-            for number, group in self.catalog.groups.items()
-            if group.is_changing or not found[number] == len(group.replicas) <= _VOTERS_MAX
-        ]
+        """The groups whose replicas, as found, may lack a voter or include a learner.
+
+        An audit cannot conclude from these replicas that a majority has an entry, or lacks it.
+        """
+        counts = Counter(files.group for files in self.replicas)
+        unknown = []
+        for number, group in self.catalog.groups.items():
+            all_were_found = counts[number] == len(group.replicas)
+            has_learners = len(group.replicas) > _VOTERS_MAX
+            if group.is_changing or has_learners or not all_were_found:
+                unknown.append(number)
+        return unknown
+
+
+class ChosenCluster(NamedTuple):
+    """The cluster that most of the given nodes belong to."""
+
+    ids: tuple[int, ...]
+    """The cluster's id, then those from before a recovery. Empty if no node can be identified."""
+    nodes: list[NodeFiles]
+    """Its nodes, and those that cannot be identified, whose logs may still be its own."""
+    conflicts: tuple[str, ...]
+    """One sentence if some nodes belong to another cluster; otherwise empty."""
 
 
 def assess(
@@ -73,148 +103,186 @@ def assess(
     Without `whole_cluster`, only the replicas of the given nodes are expected.
     """
     missing = [f"{node.directory} {node.problem}" for node in nodes if node.problem]
-    cluster_ids, members, conflicts = one_cluster(nodes)
-    catalog = read_catalog(each for each in replicas if each.node in members)
-    members, notes = _current(members, replicas, catalog)
+    cluster = one_cluster(nodes)
+    catalog = read_catalog(files for files in replicas if files.node in cluster.nodes)
+    ignored = _ignored_nodes(cluster.nodes, replicas, catalog)
+    members = [node for node in cluster.nodes if node.label not in ignored]
+    notes = tuple(f"{label} {why} and is not counted" for label, why in ignored.items())
+
     usable = []
-    for each in replicas:
-        if each.node in members:
-            if reason := _unusable(each):
-                missing.append(f"node {each.node.label}, group {each.group}: {reason}")
-            else:
-                usable.append(each)
+    for files in replicas:
+        if files.node not in members:
+            continue
+        reason = _why_unusable(files)
+        if reason:
+            missing.append(f"node {files.node.label}, group {files.group}: {reason}")
+        else:
+            usable.append(files)
     if not catalog.groups:
         missing.append(
             "the metadata (group 0) cannot be read, so the full list of groups is unknown"
         )
-    missing += _absent(members, usable, catalog, whole_cluster=whole_cluster)
+    missing += _absent_replicas(members, usable, catalog, whole_cluster=whole_cluster)
     missing += lost_tails(usable)
-    missing += _emptied(usable, catalog)
-    stopped = {each.group for each in usable if not each.node.running}
-    if catalog.groups and (unknown := [g for g in stopped if g > max(catalog.groups)]):
-        missing.append(f"the metadata log ends before group {max(unknown)} was created")
-    return Evidence(cluster_ids, usable, catalog, Coverage(tuple(missing), conflicts, notes))
+    missing += _emptied_groups(usable, catalog)
+    missing += _lost_metadata_tail(usable, catalog)
+    coverage = Coverage(missing=tuple(missing), conflicts=cluster.conflicts, notes=notes)
+    return Evidence(cluster.ids, usable, catalog, coverage)
 
 
-def one_cluster(
-    nodes: Sequence[NodeFiles],
-) -> tuple[tuple[int, ...], list[NodeFiles], tuple[str, ...]]:
-    """The ids and nodes of the cluster that most nodes belong to, and a conflict if not all do."""
-    clusters: dict[int, list[NodeFiles]] = {}
+def one_cluster(nodes: Sequence[NodeFiles]) -> ChosenCluster:
+    """Choose the cluster that most nodes belong to, and report a conflict if not all do."""
+    by_cluster: dict[int, list[NodeFiles]] = {}
     for node in nodes:
         if node.identity is not None:
-            clusters.setdefault(node.identity.cluster, []).append(node)
-    if not clusters:
-        return (), list(nodes), ()
-    largest = max(clusters, key=lambda cluster: len(clusters[cluster]))
-    members = [node for node in nodes if node.identity is None or node in clusters[largest]]
-    ids = (largest, *(old for n in members if n.identity for old in n.identity.earlier_clusters))
-    if len(clusters) == 1:
-        return ids, members, ()
+            by_cluster.setdefault(node.identity.cluster, []).append(node)
+    if not by_cluster:
+        return ChosenCluster(ids=(), nodes=list(nodes), conflicts=())
+    largest = max(by_cluster, key=lambda cluster: len(by_cluster[cluster]))
+    members = [node for node in nodes if node.identity is None or node in by_cluster[largest]]
+    ids = [largest]
+    for node in members:
+        if node.identity is not None:
+            ids += node.identity.earlier_clusters
+    if len(by_cluster) == 1:
+        return ChosenCluster(tuple(ids), members, conflicts=())
     listed = "; ".join(
-        f"cluster {cluster:032x} has {', '.join(node.label for node in found)}"
-        for cluster, found in clusters.items()
+        f"cluster {cluster:032x} has {', '.join(node.label for node in cluster_nodes)}"
+        for cluster, cluster_nodes in by_cluster.items()
     )
     conflict = f"mixed clusters: the directories belong to different clusters ({listed})"
-    return ids, members, (conflict,)
+    return ChosenCluster(tuple(ids), members, conflicts=(conflict,))
 
 
-def _current(
+def _ignored_nodes(
     nodes: list[NodeFiles], replicas: Sequence[ReplicaFiles], catalog: Catalog
-) -> tuple[list[NodeFiles], tuple[str, ...]]:
-    """Drop former members, and all but the most advanced copy of each node."""
+) -> dict[str, str]:
+    """Former members, and all but the most advanced copy of each node: the reasons, by label."""
 
     def progress(node: NodeFiles) -> int:
-        return sum(each.replica.last_index for each in replicas if each.node == node)
+        return sum(files.replica.last_index for files in replicas if files.node == node)
 
-    known = {each.incarnation for group in catalog.groups.values() for each in group.replicas}
-    seen: dict[int, str] = {}
+    current_incarnations = {
+        replica.incarnation for group in catalog.groups.values() for replica in group.replicas
+    }
+    counted_labels: dict[int, str] = {}  # By incarnation.
     ignored = {}
     for node in sorted(nodes, key=progress, reverse=True):
         if node.identity is None:
             continue
-        name, incarnation = node.identity.name, node.identity.incarnation
-        if known and incarnation not in known:
+        name = node.identity.name
+        incarnation = node.identity.incarnation
+        # Without a catalog, no node is known to be a former member.
+        if current_incarnations and incarnation not in current_incarnations:
             ignored[node.label] = f"holds no current replica (node {name} was replaced or removed)"
-        elif seen.setdefault(incarnation, node.label) != node.label:
-            ignored[node.label] = f"is a copy of {seen[incarnation]} (both are node {name})"
-    notes = tuple(f"{label} {why} and is not counted" for label, why in ignored.items())
-    return [node for node in nodes if node.label not in ignored], notes
+            continue
+        counted_label = counted_labels.setdefault(incarnation, node.label)
+        if counted_label != node.label:
+            ignored[node.label] = f"is a copy of {counted_label} (both are node {name})"
+    return ignored
 
 
-def _unusable(files: ReplicaFiles) -> str:
-    found, identity = files.replica.incarnation, files.node.identity
-    if not found and not files.replica.segments:
+def _why_unusable(files: ReplicaFiles) -> str:
+    """Why the directory does not count as its node's replica; empty if it counts."""
+    incarnation = files.replica.incarnation  # It is 0 if no segment header can be read.
+    if not incarnation and not files.replica.segments:
         return "the directory holds no log segment"
-    if found and identity and found != files.node.created.get(files.group, identity.incarnation):
-        return "the directory holds a copy of another replica, not this node's own"
+    identity = files.node.identity
+    if incarnation and identity is not None:
+        expected_incarnation = files.node.created.get(files.group, identity.incarnation)
+        if incarnation != expected_incarnation:
+            return "the directory holds a copy of another replica, not this node's own"
     return ""
 
 
-def _expected(nodes: list[NodeFiles], catalog: Catalog) -> dict[int, set[str]]:
+def _expected_nodes(nodes: list[NodeFiles], catalog: Catalog) -> dict[int, set[str]]:
     """The names of the nodes that must have a replica, by group."""
     expected = {
-        number: {each.node for each in group.replicas if each.state == "created"}
+        number: {replica.node for replica in group.replicas if replica.state == "created"}
         for number, group in catalog.groups.items()
     }
-    newest = max(catalog.groups, default=METADATA_GROUP)
+    # The nodes' own files speak only for the groups that the catalog does not reach. For the others,
+    # they may be out of date.
+    newest_group = max(catalog.groups, default=METADATA_GROUP)
     for node in nodes:
         if node.identity is not None:
             expected.setdefault(METADATA_GROUP, set(node.identity.metadata_replicas().values()))
             for group in node.created:
-                if group > newest:
+                if group > newest_group:
                     expected.setdefault(group, set()).add(node.identity.name)
     return expected
 
 
-def _absent(
+def _absent_replicas(
     nodes: list[NodeFiles], replicas: list[ReplicaFiles], catalog: Catalog, *, whole_cluster: bool
 ) -> Iterator[str]:
-    given = {node.identity.name for node in nodes if node.identity}
-    present = {(each.group, each.node.identity.name) for each in replicas if each.node.identity}
-    for group, names in sorted(_expected(nodes, catalog).items()):
-        wanted = names if whole_cluster else names & given
+    given_names = {node.identity.name for node in nodes if node.identity}
+    present = {(files.group, files.node.identity.name) for files in replicas if files.node.identity}
+    for group, names in sorted(_expected_nodes(nodes, catalog).items()):
+        wanted = names if whole_cluster else names & given_names
         absent = sorted(name for name in wanted if (group, name) not in present)
         if not absent:
             continue
         text = f"group {group}: no replica from {', '.join(absent)}"
-        left = len(names) - len(absent)
         if whole_cluster:
-            text += f"; found {left} of {len(names)}"
-            text += ", a minority" if 0 < 2 * left <= len(names) else ""
+            present_count = len(names) - len(absent)
+            text += f"; found {present_count} of {len(names)}"
+            is_majority = 2 * present_count > len(names)
+            if present_count > 0 and not is_majority:
+                text += ", a minority"
         queues = sorted({queue.name for queue in catalog.queues.values() if group in queue.groups})
         if queues:
-            text += f" (queues: {', '.join(queues[:5])}{', ...' if len(queues) > 5 else ''})"
+            more = ", ..." if len(queues) > _QUEUES_LISTED else ""
+            text += f" (queues: {', '.join(queues[:_QUEUES_LISTED])}{more})"
         yield text
 
 
-def _emptied(replicas: list[ReplicaFiles], catalog: Catalog) -> Iterator[str]:
-    """Groups without a single entry, although the metadata records that they opened a partition."""
-    empty = {each.group for each in replicas} - {
-        each.group for each in replicas if each.replica.last_index
-    }
-    hosted = {
+def _emptied_groups(replicas: list[ReplicaFiles], catalog: Catalog) -> Iterator[str]:
+    """Groups without a single entry, although the metadata records that they opened a partition.
+
+    An empty log verifies, and the replicas agree, so no other check would notice.
+    """
+    groups = {files.group for files in replicas}
+    groups_with_entries = {files.group for files in replicas if files.replica.last_index}
+    empty_groups = groups - groups_with_entries
+    # A group reports the version of a partition's configuration once its log has it.
+    hosted_queues = {
         group: queue.name
         for queue in catalog.queues.values()
-        for group, version in zip(queue.groups, queue.reported, strict=True)
-        if version and group in empty
+        for group, reported_version in zip(queue.groups, queue.reported, strict=True)
+        if reported_version and group in empty_groups
     }
-    for group, name in sorted(hosted.items()):
+    for group, name in sorted(hosted_queues.items()):
         yield f"group {group}: the log is empty, but the group hosts queue {name}"
+
+
+def _lost_metadata_tail(replicas: list[ReplicaFiles], catalog: Catalog) -> Iterator[str]:
+    """A replica of a group that the catalog does not reach proves that the metadata log was longer."""
+    # A running node may have created a group after the metadata was scanned.
+    stopped_groups = {files.group for files in replicas if not files.node.running}
+    if catalog.groups and stopped_groups and max(stopped_groups) > max(catalog.groups):
+        yield f"the metadata log ends before group {max(stopped_groups)} was created"
 
 
 def lost_tails(replicas: Sequence[ReplicaFiles]) -> Iterator[str]:
     """Logs that end before the point that a seal or a snapshot proves they reached."""
-    for each in replicas:
-        where, last = f"node {each.node.label}, group {each.group}", each.replica.last_index
-        newest = max((snapshot.index for snapshot in each.replica.snapshots), default=0)
-        if each.lost_after:
+    for files in replicas:
+        where = f"node {files.node.label}, group {files.group}"
+        last_index = files.replica.last_index
+        if files.lost_after:
             yield (
-                f"{where}: segment {each.lost_after} is sealed, but the next segment is missing or "
-                f"empty; the log ends at entry {last}"
+                f"{where}: segment {files.lost_after} is sealed, but the next segment is missing or "
+                f"empty; the log ends at entry {last_index}"
             )
-        # A follower stores a snapshot from its leader before it resets its own log.
-        elif all(
-            other.replica.last_index < newest for other in replicas if other.group == each.group
-        ):
-            yield f"{where}: there is a snapshot of entry {newest}, but the log ends at entry {last}"
+            continue
+        # A follower stores a snapshot from its leader before it resets its own log. So a snapshot
+        # beyond the log shows a loss only if no replica of the group reaches it.
+        snapshot_index = max((snapshot.index for snapshot in files.replica.snapshots), default=0)
+        group_end = max(
+            other.replica.last_index for other in replicas if other.group == files.group
+        )
+        if group_end < snapshot_index:
+            yield (
+                f"{where}: there is a snapshot of entry {snapshot_index}, but the log ends at entry "
+                f"{last_index}"
+            )

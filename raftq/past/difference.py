@@ -1,11 +1,21 @@
 """Derives a message's events from its state before and after a command.
 
-The state machine records why a delivery ended as the message's last attempt. This module therefore
-needs no knowledge of the commands, and handles new ones unchanged.
+A `Standing` is the state of a message in one subscription. It includes the latest *attempts*: the
+deliveries that ended without an ack, each with its outcome. So two standings tell what happened between
+them, and this module needs no knowledge of the commands. It handles new ones unchanged.
+
+One command may both end a delivery and begin a new state. The events come in that order:
+
+    in flight -> dead, with a new attempt "nacked"      gives   nacked, dead
+    in flight -> settled                                gives   acknowledged
+    in flight -> in flight, with another deadline       gives   extended
+
+The functions take `now`, an event with the command's time, log position and subscription, and fill in
+the rest.
 """
 
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.ids import Index, Micros, Term
 from raftq.limits import SECOND
@@ -34,8 +44,10 @@ MOVED: Final = "moved"
 EXPORTED: Final = "exported"
 IMPORTED: Final = "imported"
 
-_ENDED: Final = {"released": "given_back"}
-"""Attempt outcomes that are renamed, because their name means something else as an event."""
+_RENAMED_OUTCOMES: Final = {"released": "given_back"}
+"""As the outcome of an attempt, "released" means requeued. As an event, it means compacted."""
+
+_Value = TypeVar("_Value")
 
 
 class Event(NamedTuple):
@@ -91,43 +103,52 @@ def changes(before: Standing | None, after: Standing | None, now: Event) -> Iter
     if after is None:
         yield now._replace(what=UNSUBSCRIBED)
     elif before is None:
-        yield now._replace(what=SUBSCRIBED, state=after.state, reason=after.reason or None)
-    elif before.state == IN_FLIGHT == after.state:
-        yield _held(EXTENDED, after, now)
+        yield now._replace(what=SUBSCRIBED, state=after.state, reason=none_if_unset(after.reason))
+    elif before.state == IN_FLIGHT and after.state == IN_FLIGHT:
+        yield _with_delivery(EXTENDED, after, now)
     else:
         if before.state == IN_FLIGHT:
-            yield from _end(before, after, now)
-        elif before.state == READY and after.attempts[-1:] not in {(), before.attempts[-1:]}:
-            # A lease with a visibility timeout of 0 begins and ends in one command.
-            attempt = after.attempts[-1]
-            then = now._replace(delivery=attempt.delivery, session=attempt.session)
-            yield then._replace(
-                what=DELIVERED, until=now.log_time, delivery_count=after.delivery_count
-            )
-            yield _ended(attempt, then)
-        yield from _beginning(before, after, now)
+            yield from _end_of_delivery(before, after, now)
+        elif before.state == READY:
+            yield from _instant_delivery(before, after, now)
+        yield from _new_state(before, after, now)
 
 
-def _end(before: Standing, after: Standing, now: Event) -> Iterator[Event]:
+def _last_attempt(standing: Standing) -> Attempt | None:
+    return standing.attempts[-1] if standing.attempts else None
+
+
+def _end_of_delivery(before: Standing, after: Standing, now: Event) -> Iterator[Event]:
     now = now._replace(delivery=before.delivery, session=before.session)
+    attempt = _last_attempt(after)
     if after.state == SETTLED:
         yield now._replace(what=ACKNOWLEDGED)
-    elif after.attempts and after.attempts[-1].delivery == before.delivery:
-        yield _ended(after.attempts[-1], now)._replace(until=Micros(after.until) or None)
+    # A delivery that leaves no attempt, as when the message is discarded, gets no event of its own. The
+    # last attempt is then that of an earlier delivery.
+    elif attempt is not None and attempt.delivery == before.delivery:
+        yield _with_outcome(attempt, now)._replace(until=none_if_unset(Micros(after.until)))
 
 
-def _ended(attempt: Attempt, now: Event) -> Event:
-    what = _ENDED.get(attempt.outcome, attempt.outcome)
-    return now._replace(what=what, reason=attempt.error or None)
+def _instant_delivery(before: Standing, after: Standing, now: Event) -> Iterator[Event]:
+    """A lease with a visibility timeout of 0 begins and ends in one command. Only its attempt shows it."""
+    attempt = _last_attempt(after)
+    if attempt is None or attempt == _last_attempt(before):
+        return
+    now = now._replace(delivery=attempt.delivery, session=attempt.session)
+    yield now._replace(what=DELIVERED, until=now.log_time, delivery_count=after.delivery_count)
+    yield _with_outcome(attempt, now)
 
 
-def _beginning(before: Standing, after: Standing, now: Event) -> Iterator[Event]:
+def _new_state(before: Standing, after: Standing, now: Event) -> Iterator[Event]:
+    """The event of entering the new state, unless the end of a delivery has already said it."""
     if after.state == IN_FLIGHT:
-        yield _held(DELIVERED, after, now)
+        yield _with_delivery(DELIVERED, after, now)
     elif after.state == DISCARDED and after.reason == FORWARDED:
         yield now._replace(what=FORWARDED)
     elif after.state in {DEAD, DISCARDED, RELEASED}:
-        yield now._replace(what=after.state, reason=after.reason or None, error=after.error or None)
+        yield now._replace(
+            what=after.state, reason=none_if_unset(after.reason), error=none_if_unset(after.error)
+        )
     elif after.state == DELAYED and before.state == READY:
         yield now._replace(what=DELAYED, until=Micros(after.until))
     elif after.state == READY and before.state == DEAD:
@@ -136,8 +157,13 @@ def _beginning(before: Standing, after: Standing, now: Event) -> Iterator[Event]
         yield now._replace(what=READY)
 
 
-def _held(what: str, standing: Standing, now: Event) -> Event:
-    return now._replace(
+def _with_outcome(attempt: Attempt, event: Event) -> Event:
+    what = _RENAMED_OUTCOMES.get(attempt.outcome, attempt.outcome)
+    return event._replace(what=what, reason=none_if_unset(attempt.error))
+
+
+def _with_delivery(what: str, standing: Standing, event: Event) -> Event:
+    return event._replace(
         what=what,
         delivery=standing.delivery,
         session=standing.session,
@@ -147,20 +173,30 @@ def _held(what: str, standing: Standing, now: Event) -> Event:
 
 
 def remembered(standing: Standing, now: Event) -> Iterator[Event]:
-    """The events in a message's retained delivery history, then a `found` event at `now`."""
+    """The events that a standing still shows, for a message whose earlier entries cannot be replayed.
+
+    They have their own times, but no log position. The last is a `found` event at `now`.
+    """
     for attempt in standing.attempts:
-        then = Event(
+        delivered = Event(
             DELIVERED,
             Micros(attempt.handed_out_at),
             subscription=now.subscription,
             delivery=attempt.delivery,
             session=attempt.session,
         )
-        yield then
-        yield _ended(attempt, then._replace(log_time=Micros(attempt.ended_at)))
-    then = Event(DEAD, Micros(standing.since), subscription=now.subscription)
+        yield delivered
+        yield _with_outcome(attempt, delivered._replace(log_time=Micros(attempt.ended_at)))
+    entered = Event(standing.state, Micros(standing.since), subscription=now.subscription)
     if standing.state == IN_FLIGHT:
-        yield _held(DELIVERED, standing, then)
+        yield _with_delivery(DELIVERED, standing, entered)
     elif standing.state == DEAD:
-        yield then._replace(reason=standing.reason, error=standing.error or None)
-    yield now._replace(what=FOUND, state=standing.state, reason=standing.reason or None)
+        yield entered._replace(reason=standing.reason, error=none_if_unset(standing.error))
+    yield now._replace(what=FOUND, state=standing.state, reason=none_if_unset(standing.reason))
+
+
+def none_if_unset(value: _Value) -> _Value | None:
+    """The state machine has 0 or "" in a field that does not apply, where an event has None."""
+    if not value:
+        return None
+    return value

@@ -1,4 +1,10 @@
-"""Reads one replica's directory for a replay, without locking or changing it."""
+"""Reads one replica's directory for a replay, without locking or changing it.
+
+The functions take a `Replica`, the result of an earlier scan. It lists the snapshots and the *live
+ranges*: the byte ranges of the log's files that hold its current entries, in order of their indexes.
+If the node is running, it may have deleted a listed file since. That raises FileNotFoundError, or Busy
+in a remote directory, and never Corrupted, so that callers can scan again instead of reporting damage.
+"""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -17,22 +23,23 @@ from raftq.storage.snapshots import body_slices, read_header, snapshot_name
 def starts(directory: Location, replica: Replica) -> list[Start]:
     """The positions from which the log can be replayed, ascending.
 
-    All later entries are present, with their bodies. A snapshot counts if it verifies and its chain
-    hash matches the log's.
+    A snapshot counts only if it verifies, if all later entries still have their bodies, and if its
+    chain hash matches the log's. With another hash, it is the state of some other history.
     """
-    lowest = replica.replayed_from
-    found = [] if lowest else [BEGINNING]
+    lowest_index = replica.replayed_from
+    usable = [BEGINNING] if lowest_index == 0 else []
     chains = Chains(directory, replica)
-    for snapshot in sorted(replica.snapshots):
-        meta = snapshot.meta
-        is_retained = meta is not None and snapshot.index >= lowest
-        if meta is not None and is_retained and chains.at(meta.index) == meta.chain:
-            found.append(start_of(meta))
-    return found
+    for stored in sorted(replica.snapshots):
+        meta = stored.meta
+        if meta is None or stored.index < lowest_index:
+            continue
+        if chains.at(meta.index) == meta.chain:
+            usable.append(start_of(meta))
+    return usable
 
 
 def start_of(meta: SnapshotMeta) -> Start:
-    return Start(meta.index, meta.log_time, meta.chain)
+    return Start(index=meta.index, log_time=meta.log_time, chain=meta.chain)
 
 
 def snapshot(directory: Location, replica: Replica, start: Start) -> Iterator[bytes]:
@@ -41,8 +48,8 @@ def snapshot(directory: Location, replica: Replica, start: Start) -> Iterator[by
     Raises: Corrupted.
     """
     with closing(open_file(directory, snapshot_name(start.index))) as file:
-        _, position = read_header(file, replica.incarnation)
-        yield from body_slices(file, position)
+        _, body_position = read_header(file, replica.incarnation)
+        yield from body_slices(file, body_position)
 
 
 def entries(directory: Location, replica: Replica, start: Start) -> Iterator[Entry]:
@@ -50,18 +57,19 @@ def entries(directory: Location, replica: Replica, start: Start) -> Iterator[Ent
 
     Raises: Corrupted if one is missing or fails verification.
     """
-    before = start.index
+    next_index = start.index + 1
     for live in replica.ranges:
         if live.last_index <= start.index:
             continue
         with closing(open_file(directory, live.name)) as file:
-            for found in entries_in(file, live, start.index):
-                if found.entry.index <= start.index:
+            for stored in entries_in(file, live, start.index):
+                entry = stored.entry
+                if entry.index <= start.index:
                     continue
-                if found.entry.index != before + 1 or not found.proved:
-                    raise Corrupted(f"entry {before + 1} is missing or damaged")
-                before = found.entry.index
-                yield found.entry
+                if entry.index != next_index or not stored.proved:
+                    raise Corrupted(f"entry {next_index} is missing or damaged")
+                next_index += 1
+                yield entry
 
 
 def begin(
@@ -69,9 +77,11 @@ def begin(
 ) -> Replay[AnyMachine]:
     """A replay positioned at `start`, which is one of `starts`. `machine` must be new."""
     if start.index:
-        # The file is opened first, because `restore` would report a deleted one as corrupted.
         slices = snapshot(directory, replica, start)
-        machine.restore(chain(list(islice(slices, 1)), slices))
+        # Taking the first slice opens the file. That must happen outside `restore`, which would
+        # report a snapshot that the node has just deleted as corrupted.
+        first_slice = list(islice(slices, 1))
+        machine.restore(chain(first_slice, slices))
     return Replay(machine, start.index, start.log_time)
 
 
@@ -80,29 +90,29 @@ def entry_at(directory: Location, replica: Replica, index: int) -> Entry | None:
     for live in replica.ranges:
         if live.first_index <= index <= live.last_index:
             with closing(open_file(directory, live.name)) as file:
-                found = (
-                    entry for entry, *_ in entries_in(file, live, index) if entry.index == index
-                )
-                return next(found, None)
+                for stored in entries_in(file, live, index):
+                    if stored.entry.index == index:
+                        return stored.entry
+            return None
     return None
 
 
 class Chains:
-    """The hash chain values of a replica, cached."""
+    """Looks up a replica's chain hashes. It reads an entry only if the scan did not note its hash."""
 
     def __init__(self, directory: Location, replica: Replica) -> None:
         self.directory = directory
         self.replica = replica
-        self._known: dict[int, bytes | None] = {
+        self._by_index: dict[int, bytes | None] = {
             live.first_index - 1: live.previous_chain for live in replica.ranges
         }
-        self._known[replica.base.index] = replica.base.chain
-        self._known[replica.last_index] = replica.last_chain
-        self._known[replica.commit_index] = replica.commit_chain
+        self._by_index[replica.base.index] = replica.base.chain
+        self._by_index[replica.last_index] = replica.last_chain
+        self._by_index[replica.commit_index] = replica.commit_chain
 
     def at(self, index: int) -> bytes | None:
-        """The value stored in the entry at `index`, or None if the replica does not have it."""
-        if index not in self._known:
+        """The chain hash stored in the entry at `index`, or None if the replica does not have it."""
+        if index not in self._by_index:
             entry = entry_at(self.directory, self.replica, index)
-            self._known[index] = None if entry is None else entry.chain
-        return self._known[index]
+            self._by_index[index] = None if entry is None else entry.chain
+        return self._by_index[index]

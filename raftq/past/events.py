@@ -1,7 +1,21 @@
-"""Everything that happened to a group's messages, from one replay of its log."""
+"""Everything that happened to a group's messages, from one replay of its log.
+
+Audits and Spark's `events` table use this. Comparing states after each command, as `tracker` does for one
+message, would be too slow for all of them. So the replayed state machine keeps a *journal* of the ranges
+of messages that each command changed, and this module turns those into events.
+
+The events must make sense to a reader that sees only this replay:
+
+- They begin with the deliveries that are open at its start. Otherwise their acks would look like acks of
+  messages that were never delivered.
+- When a move puts a partition into service, they give its state, for the same reason.
+- A transaction's COMMIT is listed with what it declares, apart from what then happened, so that an audit
+  can check that all of it took effect.
+"""
 
 from array import array
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final, NamedTuple
@@ -34,12 +48,14 @@ KINDS: Final = frozenset(
         "discarded",
     )
 )
-"""The events of messages. Audits also see `unsubscribed` and those below."""
+"""The kinds of event that users see. Audits also see `unsubscribed`, and the kinds defined below."""
 
 ARRIVED: Final = "arrived"
 """A move has put the partition into service. Its state follows, as `HELD` and `FINISHED` ranges."""
 HELD: Final = "held"
+"""The messages were in flight when the partition arrived."""
 FINISHED: Final = "finished"
+"""The messages were settled, dead or discarded when the partition arrived."""
 IMPORTED: Final = "imported"
 """A batch was copied into this log. `published_at` is the time of its original."""
 
@@ -47,6 +63,7 @@ DECLARED: Final = {"commit_publish": "published", "commit_ack": "acked"}
 """What a transaction's COMMIT declares, and the event that must follow from it."""
 
 _RENAMED: Final = {"rejected": "nacked", "released": "requeued", "interrupted": "requeued"}
+"""The kinds of change in the journal that have another name as events."""
 
 
 class LogEvent(NamedTuple):
@@ -67,7 +84,7 @@ class LogEvent(NamedTuple):
     published_at: int | None = None
     """None if the replay began after the publish."""
     transaction: int | None = None
-    """The position of its COMMIT within the entry."""
+    """If a transaction caused the event, the position of its COMMIT within the entry."""
 
     @property
     def stop(self) -> int:
@@ -79,151 +96,211 @@ def events_of_steps(
 ) -> Iterator[LogEvent]:
     """The events in log order, beginning with the deliveries that are open at the start.
 
-    Each step must be applied to `replay` when it is taken.
+    `steps` must be lazy, and apply each command to `replay` only when it is taken, because this reads the
+    state machine between them. A guest session is shown as the session that it stands for (see `moves`).
 
     Raises: Corrupted; AssertionError for a command that no leader could have admitted.
     """
-    machine, guests = replay.machine, Guests()
+    machine = replay.machine
+    guests = Guests()
     for event in chain(open_deliveries(replay), changes(machine, steps)):
-        shown = event.session and guests.shown(machine, event.session)
-        yield event if shown == event.session else event._replace(session=shown)
+        if not event.session:
+            yield event
+            continue
+        session = guests.shown(machine, event.session)
+        yield event if session == event.session else event._replace(session=session)
 
 
 def open_deliveries(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
+    """A `delivered` event for each range that is in flight, with the replay's current index."""
     machine = replay.machine
-    for queue, partition, _ in machine.partitions():
-        start = LogEvent("delivered", queue, partition, 0, 0, replay.index, 0)
-        yield from _in_flight(start, machine.standings(queue, partition, Offset(0), EVERYTHING))
+    for queue, partition, _version in machine.partitions():
+        template = LogEvent(
+            "delivered", queue, partition, offset=0, count=0, index=replay.index, log_time=0
+        )
+        yield from _in_flight(template, machine.standings(queue, partition, Offset(0), EVERYTHING))
 
 
 def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[LogEvent]:
-    """The events of the steps. A guest session has the number that it has in this group."""
-    journal, transitions = machine.keep_journal(), Transitions(machine)
-    times, members = _PublishTimes(), range(0)
+    """The events of the steps. Unlike in `events_of_steps`, a guest session keeps its own id."""
+    journal = machine.keep_journal()
+    transitions = Transitions(machine)
+    publish_times = _PublishTimes()
+    transaction = range(0)  # The positions, in this entry, of a COMMIT and the publishes after it.
     for step in steps:
-        index, _, log_time, position = step.meta
+        meta = step.meta
         kind = step.header[0] if step.header else 0
-        found = _published(step) + journal
+        step_changes = _published(step) + journal
         journal.clear()
-        if not position:
-            members = range(0)
+        if meta.position == 0:
+            transaction = range(0)
         if kind == layout.COMMIT:
             commit = decode(step.header)
             assert isinstance(commit, Commit)
-            members = range(position, position + 1 + len(commit.stamps))
-            found = _declared(commit) + found
-        elif kind == PUBLISH and not found:
-            yield from times.imported(step)
-        elif (moved := transitions.after(step)) and moved.command.action != FENCE:
-            yield from _arrived(moved.partition, step)
-        for change in found:
+            transaction = range(meta.position, meta.position + 1 + len(commit.stamps))
+            step_changes = _declared(commit) + step_changes
+        elif kind == PUBLISH and not step_changes:  # A move's copy of a batch publishes nothing.
+            yield from publish_times.imported(step)
+        else:
+            transition = transitions.after(step)
+            if transition is not None and transition.command.action != FENCE:
+                yield from _arrived(transition.partition, step)
+        for change in step_changes:
+            # A TICK ends a delivery only because time has run out, even if the journal calls that
+            # an interruption.
             timed_out = kind == layout.TICK and change.kind == "interrupted"
+            # This runs for every event of an audit, so it uses positions and calls no helper. The
+            # journal has 0 or "" in a field that does not apply, where an event has None.
             event = LogEvent(
                 "expired" if timed_out else _RENAMED.get(change.kind, change.kind),
                 change.queue,
                 change.partition,
                 change.start,
                 change.stop - change.start,
-                index,
-                log_time,
+                meta.index,
+                meta.log_time,
                 change.subscription or None,
                 change.reason or None,
                 change.delivery or None,
                 change.session or None,
                 change.delivery_count or None,
-                transaction=members.start if position in members else None,
+                transaction=transaction.start if meta.position in transaction else None,
             )
-            yield from times.attach(event) if event.event in KINDS else (event,)
+            if event.event in KINDS:
+                yield from publish_times.attach(event)
+            else:
+                yield event
 
 
 def _arrived(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEvent]:
     """The state with which a move puts a partition into service."""
-    where = partition.queue, partition.number
-    event = LogEvent(ARRIVED, *where, 0, partition.next_offset, step.meta.index, step.meta.log_time)
+    event = LogEvent(
+        ARRIVED,
+        queue=partition.queue,
+        partition=partition.number,
+        offset=0,
+        count=partition.next_offset,
+        index=step.meta.index,
+        log_time=step.meta.log_time,
+    )
     yield event
-    found = standings(partition)
-    yield from _in_flight(event._replace(event=HELD), found)
-    for name, ranges in found.items():
-        for start, stop, state, *_ in ranges:
-            if state not in {READY, DELAYED, IN_FLIGHT}:
+    by_subscription = standings(partition)
+    yield from _in_flight(event._replace(event=HELD), by_subscription)
+    for name, ranges in by_subscription.items():
+        for standing in ranges:
+            if standing.state not in {READY, DELAYED, IN_FLIGHT}:
                 yield event._replace(
-                    event=FINISHED, offset=start, count=stop - start, subscription=name
+                    event=FINISHED,
+                    offset=standing.start,
+                    count=standing.stop - standing.start,
+                    subscription=name,
                 )
 
 
 def _published(step: AppliedCommand) -> list[Change]:
+    """The change of a successful publish, which the journal does not record."""
     stamp = stamped(step.header) if isinstance(step.applied.reply, Published) else None
-    return (
-        [] if stamp is None else [Change("published", stamp[0], stamp[1], "", stamp[2], stamp[3])]
-    )
+    if stamp is None:
+        return []
+    queue, partition, start, stop = stamp
+    return [Change("published", queue, partition, "", start, stop)]
 
 
 def _declared(commit: Commit) -> list[Change]:
     acks = [
-        Change("commit_ack", queue, partition, name, start, stop)
-        for queue, partition, name, _, start, stop in commit.items
+        Change("commit_ack", queue, partition, subscription, start, stop)
+        for queue, partition, subscription, _delivery, start, stop in commit.items
     ]
-    return acks + [
-        Change("commit_publish", queue, partition, "", start, start + count)
-        for queue, partition, start, count, *_ in commit.stamps
+    publishes = [
+        Change(
+            "commit_publish",
+            queue=stamp.queue,
+            partition=stamp.partition,
+            subscription="",
+            start=stamp.base_offset,
+            stop=stamp.base_offset + stamp.count,
+        )
+        for stamp in commit.stamps
     ]
+    return acks + publishes
 
 
-def _in_flight(event: LogEvent, found: dict[str, list[Standing]]) -> Iterator[LogEvent]:
-    for name, ranges in found.items():
-        for each in ranges:
-            if each.state == IN_FLIGHT:
-                yield event._replace(
-                    offset=each.start,
-                    count=each.stop - each.start,
-                    log_time=each.since,
+def _in_flight(
+    template: LogEvent, by_subscription: dict[str, list[Standing]]
+) -> Iterator[LogEvent]:
+    """The template, filled in for each range that is in flight, with the time of its delivery."""
+    for name, ranges in by_subscription.items():
+        for standing in ranges:
+            if standing.state == IN_FLIGHT:
+                yield template._replace(
+                    offset=standing.start,
+                    count=standing.stop - standing.start,
+                    log_time=standing.since,
                     subscription=name,
-                    delivery=each.delivery,
-                    session=each.session,
-                    delivery_count=each.delivery_count,
+                    delivery=standing.delivery,
+                    session=standing.session,
+                    delivery_count=standing.delivery_count,
                 )
 
 
-class _PublishTimes:
-    """For each partition, the first offset that was published at each log time."""
+class _Timeline:
+    """When one partition's messages were published: from `offsets[n]` on, at `times[n]`.
+
+    The first row has the time 0, for the messages from before the replay. There may be a row for each
+    entry of a log, so the columns are arrays.
+    """
 
     def __init__(self) -> None:
-        self._partitions: dict[tuple[int, int], tuple[array[int], array[int]]] = {}
+        self.offsets = array("q", [0])
+        self.times = array("q", [0])
+
+    def note(self, offset: int, log_time: int) -> None:
+        # A partition that returns to this group stores its offsets again. The old rows must go, or
+        # the offsets would no longer ascend.
+        while len(self.offsets) > 1 and self.offsets[-1] >= offset:
+            self.offsets.pop()
+            self.times.pop()
+        if log_time != self.times[-1]:
+            self.offsets.append(offset)
+            self.times.append(log_time)
+
+
+class _PublishTimes:
+    """Remembers when messages were published, which the state machine does not, for their later events."""
+
+    def __init__(self) -> None:
+        self._timelines: dict[tuple[int, int], _Timeline] = defaultdict(_Timeline)
+        """By queue and partition."""
 
     def imported(self, step: AppliedCommand) -> Iterator[LogEvent]:
-        stamp, meta = read_stamp(step.header), step.meta
+        """The event of a batch that a move copied here. It keeps the time of its original publish."""
+        stamp = read_stamp(step.header)
         if stamp.is_imported:
-            self._note((stamp.queue, stamp.partition), stamp.base_offset, stamp.appended_at)
+            self._timelines[stamp.queue, stamp.partition].note(stamp.base_offset, stamp.appended_at)
             yield LogEvent(
-                IMPORTED, *stamp[:4], meta.index, meta.log_time, published_at=stamp.appended_at
+                IMPORTED,
+                queue=stamp.queue,
+                partition=stamp.partition,
+                offset=stamp.base_offset,
+                count=stamp.count,
+                index=step.meta.index,
+                log_time=step.meta.log_time,
+                published_at=stamp.appended_at,
             )
-
-    def _note(self, key: tuple[int, int], offset: int, log_time: int) -> None:
-        offsets, times = self._of(key)
-        # A partition that returns stores its offsets again.
-        while len(offsets) > 1 and offsets[-1] >= offset:
-            offsets.pop()
-            times.pop()
-        if log_time != times[-1]:
-            offsets.append(offset)
-            times.append(log_time)
-
-    def _of(self, key: tuple[int, int]) -> "tuple[array[int], array[int]]":
-        if key not in self._partitions:
-            self._partitions[key] = array("q", [0]), array("q", [0])
-        return self._partitions[key]
 
     def attach(self, event: LogEvent) -> Iterator[LogEvent]:
-        """The event with `published_at`, split where its messages differ in it."""
-        key = event.queue, event.partition
+        """The event with `published_at`, split where its messages were published at different times."""
+        timeline = self._timelines[event.queue, event.partition]
         if event.event == "published":
-            self._note(key, event.offset, event.log_time)
-        offsets, times = self._of(key)
-        start, end = event.offset, event.stop
-        at = bisect_right(offsets, start)
+            timeline.note(event.offset, event.log_time)
+        offsets = timeline.offsets
+        start = event.offset
+        end = event.stop
+        next_row = bisect_right(offsets, start)
         while start < end:
-            stop = min(offsets[at], end) if at < len(offsets) else end
-            yield event._replace(
-                offset=start, count=stop - start, published_at=times[at - 1] or None
-            )
-            start, at = stop, at + 1
+            stop = min(offsets[next_row], end) if next_row < len(offsets) else end
+            log_time = timeline.times[next_row - 1]
+            published_at = None if log_time == 0 else log_time
+            yield event._replace(offset=start, count=stop - start, published_at=published_at)
+            start = stop
+            next_row += 1

@@ -1,7 +1,11 @@
 """Reads the logs in the data directories of stopped or running nodes, without changing them.
 
-For each group, the replica with the highest commit index is read. The metadata group resolves queue
-names, including those of deleted queues that a queue log still refers to.
+There is no leader to ask, so a replica's log counts only up to its *commit mark*, the highest index that
+its own files record as committed. Later entries may never commit. Of a group's replicas, the one with
+the highest mark is read.
+
+The metadata group resolves queue names. It also knows the deleted queues that a queue log still refers
+to, so unlike a running cluster, this source can answer for a queue that no longer exists.
 """
 
 from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
@@ -21,9 +25,9 @@ from raftq.past.catalog import read_metadata
 from raftq.past.inventory import scan_directory
 from raftq.past.kept import open_kept, read_piece
 from raftq.past.location import list_names
+from raftq.past.log_batches import stores_message
 from raftq.past.record import ReplayableRange, Start
 from raftq.raft.entry import Entry, commands, replaced
-from raftq.storage.batch_index import stamped
 from raftq.storage.kept.entries import as_entry
 from raftq.storage.kept.format import Key
 from raftq.storage.offline import GROUP_PREFIX, find_replicas, open_directory
@@ -44,40 +48,42 @@ class Files:
     def __init__(self, *paths: str | Path) -> None:
         self._directories: dict[GroupId, list[Path]] = {}
         self._moves: dict[QueueId, Sequence[PastMove]] = {}
-        for path in find_replicas([parse_path(each) for each in paths]):
-            number = path.name.removeprefix(GROUP_PREFIX)
+        for directory in find_replicas([parse_path(path) for path in paths]):
+            number = directory.name.removeprefix(GROUP_PREFIX)
             if number.isdecimal():
-                self._directories.setdefault(GroupId(int(number)), []).append(path)
+                self._directories.setdefault(GroupId(int(number)), []).append(directory)
 
     def record(self, group: GroupId) -> "_Replica":
         """Internal: the log of a group. Raises InvalidArgument if it has no replica here."""
-        found = [
+        logs = [
             _Replica(group, path, read_replica(*open_directory(path)))
             for path in self._directories.get(group, ())
         ]
-        if not found:
+        if not logs:
             raise InvalidArgument(
                 f"no replica of group {group} was found; give the data directory of a node"
             )
-        return max(found, key=lambda each: each.replica.commit_index)
+        return max(logs, key=lambda log: log.replica.commit_index)
 
     async def queue(self, name: str, moment: Micros | None) -> QueueInfo:
         """Internal: the queue that had this name at the given time."""
         record = self.record(METADATA_GROUP)
         if moment is not None:
             extent = await record.extent()
-            # Before a truncated log begins, the history in its snapshot answers.
-            if moment > extent.until or not extent.starts[0].index:
-                extent.before_time(moment)
-        groups, queues = read_metadata(map(scan_directory, self._directories[METADATA_GROUP]))
-        if not groups:
+            # A truncated metadata log has the earlier queues in its snapshot, so a time before its
+            # first entry is no reason to refuse.
+            is_truncated = extent.starts[0].index > 0
+            if moment > extent.until or not is_truncated:
+                extent.before_time(moment)  # It raises MomentOutOfRange for a time outside the log.
+        metadata = read_metadata(map(scan_directory, self._directories[METADATA_GROUP]))
+        if not metadata.groups:
             raise Corrupted(
                 f"cannot look up queue {name!r}: that needs the file 'node' and a readable group-0 "
                 "of exactly one cluster; give the directory of another node"
             )
-        found = named_queue(queues, name, moment)
-        self._moves[found.id] = queues[found.id].history.moves
-        return found
+        info = named_queue(metadata.queues, name, moment)
+        self._moves[info.id] = metadata.queues[info.id].history.moves
+        return info
 
     async def moves(self, queue: QueueId) -> Sequence[PastMove]:
         """Internal: the past moves of the partitions of a queue that `queue` has returned."""
@@ -88,31 +94,35 @@ def named_queue(
     queues: Mapping[QueueId, KnownQueue], name: str, moment: Micros | None
 ) -> QueueInfo:
     """Internal: the newest queue that had this name at that time. Raises: QueueNotFound."""
-    named = [each for _, each in sorted(queues.items()) if each.queue.name == name]
+    named = [queues[queue_id] for queue_id in sorted(queues) if queues[queue_id].queue.name == name]
     if moment is not None:
-        named = [each for each in named if each.existed_at(moment)]
+        named = [candidate for candidate in named if candidate.existed_at(moment)]
     if not named:
         when = "" if moment is None else "at that time, "
         raise QueueNotFound(f"no queue was called {name!r} {when}as far as these logs reach back")
-    known = named[-1].queue
-    count = len(known.groups) if moment is None else named[-1].partitions_at(moment)
-    config = cast("ops.StoredConfig", known.config)
-    return QueueInfo(known.name, known.queue, known.groups[:count], config, count)
+    newest = named[-1]  # Queue ids only rise.
+    queue = newest.queue
+    partitions = len(queue.groups) if moment is None else newest.partitions_at(moment)
+    config = cast("ops.StoredConfig", queue.config)
+    return QueueInfo(queue.name, queue.queue, queue.groups[:partitions], config, partitions)
 
 
 def find_batch(
     entries: Iterable[Entry], queue: QueueId, partition: Partition, offset: Offset
 ) -> Entry | None:
-    """Internal: the entry with the original of a message, or else with its last imported copy."""
-    found = None
+    """Internal: the entry that published a message, or else the last one into which a move copied it.
+
+    The original is preferred, because only its entry has the index and term of the publish.
+    """
+    last_copy = None
     for entry in entries:
-        for (header, body), is_gone in zip(commands(entry), replaced(entry), strict=True):
-            stamp = stamped(header) if len(body) and not is_gone else None
-            if stamp and stamp[:2] == (queue, partition) and stamp[2] <= offset < stamp[3]:
+        for (header, body), is_digest in zip(commands(entry), replaced(entry), strict=True):
+            has_body = len(body) > 0 and not is_digest
+            if has_body and stores_message(header, queue, partition, offset):
                 if not read_stamp(header).is_imported:
                     return entry
-                found = entry
-    return found
+                last_copy = entry
+    return last_copy
 
 
 class _Replica(NamedTuple):
@@ -123,18 +133,25 @@ class _Replica(NamedTuple):
     replica: Replica
 
     async def extent(self) -> ReplayableRange:
-        """Extends to the present, even if the log ended long ago; results name their last entry."""
+        """The range extends to the present, even if the log ended long ago.
+
+        The files cannot tell an idle group from a stopped node. Each result names its last entry, so
+        the caller can see how old it is.
+        """
         starts = directories.starts(self.directory, self.replica)
         if not starts:
             raise Corrupted(
                 f"{self.directory} has a truncated log and no valid snapshot, so it cannot be "
                 "replayed; give the directory of another node"
             )
+        # A snapshot holds only committed state, and may be ahead of the commit mark.
         last = max(self.replica.commit_index, starts[-1].index)
-        since = starts[0].log_time or self._log_time(Index(1))
+        since = starts[0].log_time
+        if since == 0:  # The log is whole, so its range begins with its first entry.
+            since = self._log_time(Index(1))
         # The nodes' clocks may have been ahead of the local one.
         until = max(RealClock().wall(), self._log_time(last))
-        return ReplayableRange(self.group, tuple(starts), since, last, until)
+        return ReplayableRange(self.group, tuple(starts), since=since, last=last, until=until)
 
     def _log_time(self, index: Index) -> Micros:
         entry = directories.entry_at(self.directory, self.replica, index)
@@ -152,18 +169,24 @@ class _Replica(NamedTuple):
     async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
         base = directories.start_of(self.replica.base)
         entries = directories.entries(self.directory, self.replica, base)
-        found = find_batch(entries, queue, partition, offset)
-        return found or self._find_kept(queue, partition, offset)
+        entry = find_batch(entries, queue, partition, offset)
+        if entry is not None:
+            return entry
+        return self._find_kept(queue, partition, offset)
 
     def _find_kept(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
+        """Look in the kept files, which hold the needed batches of truncated entries."""
         files = open_kept(self.directory, list_names(self.directory))
-        key, problems = Key(queue, partition, files.arrival(queue, partition)), list(files.problems)
+        key = Key(queue, partition, files.arrival(queue, partition))
+        problems = list(files.problems)
         for piece in files.pieces(key, offset, offset + 1):
-            intact, damage = read_piece(self.directory, piece)
-            problems += [damage] if damage else []
-            for each in intact:
-                if each.base_offset <= offset < each.base_offset + each.count:
-                    return as_entry(key, each)
+            contents = read_piece(self.directory, piece)
+            if contents.damage:
+                problems.append(contents.damage)
+            for batch in contents.intact:
+                if batch.base_offset <= offset < batch.base_offset + batch.count:
+                    return as_entry(key, batch)
+        # The message may be in what is damaged. None would wrongly say that it is settled and gone.
         if problems:
             raise Corrupted(f"{self.directory}: {problems[0]}; give the directory of another node")
         return None

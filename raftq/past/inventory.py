@@ -1,10 +1,24 @@
-"""The nodes and replicas found in data directories, with the identity that their files state."""
+"""Finds the nodes and replicas in data directories, and scans their files.
+
+A data directory holds one node's identity, its manifest of the replicas that it has created, and a
+directory for each replica. A *scan* reads one replica's log, snapshots and kept files (the needed batches
+of truncated entries), and lists their damage. It is a job in the sense of `steps`, so that a large replica
+can be spread over executors.
+
+A scan takes no lock and changes nothing, so the node may be running. Then it appends, compacts and merges
+files during the scan, and none of that may be reported as damage:
+
+- A scan of a running node that finds a problem is repeated, and only the last attempt is believed.
+- The files that the node replaces most often, snapshots and small kept files, are copied into memory.
+- The kept files are opened before the log is listed. In the other order they could leave out a batch
+  whose settlement the scan has not seen, and that batch would be reported as lost.
+- Problems in kept files that changed during the scan raise Busy instead.
+"""
 
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from itertools import accumulate
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -17,9 +31,19 @@ from raftq.ids import METADATA_GROUP
 from raftq.limits import MIB
 from raftq.parsing import LOST_AND_FOUND
 from raftq.past.kept import open_kept
-from raftq.past.kept_checks import Checked, KeptBatches, KeptListing, check_kept
+from raftq.past.kept_checks import KeptBatches, KeptCheck, KeptListing, check_kept
 from raftq.past.location import CachedDirectory, Location, list_names, open_file, read_small_file
-from raftq.past.steps import Divided, Run, Step, attempt_all, finish_all, portions, run_here, then
+from raftq.past.steps import (
+    Divided,
+    Load,
+    Run,
+    Step,
+    attempt_all,
+    finish_all,
+    portions,
+    run_here,
+    then,
+)
 from raftq.storage.file_cache import FileCache
 from raftq.storage.kept.files import KeptFiles
 from raftq.storage.kept.format import file_name
@@ -44,7 +68,7 @@ _MANIFEST: Final = "replicas"
 _LOCKS: Final = Path("/proc/locks")
 _SCAN_ATTEMPTS: Final = 3
 _CACHED_BYTES: Final = 4 * MIB
-"""Of each snapshot, and of a replica's kept files together."""
+"""The most that is copied into memory of each snapshot, and of a replica's kept files together."""
 
 
 class NodeFiles(NamedTuple):
@@ -59,7 +83,7 @@ class NodeFiles(NamedTuple):
     created: dict[int, int]
     """From the node's manifest: the incarnation of each replica that it created, by group."""
     problem: str = ""
-    """Why the identity is unknown."""
+    """Why the identity is unknown, or empty."""
 
 
 class ReplicaFiles(NamedTuple):
@@ -70,14 +94,43 @@ class ReplicaFiles(NamedTuple):
     directory: Location
     replica: Replica
     lost_after: int
-    """A sealed segment whose successor is missing, or 0."""
+    """The sequence number of a sealed segment whose successor is missing, or 0."""
     kept: KeptBatches = KeptBatches()
+
+
+class _ManifestRow(NamedTuple):
+    """A row of a node's manifest, as `server/replicas/manifest.py` writes it."""
+
+    group: int
+    replica: int
+    is_finished: bool
+    incarnation: int
+    """0 stands for the node's incarnation."""
+    former_members: Sequence[int] = ()
+    is_dropped: bool = False
+    """Whether the replica has moved to another node."""
+
+
+class _Target(NamedTuple):
+    """A replica directory to scan."""
+
+    node: NodeFiles
+    group: int
+    directory: Location
 
 
 def group_of(name: str) -> int | None:
     """The group that a directory of this name belongs to, or None."""
     digits = name.removeprefix(GROUP_PREFIX)
-    return int(digits) if name.startswith(GROUP_PREFIX) and digits.isdecimal() else None
+    if name.startswith(GROUP_PREFIX) and digits.isdecimal():
+        return int(digits)
+    return None
+
+
+def group_of_path(path: Path) -> int | None:
+    """Like `group_of`, but also for a replica directory that was moved aside by adding a suffix."""
+    name, _, _suffix = path.name.partition(".")
+    return group_of(name)
 
 
 def data_directories(
@@ -85,33 +138,45 @@ def data_directories(
 ) -> dict[str, Path]:
     """The data directories at or below `given`, by name; by full path where names collide.
 
-    With `keep_empty`, a directory without data is kept as long as another one has some.
+    With `keep_empty`, a directory without data is kept as long as another one has some. It may be that
+    of a wiped node, which a check must report as missing evidence and not as a wrong argument.
 
     Raises: InvalidArgument.
     """
-    below = {
+    search_results = {
         path: _search(path.resolve(), depth) if path.is_dir() else [] for path in map(Path, given)
     }
-    for path, inside in below.items():
-        if not inside and not (keep_empty and path.is_dir() and any(below.values())):
+    has_any_data = any(search_results.values())
+    paths = []
+    for path, inside in search_results.items():
+        if inside:
+            paths += inside
+        elif keep_empty and path.is_dir() and has_any_data:
+            paths.append(path.resolve())
+        else:
             raise InvalidArgument(
                 f"{path} is not a node's data directory and contains none; give the directories that "
                 "nodes were started with (--data)"
             )
-    paths = (each for path, inside in below.items() for each in inside or [path.resolve()])
-    found = list(dict.fromkeys(paths))
-    names = [each.name for each in found]
-    return {each.name if names.count(each.name) == 1 else str(each): each for each in found}
+    distinct_paths = list(dict.fromkeys(paths))
+    names = [path.name for path in distinct_paths]
+    labelled = {}
+    for path in distinct_paths:
+        label = path.name if names.count(path.name) == 1 else str(path)
+        labelled[label] = path
+    return labelled
 
 
 def _search(directory: Path, depth: int) -> list[Path]:
-    if directory.name == LOST_AND_FOUND:
+    if directory.name == LOST_AND_FOUND:  # A fresh volume has one, which only root may read.
         return []
-    inside = sorted(entry for entry in directory.iterdir() if entry.is_dir())
-    has_groups = any(group_of(entry.name) is not None for entry in inside)
+    subdirectories = sorted(entry for entry in directory.iterdir() if entry.is_dir())
+    has_groups = any(group_of(entry.name) is not None for entry in subdirectories)
     if has_groups or (directory / identities.PATH).is_file():
         return [directory]
-    return [found for entry in inside for found in _search(entry, depth - 1)] if depth else []
+    if depth == 0:
+        return []
+    return [path for entry in subdirectories for path in _search(entry, depth - 1)]
 
 
 def local_nodes(directories: dict[str, Path]) -> list[NodeFiles]:
@@ -123,7 +188,7 @@ def read_node(label: str, directory: Location, *, running: bool) -> NodeFiles:
     """Read a data directory's identity and manifest; damage is reported in `problem`."""
     names = list_names(directory)
     groups = tuple(sorted(group for group in map(group_of, names) if group is not None))
-    node = NodeFiles(label, directory, groups, running, None, {})
+    node = NodeFiles(label, directory, groups, running, identity=None, created={})
     if identities.PATH not in names:
         return node._replace(problem="has no file 'node'" if groups else "holds no data")
     try:
@@ -133,18 +198,19 @@ def read_node(label: str, directory: Location, *, running: bool) -> NodeFiles:
         return node._replace(problem=f"cannot be identified: {error}")
     if not identity.cluster:
         return node._replace(problem="belongs to a node that has not joined a cluster")
-    created = {
-        group: incarnation or identity.incarnation
-        for group, _, is_finished, incarnation, *rest in rows
-        if is_finished and not any(rest[1:])  # The sixth field: it moved to another node.
-    }
+    created = {}
+    for fields in rows:
+        row = _ManifestRow(*fields[: len(_ManifestRow._fields)])
+        if row.is_finished and not row.is_dropped:
+            created[row.group] = identity.incarnation if row.incarnation == 0 else row.incarnation
     return node._replace(identity=identity, created=created)
 
 
 def scan(node: NodeFiles, group: int, *, keep_snapshots: bool = False) -> ReplicaFiles:
     """Scan one replica. Raises: OSError, Busy.
 
-    A busy node replaces its snapshots within seconds. `keep_snapshots` holds them in memory.
+    A busy node replaces its snapshots within seconds. `keep_snapshots` copies them into memory, so that
+    a replay can still begin from them after the scan.
     """
     return scan_all([(node, group)], run_here, keep_snapshots=keep_snapshots)[0]
 
@@ -153,121 +219,172 @@ def scan_all(
     replicas: Iterable[tuple[NodeFiles, int]], run: Run, *, keep_snapshots: bool = False
 ) -> list[ReplicaFiles]:
     """Like `scan` for each node and group, in tasks of bounded size."""
-    places = [(node, group, node.directory / f"{GROUP_PREFIX}{group}") for node, group in replicas]
-    return _retry_scans(places, run, keep_snapshots=keep_snapshots)
-
-
-def _retry_scans(
-    places: Sequence[tuple[NodeFiles, int, Location]], run: Run, *, keep_snapshots: bool = False
-) -> list[ReplicaFiles]:
-    jobs = {n: partial(_scan, *at, keep_snapshots=keep_snapshots) for n, at in enumerate(places)}
-    done: dict[int, ReplicaFiles] = {}
-    # A running node appends and removes files during the scan, which can look like damage.
-    for _ in range(_SCAN_ATTEMPTS - 1):
-        running = [n for n in jobs if places[n][0].running]
-        attempts = attempt_all([jobs[n] for n in running], run)
-        for n, found in zip(running, attempts, strict=True):
-            if isinstance(found, ReplicaFiles) and not (found.replica.problems or found.lost_after):
-                done[n] = found
-                del jobs[n]
-    done.update(zip(jobs, finish_all(list(jobs.values()), run), strict=True))
-    # A result from an executor holds a copy of its node.
-    return [done[n]._replace(node=node) for n, (node, _, _) in enumerate(places)]
+    targets = [
+        _Target(node, group, node.directory / f"{GROUP_PREFIX}{group}") for node, group in replicas
+    ]
+    return _scan_with_retries(targets, run, keep_snapshots=keep_snapshots)
 
 
 def scan_directory(path: Path) -> ReplicaFiles:
     """Scan a replica directory by its path, including one that was moved aside."""
     (node,) = local_nodes({str(path.parent): path.parent})
-    return _retry_scans([(node, group_of(path.name.partition(".")[0]) or 0, path)], run_here)[0]
+    group = group_of_path(path)
+    target = _Target(node, METADATA_GROUP if group is None else group, path)
+    (files,) = _scan_with_retries([target], run_here)
+    return files
 
 
-def _scan(
-    node: NodeFiles, group: int, directory: Location, *, keep_snapshots: bool = False
-) -> Step[ReplicaFiles]:
+def _scan_with_retries(
+    targets: Sequence[_Target], run: Run, *, keep_snapshots: bool = False
+) -> list[ReplicaFiles]:
+    """Scan replicas of running nodes until they show no problem, or the attempts are used up.
+
+    A running node appends and removes files during a scan, which can look like damage. Real damage
+    shows again, and the last attempt reports it. For a stopped node, that is the only attempt.
+    """
+    pending = {
+        number: partial(_scan, target, keep_snapshots=keep_snapshots)
+        for number, target in enumerate(targets)
+    }
+    scanned: dict[int, ReplicaFiles] = {}
+    for _ in range(_SCAN_ATTEMPTS - 1):
+        running = [number for number in pending if targets[number].node.running]
+        outcomes = attempt_all([pending[number] for number in running], run)
+        for number, outcome in zip(running, outcomes, strict=True):
+            if isinstance(outcome, ReplicaFiles) and not _looks_damaged(outcome):
+                scanned[number] = outcome
+                del pending[number]
+    last_results = finish_all(list(pending.values()), run)
+    scanned.update(zip(pending, last_results, strict=True))
+    # A result from an executor holds a copy of its node, which need not compare equal to the original.
+    return [scanned[number]._replace(node=target.node) for number, target in enumerate(targets)]
+
+
+def _looks_damaged(files: ReplicaFiles) -> bool:
+    return bool(files.replica.problems) or files.lost_after != 0
+
+
+def _scan(target: _Target, *, keep_snapshots: bool = False) -> Step[ReplicaFiles]:
+    directory = target.directory
     names = list_names(directory)
-    files = open_kept(directory, names)
-    if files.manifest and node.running:
-        directory = CachedDirectory(directory, _smallest(files), _CACHED_BYTES)
-        names = list_names(
-            directory
-        )  # The log must have the settlement of all that they leave out.
-    if (keep_snapshots or files.manifest) and node.running:
+    kept_files = open_kept(directory, names)
+    has_kept_files = kept_files.manifest is not None
+    if target.node.running and has_kept_files:
+        directory = CachedDirectory(directory, _kept_files_to_cache(kept_files), _CACHED_BYTES)
+        # The log is listed again, so that it has the settlement of all that the kept files leave out.
+        names = list_names(directory)
+    # The check of the kept files replays the log, so it needs a snapshot too.
+    if target.node.running and (keep_snapshots or has_kept_files):
         snapshots = [name for name in names if index_of(name) is not None]
         directory = CachedDirectory(directory, snapshots, _CACHED_BYTES)
     with FileCache(partial(open_file, directory), OPEN_FILES) as cache:
         plan = plan_scan(names, cache.open)
-        lost_after = _lost_after(directory, names)
-        join = partial(
-            _Listed(node, group, directory, lost_after, KeptListing.of(files)).join, plan
+        begun = _BegunScan(
+            node=target.node,
+            group=target.group,
+            directory=directory,
+            lost_after=_lost_after(directory, names),
+            kept_listing=KeptListing.of(kept_files),
         )
-        parts = portions(plan.files.values(), lambda each: (each.size, 1))
-        if len(parts) <= 1:  # Use the files and the connection that are open.
-            return join([each.run(cache.open) for each in plan.files.values()])
-    return Divided([partial(_scan_files, directory, each) for each in parts], join)
+        join = partial(begun.join, plan)
+        tasks = portions(plan.files.values(), lambda file_scan: Load(size=file_scan.size, rows=1))
+        if len(tasks) <= 1:  # A single task runs here, where the files and the connection are open.
+            return join([file_scan.run(cache.open) for file_scan in plan.files.values()])
+    return Divided([partial(_scan_files, directory, file_scans) for file_scans in tasks], join)
 
 
-def _scan_files(directory: Location, scans: Iterable[FileScan]) -> list[FileSummary]:
+def _scan_files(directory: Location, file_scans: Iterable[FileScan]) -> list[FileSummary]:
     with FileCache(partial(open_file, directory)) as cache:
-        return [each.run(cache.open) for each in scans]
+        return [file_scan.run(cache.open) for file_scan in file_scans]
 
 
-class _Listed(NamedTuple):
-    """A replica whose scan has begun."""
+class _BegunScan(NamedTuple):
+    """What a scan knows once it has listed the files. Its methods are the remaining steps."""
 
     node: NodeFiles
     group: int
     directory: Location
     lost_after: int
-    files: KeptListing
+    kept_listing: KeptListing
 
     def join(self, plan: ScanPlan, summaries: Iterable[FileSummary]) -> Step[ReplicaFiles]:
+        """Combine the summaries of the log's files, and go on to check the kept files."""
         with FileCache(partial(open_file, self.directory), OPEN_FILES) as cache:
             replica = join_scan(plan, summaries, cache.open)
-        if self.group == METADATA_GROUP:
-            return self.finish(replica, ([], KeptBatches()))
-        return then(check_kept(self.directory, replica, self.files), partial(self.finish, replica))
+        if self.group == METADATA_GROUP:  # It stores no messages, so it has no kept files.
+            return self.finish(replica, KeptCheck(problems=[], kept=KeptBatches()))
+        kept_check = check_kept(self.directory, replica, self.kept_listing)
+        return then(kept_check, partial(self.finish, replica))
 
-    def finish(self, replica: Replica, checked: Checked) -> ReplicaFiles:
-        (node, group, directory, lost_after, files), (problems, kept) = self, checked
-        if problems and node.running:
-            now = open_kept(directory, list_names(directory))
-            if (now.manifest, now.problems) != (files.manifest, files.problems):
-                raise Busy(f"the kept files of {directory} changed while they were read; try again")
-        if problems and replica.condition is Condition.OK:
+    def finish(self, replica: Replica, checked: KeptCheck) -> ReplicaFiles:
+        """Add the problems of the kept files to those of the log. Raises: Busy."""
+        if checked.problems and self.node.running and self._kept_files_changed():
+            raise Busy(
+                f"the kept files of {self.directory} changed while they were read; try again"
+            )
+        if checked.problems and replica.condition is Condition.OK:
             replica = replace(replica, condition=Condition.DAMAGED)
-        replica = replace(replica, problems=(*replica.problems, *problems))
-        return ReplicaFiles(node, group, directory, replica, lost_after, kept)
+        replica = replace(replica, problems=(*replica.problems, *checked.problems))
+        return ReplicaFiles(
+            node=self.node,
+            group=self.group,
+            directory=self.directory,
+            replica=replica,
+            lost_after=self.lost_after,
+            kept=checked.kept,
+        )
+
+    def _kept_files_changed(self) -> bool:
+        before = self.kept_listing
+        now = open_kept(self.directory, list_names(self.directory))
+        return now.manifest != before.manifest or now.problems != before.problems
 
 
-def _smallest(files: KeptFiles) -> list[str]:
-    """The kept files that fit in the cache. A node merges small ones most often."""
-    by_size = sorted(files.files.values(), key=lambda file: file.size)
-    totals = zip(by_size, accumulate(file.size for file in by_size), strict=True)
-    return [file_name(file.number) for file, total in totals if total <= _CACHED_BYTES]
+def _kept_files_to_cache(files: KeptFiles) -> list[str]:
+    """The smallest kept files, as many as fit in the cache. A node merges small ones most often."""
+    names = []
+    total_bytes = 0
+    for file in sorted(files.files.values(), key=lambda file: file.size):
+        total_bytes += file.size
+        if total_bytes > _CACHED_BYTES:
+            break
+        names.append(file_name(file.number))
+    return names
 
 
 def _lost_after(directory: Location, names: list[str]) -> int:
-    """An index file seals a segment, and is written only when the next segment exists."""
-    sealed = max((sequence_of(name) or 0 for name in names if is_index(name)), default=0)
-    for name in names:
-        sequence = sequence_of(name) or 0
-        if sequence <= sealed or not (is_segment(name) or is_spare(name)):
+    """The sequence number of the last sealed segment if no segment follows it; otherwise 0.
+
+    An index file seals a segment, and is written only once the next segment exists. Without this
+    evidence, a log that has lost its newest segment would look like a shorter, intact one.
+    """
+    sequences = {name: number for name in names if (number := sequence_of(name)) is not None}
+    last_sealed = max((number for name, number in sequences.items() if is_index(name)), default=0)
+    for name, sequence in sequences.items():
+        may_hold_entries = is_segment(name) or is_spare(name)
+        if sequence <= last_sealed or not may_hold_entries:
             continue
-        # A power loss may undo the renaming of a spare, and its first write.
-        if is_spare(name) and sequence == sealed + 1:
+        # A spare is the preallocated next segment. A power loss may undo its renaming and its first
+        # write, so the one right after the seal counts even without a header.
+        if is_spare(name) and sequence == last_sealed + 1:
             return 0
         with closing(open_file(directory, name)) as file:
             if read_segment_header(file, sequence=sequence, incarnation=None):
                 return 0
-    return sealed
+    return last_sealed
 
 
 def _is_locked(directory: Path) -> bool:
-    """Whether a running node holds the directory's lock."""
+    """Whether a running node holds the directory's lock.
+
+    Trying to take the lock could keep a node from starting at that instant. So this looks it up in the
+    kernel's table, or where there is none, tests the process id that the lock file holds.
+    """
+    lock_file = directory / "lock"
     try:
-        inode = (directory / "lock").stat().st_ino
-        if not _LOCKS.exists():  # Testing the lock itself could keep a node from starting.
-            return is_alive(int((directory / "lock").read_bytes()))
+        inode = lock_file.stat().st_ino
+        if not _LOCKS.exists():
+            return is_alive(int(lock_file.read_bytes()))
         locks = _LOCKS.read_text(encoding="ascii").splitlines()
     except (OSError, ValueError):
         return False

@@ -1,8 +1,20 @@
-"""Reads a replica's kept files, which hold the batches that a release has passed."""
+"""Reads a replica's kept files for audits and offline tools.
+
+When a group truncates its log past messages that are still needed, each replica first copies their
+batches to *kept files* beside the log. A manifest lists those files. A file consists of *pieces*: a table
+with each batch's checksum, and then the batches. All batches of a piece have one `Key`, which is the
+queue, the partition, and which of the partition's arrivals in this group stored them.
+
+- A damaged batch does not hide its neighbors. A read returns the intact ones, and describes the others.
+- A file that cannot be read raises an error. The node's own reader, `KeptFiles`, takes that for damage,
+  but here it usually means that a running node has just merged the file into another.
+- Pieces may overlap after a repair or a crash. Readers use `distinct`, or they would get a batch twice.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import groupby
+from operator import attrgetter
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -16,27 +28,43 @@ from raftq.storage.offline import OfflineFile
 from raftq.storage.reading import StoredBatch
 
 
+class PieceContents(NamedTuple):
+    """What reading one piece gave."""
+
+    intact: list[StoredBatch]
+    damage: str
+    """A message about the batches that failed their checksums, or empty."""
+
+
 class KeptRange(NamedTuple):
-    """The batches of a piece that start in `offsets`. They were intact when the replica was scanned."""
+    """A selection of one piece's batches, all of which were intact when the replica was scanned."""
 
     directory: Location
     piece: Piece
     offsets: Sequence[tuple[int, int]]
+    """The ascending ranges [start, stop) of the selected messages."""
 
     def read(self) -> list[StoredBatch]:
         """Raises: Corrupted; FileNotFoundError or Busy if the node has deleted the file."""
-        wanted, (intact, damage) = union(self.offsets), read_piece(self.directory, self.piece)
-        found = [each for each in intact if wanted.overlaps(each.base_offset, each.base_offset + 1)]
-        if damage and sum(each.count for each in found) < wanted.count():
-            raise Corrupted(f"{self.directory}: {damage}")
-        return found
+        wanted = union(self.offsets)
+        contents = read_piece(self.directory, self.piece)
+        batches = [
+            batch
+            for batch in contents.intact
+            if wanted.overlaps(batch.base_offset, batch.base_offset + 1)
+        ]
+        # Damage outside the selection does not matter. The scan has already reported it.
+        if contents.damage and sum(batch.count for batch in batches) < wanted.count():
+            raise Corrupted(f"{self.directory}: {contents.damage}")
+        return batches
 
 
 def open_kept(directory: Location, names: Sequence[str]) -> KeptFiles:
-    """Read the manifest and the files' rows."""
+    """Read the manifest and each file's list of pieces. `names` are the files in the directory."""
 
     def open_listed(name: str) -> OfflineFile:
-        # A remote directory would take an absent file for one that was just compacted.
+        # A remote directory reports any absent file as just compacted, and raises Busy. A file that
+        # was not even listed is lost, and must be reported instead of retried.
         if name not in names:
             raise FileNotFoundError("no such file")
         return open_file(directory, name)
@@ -44,41 +72,73 @@ def open_kept(directory: Location, names: Sequence[str]) -> KeptFiles:
     return KeptFiles(names, open_listed)
 
 
-def read_piece(directory: Location, piece: Piece) -> tuple[list[StoredBatch], str]:
-    """The intact batches, and a message about any others. Unlike in `KeptFiles`, a failed read raises."""
+def read_piece(directory: Location, piece: Piece) -> PieceContents:
+    """Read a piece and verify its batches. Raises: OSError, Busy."""
     table_bytes = piece.batches * TABLE_ROW_BYTES
     with closing(open_file(directory, file_name(piece.file))) as file:
         data = file.read(piece.position, table_bytes + piece.size)
-    if (table := decode_table(piece, data[:table_bytes])) is None:
-        return [], str(DamagedBatches(piece, None))
-    intact, damaged = [], []
-    for *fields, length, checksum, _, position in zip(*table, strict=True):
-        body = memoryview(data)[position - piece.position :][:length]
+    table = decode_table(piece, data[:table_bytes])
+    if table is None:
+        return PieceContents(intact=[], damage=str(DamagedBatches(piece, None)))
+    view = memoryview(data)
+    intact = []
+    damaged_offsets = []
+    rows = zip(
+        table.bases,
+        table.counts,
+        table.indexes,
+        table.times,
+        table.positions,
+        table.lengths,
+        table.checksums,
+        strict=True,
+    )
+    for base_offset, count, index, log_time, file_position, length, checksum in rows:
+        body_start = file_position - piece.position
+        body = view[body_start : body_start + length]
         if xxh3_64_intdigest(body) == checksum:
-            intact.append(StoredBatch._make((*fields, body)))
+            # This runs for every kept batch, so it avoids keywords and the calls of the id types.
+            intact.append(StoredBatch._make((base_offset, count, index, log_time, body)))
         else:
-            damaged.append(fields[0])
-    return intact, str(DamagedBatches(piece, damaged)) if damaged else ""
+            damaged_offsets.append(base_offset)
+    damage = str(DamagedBatches(piece, damaged_offsets)) if damaged_offsets else ""
+    return PieceContents(intact, damage)
 
 
 def offsets_of(batches: Iterable[StoredBatch]) -> RangeSet:
-    return union((each.base_offset, each.base_offset + each.count) for each in batches)
+    return union((batch.base_offset, batch.base_offset + batch.count) for batch in batches)
 
 
 def offsets_by_key(ranges: Iterable[KeptRange]) -> dict[Key, RangeSet]:
-    found: dict[Key, list[tuple[int, int]]] = {}
-    for each in ranges:
-        found.setdefault(each.piece.key, []).extend(each.offsets)
-    return {key: union(offsets) for key, offsets in found.items()}
+    by_key: dict[Key, list[tuple[int, int]]] = {}
+    for kept_range in ranges:
+        by_key.setdefault(kept_range.piece.key, []).extend(kept_range.offsets)
+    return {key: union(offsets) for key, offsets in by_key.items()}
+
+
+class _Share(NamedTuple):
+    """The offsets [start, stop) of a key, which are to be read from the range with this number."""
+
+    key: Key
+    start: int
+    stop: int
+    range_number: int
 
 
 def distinct(ranges: Sequence[KeptRange]) -> Iterator[KeptRange]:
-    """Each batch once, from the first range that has it, ordered by key and offset."""
-    taken = {each.piece.key: RangeSet() for each in ranges}
-    parts = []
-    for number, (_, piece, offsets) in enumerate(ranges):
-        for each in offsets:
-            parts += [(piece.key, part, number) for part in taken[piece.key].missing(*each)]
-            taken[piece.key].include(*each)
-    for number, run in groupby(sorted(parts), key=lambda part: part[2]):
-        yield ranges[number]._replace(offsets=[part for _, part, _ in run])
+    """Narrow the ranges so that they have each batch once, in the order of keys and offsets.
+
+    A batch stays in the first range that has it. A range is split where another fills a gap in it.
+    """
+    taken = {kept_range.piece.key: RangeSet() for kept_range in ranges}
+    shares = []
+    for range_number, kept_range in enumerate(ranges):
+        key = kept_range.piece.key
+        for start, stop in kept_range.offsets:
+            for new_start, new_stop in taken[key].missing(start, stop):
+                shares.append(_Share(key, new_start, new_stop, range_number))
+            taken[key].include(start, stop)
+    shares.sort(key=attrgetter("key", "start"))
+    for range_number, consecutive in groupby(shares, key=attrgetter("range_number")):
+        offsets = [(share.start, share.stop) for share in consecutive]
+        yield ranges[range_number]._replace(offsets=offsets)

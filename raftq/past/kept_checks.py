@@ -1,13 +1,30 @@
-"""Checks kept files: their checksums, and that no needed message is absent.
+"""Checks one replica's kept files: their checksums, and that no needed message is absent.
 
-A replica leaves a batch out only once its settlement is marked as committed. So the state at its own
-commit mark tells a settled message from a lost one, even if every kept file is gone.
+A group may truncate its log past messages that are still needed. Each replica first copies those batches
+to *kept files* beside its log, and leaves out the batches that are settled. For one partition:
+
+    offset 0                            passed                  end
+    | kept | gap | kept |      gap      |  still in the log ...  |
+
+The files cannot show whether a gap is settled or lost, so the check asks a replayed state machine.
+
+1. It asks the state at the replica's *commit mark*, the highest index that the replica's own files record
+   as committed. A replica leaves a batch out only after the mark has reached the batch's settlement. An
+   earlier state would still need settled messages, and a later one may rest on an ack that never commits.
+2. On a running node, the kept files are opened before the log is scanned. In the other order they could
+   leave out a batch whose settlement the scan has not seen, and that batch would be reported as lost.
+3. The needs are checked even if there is no kept file, because all of them may have been lost.
+4. A needed gap is lost only if the log does not have it either. The group decides a truncation, but each
+   replica compacts later, so messages below `passed` may not have been copied yet.
+
+The check is a job in the sense of `steps`: tasks read the pieces of the files, `_check_needs` joins them
+and finds the gaps, and only if there are any, further tasks read the log for `_add_missing`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftq.errors import Busy, Corrupted
 from raftq.ids import Offset
@@ -15,7 +32,8 @@ from raftq.past import directory as directories
 from raftq.past.kept import KeptRange, distinct, offsets_by_key, offsets_of, read_piece
 from raftq.past.location import Location, open_file
 from raftq.past.log_batches import LogOffsets, log_parts, offset_tasks
-from raftq.past.steps import Divided, Step, portions
+from raftq.past.record import Start
+from raftq.past.steps import Divided, Load, Step, portions
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.transit import FENCED, GONE
 from raftq.queue.structures.ranges import RangeSet
@@ -24,23 +42,27 @@ from raftq.storage.kept.format import Key, Manifest, Piece
 from raftq.storage.reader import Replica
 from raftq.storage.snapshots import snapshot_name
 
+_UNCHECKED: Final = "the kept files cannot be checked against the log"
+
 
 class KeptBatches(NamedTuple):
-    """The intact batches below a replica's log, each once, ordered by key and offset."""
+    """A replica's intact kept batches whose entries are no longer in its log."""
 
     ranges: Sequence[KeptRange] = ()
+    """They have each batch once, in the order of keys and offsets."""
     arriving: frozenset[Key] = frozenset()
-    """The imports that have not been activated."""
+    """The partitions that are being copied into this group, and are not in service here yet."""
 
     @property
     def messages(self) -> int:
-        return sum(stop - start for each in self.ranges for start, stop in each.offsets)
+        return sum(stop - start for selected in self.ranges for start, stop in selected.offsets)
 
 
 class KeptListing(NamedTuple):
-    """What opening the kept files showed. Unlike them, it can be pickled."""
+    """What opening the kept files showed. Unlike `KeptFiles`, it can be pickled."""
 
     manifest: Manifest | None
+    """It is None if the replica has never had kept files, or has lost the manifest."""
     problems: Sequence[str]
     pieces: Sequence[Piece]
 
@@ -50,104 +72,179 @@ class KeptListing(NamedTuple):
         return cls(files.manifest, files.problems, pieces)
 
 
-Checked = tuple[list[str], KeptBatches]
-_ReadPiece = tuple[list[tuple[int, int]], str]
-"""The offsets of the intact batches below the log, and a message about any damage."""
+class KeptCheck(NamedTuple):
+    """The result of `check_kept`."""
 
-_UNCHECKED = "the kept files cannot be checked against the log"
+    problems: list[str]
+    kept: KeptBatches
 
 
-def check_kept(directory: Location, replica: Replica, files: KeptListing) -> Step[Checked]:
-    """The problems of a queue group's kept files, and their batches.
+class NeededGap(NamedTuple):
+    """Offsets [start, stop) that no kept file has. The message at `start` is needed; others may be."""
 
-    On a running node, `files` must be opened before the log is read. Raises: OSError, Busy.
+    key: Key
+    start: Offset
+    stop: int
+
+
+class _PieceOffsets(NamedTuple):
+    """What a task found in one piece."""
+
+    intact: list[tuple[int, int]]
+    """The ranges [start, stop) of the intact batches whose entries are no longer in the log."""
+    damage: str
+
+
+def check_kept(directory: Location, replica: Replica, files: KeptListing) -> Step[KeptCheck]:
+    """Check the kept files of a queue group's replica. `files` must be older than `replica` (rule 2).
+
+    Raises: OSError, Busy.
     """
-    parts = portions(files.pieces, lambda piece: (piece.size, piece.batches))
-    tasks = [partial(_read_pieces, directory, each, replica.base.index) for each in parts]
+    tasks = [
+        partial(_read_pieces, directory, pieces, replica.base.index)
+        for pieces in portions(files.pieces, piece_load)
+    ]
     return Divided(tasks, partial(_check_needs, directory, replica, files))
 
 
-def _read_pieces(directory: Location, pieces: Iterable[Piece], base: int) -> Iterator[_ReadPiece]:
+def piece_load(piece: Piece) -> Load:
+    return Load(size=piece.size, rows=piece.batches)
+
+
+def _read_pieces(
+    directory: Location, pieces: Iterable[Piece], base_index: int
+) -> Iterator[_PieceOffsets]:
+    """`base_index` is that of the last entry before the stored log."""
     for piece in pieces:
-        intact, damage = read_piece(directory, piece)
-        yield list(offsets_of(each for each in intact if each.index <= base)), damage
+        contents = read_piece(directory, piece)
+        # A batch is copied before its segment is deleted. Until then, readers would get it twice.
+        below_log = (batch for batch in contents.intact if batch.index <= base_index)
+        yield _PieceOffsets(intact=list(offsets_of(below_log)), damage=contents.damage)
 
 
 def _check_needs(
-    directory: Location, replica: Replica, files: KeptListing, read: Iterable[_ReadPiece]
-) -> Step[Checked]:
-    problems, ranges = list(files.problems), []
-    for piece, (offsets, damage) in zip(files.pieces, read, strict=True):
-        problems += [damage] if damage else []
-        ranges.append(KeptRange(directory, piece, offsets))
+    directory: Location, replica: Replica, files: KeptListing, results: Iterable[_PieceOffsets]
+) -> Step[KeptCheck]:
+    problems = list(files.problems)
+    ranges = []
+    for piece, result in zip(files.pieces, results, strict=True):
+        if result.damage:
+            problems.append(result.damage)
+        ranges.append(KeptRange(directory, piece, result.intact))
     kept = KeptBatches(list(distinct(ranges)))
-    lowest: dict[Key, Offset] = {}
+    if replica.base.index == 0:  # The log is whole, so it has every message.
+        return KeptCheck(problems, kept)
+
+    has_manifest = files.manifest is not None
+    first_needed: dict[Key, Offset] = {}
     try:
-        if replica.base.index and (machine := _committed_state(directory, replica)).passing:
+        machine = _committed_state(directory, replica)
+        # `passing` is None until the group first truncates its log past a needed message.
+        if machine.passing is not None:
             kept = kept._replace(arriving=_arriving(machine))
-            # A replica that has just received a snapshot has not begun to fetch what is older.
-            if replica.base.index <= machine.released[0]:
-                for key, first, _ in needed_gaps(machine, ranges):
-                    lowest.setdefault(key, first)
+            if not _begins_at_installed_snapshot(replica, machine):
+                for gap in needed_gaps(machine, ranges):
+                    first_needed.setdefault(gap.key, gap.start)
     except Exception as error:
-        # Without kept files the log can be read all the same; audits report that it does not replay.
-        if files.manifest:
+        # Without a manifest, the failure is ignored. Nothing then shows that kept files are expected,
+        # the entries can be read all the same, and audits report a log that does not replay.
+        if has_manifest:
             if isinstance(error, Busy | FileNotFoundError):
-                raise
+                raise  # A running node has deleted a file. The caller scans again.
             problems.append(f"{_UNCHECKED}: {error}")
-    if not lowest:
-        return problems, kept
+
+    checked = KeptCheck(problems, kept)
+    if not first_needed:
+        return checked
     tasks = offset_tasks(log_parts(directory, replica, replica.last_index))
-    join = partial(_add_missing, (problems, kept), lowest, has_files=bool(files.manifest))
-    return Divided(tasks, join)
+    return Divided(tasks, partial(_add_missing, checked, first_needed, has_manifest=has_manifest))
+
+
+def _begins_at_installed_snapshot(replica: Replica, machine: QueueMachine) -> bool:
+    """Whether the replica's log begins after the group's truncation point.
+
+    Compaction never goes that far, so the replica has received a snapshot from its leader, and has not
+    begun to fetch what is older. Its gaps are expected, and reporting them would be a false alarm.
+    """
+    truncation_point, _chain = machine.released
+    return replica.base.index > truncation_point
 
 
 def _committed_state(directory: Location, replica: Replica) -> QueueMachine:
-    newest_first = (replace(replica, snapshots=(each,)) for each in reversed(replica.snapshots))
-    usable = filter(None, (directories.starts(directory, each) for each in newest_first))
-    if not (starts := next(usable, None)):
-        for each in replica.snapshots:  # It is no damage if its node has replaced them meanwhile.
-            open_file(directory, snapshot_name(each.index)).close()
-        raise Corrupted("it has no valid snapshot")
-    replay = directories.begin(directory, replica, QueueMachine(), starts[-1])
-    for entry in directories.entries(directory, replica, starts[-1]):
+    """The state at the commit mark, or that of the newest usable snapshot if that is later."""
+    start = _newest_start(directory, replica)
+    replay = directories.begin(directory, replica, QueueMachine(), start)
+    for entry in directories.entries(directory, replica, start):
         if entry.index > replica.commit_index:
             break
         replay.apply(entry)
     return replay.machine
 
 
+def _newest_start(directory: Location, replica: Replica) -> Start:
+    """The snapshot that leaves the fewest entries to replay. Raises: Corrupted, OSError, Busy."""
+    # Testing a snapshot reads the log, so older ones are tested only if the newer ones are unusable.
+    for snapshot in reversed(replica.snapshots):
+        starts = directories.starts(directory, replace(replica, snapshots=(snapshot,)))
+        if starts:
+            return starts[-1]
+    # A running node may have replaced its snapshots during the scan, which is no damage. Opening one
+    # that is gone raises FileNotFoundError or Busy, so that the caller scans again.
+    for snapshot in replica.snapshots:
+        open_file(directory, snapshot_name(snapshot.index)).close()
+    raise Corrupted("it has no valid snapshot")
+
+
 def _arriving(machine: QueueMachine) -> frozenset[Key]:
-    moving = (each for each in machine.transits.values() if each.phase not in (FENCED, GONE))
-    return frozenset(Key(each.queue, each.number, each.arrival) for each in moving)
+    """The partitions in transit, except those that are leaving (FENCED) or are no longer here (GONE)."""
+    return frozenset(
+        Key(transit.queue, transit.number, transit.arrival)
+        for transit in machine.transits.values()
+        if transit.phase not in (FENCED, GONE)
+    )
 
 
-def needed_gaps(
-    machine: QueueMachine, ranges: Iterable[KeptRange]
-) -> Iterator[tuple[Key, Offset, int]]:
-    """The ascending ranges of passed offsets that are not in `ranges`, each from its first needed one."""
+def needed_gaps(machine: QueueMachine, ranges: Iterable[KeptRange]) -> Iterator[NeededGap]:
+    """The gaps that `ranges` leave below `passed` and that have a needed message, ascending for each key."""
     held = offsets_by_key(ranges)
-    for kept in machine.kept():
-        key = Key(kept.queue, kept.partition, kept.arrival)
-        for start, stop in held.get(key, RangeSet()).missing(0, kept.passed):
-            if (first := machine.first_needed(*key[:2], Offset(start), Offset(stop))) is not None:
-                yield key, first, stop
+    for retention in machine.kept():
+        key = Key(retention.queue, retention.partition, retention.arrival)
+        for start, stop in held.get(key, RangeSet()).missing(0, retention.passed):
+            first_needed = machine.first_needed(
+                key.queue, key.partition, Offset(start), Offset(stop)
+            )
+            if first_needed is not None:
+                yield NeededGap(key, start=first_needed, stop=stop)
 
 
 def _add_missing(
-    checked: Checked, lowest: Mapping[Key, Offset], log: Iterable[LogOffsets], *, has_files: bool
-) -> Checked:
-    """A replica that has not released all that it may has the rest in its log."""
-    problems, kept = checked
-    for held, damage in log:
-        lowest = {key: at for key, at in lowest.items() if key not in held or at < held[key][0]}
-        if not lowest:
+    checked: KeptCheck,
+    first_needed: Mapping[Key, Offset],
+    log: Iterable[LogOffsets],
+    *,
+    has_manifest: bool,
+) -> KeptCheck:
+    """Report each key's first needed offset that no kept file has, unless the log has it (rule 4).
+
+    The log has every needed batch of a key from its first one on. So if it begins at or below the
+    lowest gap, it covers the higher gaps too.
+    """
+    missing = dict(first_needed)
+    for part in log:
+        for key, span in part.spans.items():
+            if key in missing and span.start <= missing[key]:
+                del missing[key]
+        if not missing:
             break
-        if damage:
-            return ([*problems, f"{_UNCHECKED}: {damage}"], kept) if has_files else checked
-    missing = [
-        f"offset {offset} of queue {queue}, partition {partition} is still needed, but is missing "
-        "from the kept files"
-        for (queue, partition, _), offset in sorted(lowest.items())
+        if part.damage:
+            # The damaged entries may have the messages, so none can be called missing. The check of
+            # the log reports the damage itself.
+            if not has_manifest:
+                return checked
+            return checked._replace(problems=[*checked.problems, f"{_UNCHECKED}: {part.damage}"])
+    losses = [
+        f"offset {offset} of queue {key.queue}, partition {key.partition} is still needed, but is "
+        "missing from the kept files"
+        for key, offset in sorted(missing.items())
     ]
-    return problems + missing, kept
+    return checked._replace(problems=checked.problems + losses)

@@ -1,6 +1,18 @@
 """Compares a group's kept batches between its replicas, and with the logs that still have them.
 
-Each task owns some ranges of offsets, and reads the pieces and the parts of logs that overlap them.
+*Kept files* hold the needed batches of truncated entries. They have checksums, but no hash chain, so
+only a comparison can show that a replica has a wrong batch with a valid checksum.
+
+- Batches are matched by key and offset, not by file. Each replica compacts and merges at its own pace,
+  so a batch may be in any piece of a kept file, or still in the log. Both are called a *source* here.
+- A batch that a replica lacks is no difference, because replicas also drop settled batches at their own
+  pace. `kept_checks` finds those that are lost.
+- Logs are read only up to their commit marks. Beyond those, replicas may differ without any fault.
+- Each offset is *owned* by exactly one task, which reads every source that overlaps its offsets. So all
+  copies of a batch meet in one task, and no difference is counted twice.
+
+The comparison is a job in the sense of `steps`. A first round of tasks finds which offsets the parts of
+the logs have, `_divide` assigns the offsets to tasks, and a second round compares.
 """
 
 from bisect import bisect_left, bisect_right
@@ -9,24 +21,33 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
-from operator import itemgetter
+from operator import attrgetter
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from raftq.errors import Corrupted
 from raftq.past.kept import KeptRange
-from raftq.past.kept_checks import KeptBatches
+from raftq.past.kept_checks import KeptBatches, piece_load
 from raftq.past.location import Location
-from raftq.past.log_batches import LogOffsets, LogPart, log_parts, offset_tasks
-from raftq.past.steps import Divided, Run, Step, finish_all, portions, run_here
+from raftq.past.log_batches import LogOffsets, LogPart, OffsetSpan, log_parts, offset_tasks
+from raftq.past.steps import Divided, Load, Run, Step, finish_all, portions, run_here
 from raftq.queue.structures.ranges import RangeSet
 from raftq.storage.kept.format import Key
 from raftq.storage.reader import Replica
 from raftq.storage.reading import StoredBatch
 
-Replicas = Mapping[str, tuple[Location, Replica, KeptBatches]]
-"""Those of one group, by name."""
+
+class ComparedReplica(NamedTuple):
+    """One scanned replica."""
+
+    directory: Location
+    replica: Replica
+    kept: KeptBatches
+
+
+Replicas = Mapping[str, ComparedReplica]
+"""The replicas of one group, by the names that the report gives them."""
 
 
 class Difference(NamedTuple):
@@ -38,106 +59,207 @@ class Difference(NamedTuple):
     detail: str
 
 
-class _Source(NamedTuple):
-    replica: str
-    stored: KeptRange | LogPart
-    offsets: Mapping[Key, tuple[int, int]]
+class _NamedPart(NamedTuple):
+    """A part of one replica's log, before its offsets are known."""
 
-    def measure(self) -> tuple[int, int]:
+    replica_name: str
+    part: LogPart
+
+
+class _Source(NamedTuple):
+    """A part of one replica's log, or a piece of its kept files."""
+
+    replica_name: str
+    stored: KeptRange | LogPart
+    spans: Mapping[Key, OffsetSpan]
+    """Every batch of the source begins within the span of its key."""
+
+    def measure(self) -> Load:
         if isinstance(self.stored, LogPart):
             return self.stored.measure()
-        return self.stored.piece.size, self.stored.piece.batches
+        return piece_load(self.stored.piece)
 
     def batches(self) -> Iterator[tuple[Key, StoredBatch]]:
         if isinstance(self.stored, LogPart):
-            with suppress(Corrupted):  # The check of the log reports it.
+            with suppress(Corrupted):  # The check of the log reports the damage.
                 yield from self.stored.batches()
         else:
-            yield from ((self.stored.piece.key, batch) for batch in self.stored.read())
+            key = self.stored.piece.key
+            for batch in self.stored.read():
+                yield key, batch
 
 
-class _Found(NamedTuple):
+class _Claim(NamedTuple):
+    """The offsets [start, stop) of one key belong to the task with this number."""
+
+    start: int
+    stop: int
+    task: int
+
+
+class _Fingerprint(NamedTuple):
+    """All that must be equal between two copies of a batch."""
+
+    messages: int
+    entry_index: int
+    log_time: int
+    checksum: int
+
+
+class _Copy(NamedTuple):
+    """One replica's copy of a batch."""
+
+    key: Key
+    offset: int
+    fingerprint: _Fingerprint
+    replica_name: str
+
+
+class _Mismatch(NamedTuple):
+    """A number of batches of one key that differ. `offset` and `sides` describe the first."""
+
     key: Key
     offset: int
     sides: str
+    """Which replicas agree with each other, as in "(n1, n2) and (n3)"."""
     batches: int
 
 
+_BY_BATCH = attrgetter("key", "offset")
+
+
 def differences(groups: Iterable[Replicas], run: Run = run_here) -> list[list[Difference]]:
-    """Those of each group. Raises: Corrupted, Busy, OSError."""
+    """A list of differences for each group, in order. Raises: Corrupted, Busy, OSError."""
     return finish_all([partial(_begin, replicas) for replicas in groups], run)
 
 
 def _begin(replicas: Replicas) -> Step[list[Difference]]:
-    bases = [replica.base.index for _, replica, kept in replicas.values() if kept.ranges]
-    if not bases or len(replicas) == 1:
+    log_bases = [member.replica.base.index for member in replicas.values() if member.kept.ranges]
+    if not log_bases or len(replicas) == 1:
         return []
-    pieces = [
-        _Source(name, each, {each.piece.key: (each.offsets[0][0], each.offsets[-1][1])})
-        for name, (_, _, kept) in replicas.items()
-        for each in kept.ranges
-    ]
-    logs = [
-        (name, part)
-        for name, (directory, replica, _) in replicas.items()
-        for part in log_parts(directory, replica, min(max(bases), replica.commit_index))
-    ]
-    # In the order of their ends, a sparse source cannot claim the offsets of many dense ones.
-    pieces.sort(key=lambda each: [(key, stop) for key, (_, stop) in each.offsets.items()])
-    logs.sort(key=lambda each: each[1].last)
-    return Divided(offset_tasks(part for _, part in logs), partial(_divide, logs, pieces))
+    # No replica has a kept batch of a later entry, and the hash chain compares the logs themselves.
+    last_kept_index = max(log_bases)
+    pieces = []
+    logs = []
+    for name, member in replicas.items():
+        pieces += [_piece_source(name, kept_range) for kept_range in member.kept.ranges]
+        last = min(last_kept_index, member.replica.commit_index)
+        logs += [
+            _NamedPart(name, part) for part in log_parts(member.directory, member.replica, last)
+        ]
+    # Sources claim offsets in the order of their ends. A sparse source that came first would claim
+    # the offsets of many dense ones, and its task would have to read them all.
+    pieces.sort(key=lambda source: [(key, span.stop) for key, span in source.spans.items()])
+    logs.sort(key=lambda log: log.part.last)
+    return Divided(offset_tasks(log.part for log in logs), partial(_divide, logs, pieces))
+
+
+def _piece_source(replica_name: str, kept_range: KeptRange) -> _Source:
+    start, _ = kept_range.offsets[0]
+    _, stop = kept_range.offsets[-1]
+    return _Source(replica_name, kept_range, {kept_range.piece.key: OffsetSpan(start, stop)})
 
 
 def _divide(
-    logs: Sequence[tuple[str, LogPart]], pieces: Sequence[_Source], found: Iterable[LogOffsets]
+    logs: Sequence[_NamedPart], pieces: Sequence[_Source], log_offsets: Iterable[LogOffsets]
 ) -> Step[list[Difference]]:
-    """Logs claim offsets first. They mix partitions, and would otherwise be read once for each."""
-    sources = [_Source(*log, each.ranges) for log, each in zip(logs, found, strict=True)]
-    sources += pieces
-    taken = defaultdict[Key, RangeSet](RangeSet)
-    claims = defaultdict[Key, list[tuple[int, int, int]]](list)
-    owned = defaultdict[int, dict[Key, RangeSet]](dict)
-    for task, portion in enumerate(portions(sources, _Source.measure)):
-        for key, offsets in (item for source in portion for item in source.offsets.items()):
-            for start, stop in taken[key].missing(*offsets):
-                claims[key].append((start, stop, task))
-                owned[task].setdefault(key, RangeSet()).include(start, stop)
-            taken[key].include(*offsets)
-    for of_key in claims.values():
-        of_key.sort()
-    read = defaultdict[int, dict[int, _Source]](dict)
-    for number, source in enumerate(sources):
-        for key, (start, stop) in source.offsets.items():
-            low = bisect_right(claims[key], start, key=itemgetter(1))
-            for _, _, task in claims[key][low : bisect_left(claims[key], stop, key=itemgetter(0))]:
-                read[task][number] = source
-    return Divided([partial(_compare, [*read[n].values()], owned[n]) for n in owned], _describe)
-
-
-def _compare(sources: Iterable[_Source], owned: Mapping[Key, RangeSet]) -> list[_Found]:
-    rows = sorted(
-        ((key, batch.base_offset), (*batch[1:4], xxh3_64_intdigest(batch.data)), source.replica)
-        for source in sources
-        for key, batch in source.batches()
-        if key in owned and owned[key].overlaps(batch.base_offset, batch.base_offset + 1)
-    )
-    found = []
-    for (key, offset), copies in groupby(rows, key=itemgetter(0)):
-        equal = groupby(copies, key=itemgetter(1))
-        sides = sorted(", ".join(each[2] for each in side) for _, side in equal)
-        if len(sides) > 1:
-            found.append(_Found(key, offset, " and ".join(f"({side})" for side in sides), 1))
-    return _totals(found)
-
-
-def _totals(found: Iterable[_Found]) -> list[_Found]:
-    """The first difference of each partition, with the count of all."""
-    by_key = (list(same) for _, same in groupby(sorted(found), key=itemgetter(0)))
-    return [same[0]._replace(batches=sum(each.batches for each in same)) for same in by_key]
-
-
-def _describe(found: Iterable[_Found]) -> list[Difference]:
-    return [
-        Difference(*key[:2], offset, f"{count} kept batches differ, the first between {sides}")
-        for key, offset, sides, count in _totals(found)
+    """Make the tasks that compare."""
+    # The logs claim their offsets first. A log mixes partitions, so if the pieces came first, it
+    # would be read again by the task of each partition.
+    sources = [
+        _Source(log.replica_name, log.part, offsets.spans)
+        for log, offsets in zip(logs, log_offsets, strict=True)
     ]
+    sources += pieces
+    claims = _claim_offsets(sources)
+
+    owned: dict[int, dict[Key, RangeSet]] = defaultdict(dict)
+    for key, key_claims in claims.items():
+        for claim in key_claims:
+            owned[claim.task].setdefault(key, RangeSet()).include(claim.start, claim.stop)
+
+    to_read: dict[int, list[_Source]] = defaultdict(list)
+    for source in sources:
+        owners = {
+            claim.task
+            for key, span in source.spans.items()
+            for claim in _overlapping(claims[key], span)
+        }
+        for task in owners:
+            to_read[task].append(source)
+    tasks = [partial(_compare, to_read[task], owned[task]) for task in sorted(owned)]
+    return Divided(tasks, _describe)
+
+
+def _claim_offsets(sources: Iterable[_Source]) -> dict[Key, list[_Claim]]:
+    """Split the sources into tasks, and give each offset to the first task with a source that spans it.
+
+    The claims of a key ascend and do not overlap.
+    """
+    taken: dict[Key, RangeSet] = defaultdict(RangeSet)
+    claims: dict[Key, list[_Claim]] = defaultdict(list)
+    for task, portion in enumerate(portions(sources, _Source.measure)):
+        for source in portion:
+            for key, span in source.spans.items():
+                for start, stop in taken[key].missing(span.start, span.stop):
+                    claims[key].append(_Claim(start=start, stop=stop, task=task))
+                taken[key].include(span.start, span.stop)
+    for key_claims in claims.values():
+        key_claims.sort(key=attrgetter("start"))
+    return claims
+
+
+def _overlapping(claims: Sequence[_Claim], span: OffsetSpan) -> Sequence[_Claim]:
+    first = bisect_right(claims, span.start, key=attrgetter("stop"))
+    end = bisect_left(claims, span.stop, key=attrgetter("start"))
+    return claims[first:end]
+
+
+def _compare(sources: Iterable[_Source], owned: Mapping[Key, RangeSet]) -> list[_Mismatch]:
+    """Compare the copies of each batch that begins at an owned offset."""
+    copies = []
+    for source in sources:
+        for key, batch in source.batches():
+            offset = batch.base_offset
+            if key in owned and owned[key].overlaps(offset, offset + 1):
+                # This runs for every batch, so the records are built without keywords.
+                checksum = xxh3_64_intdigest(batch.data)
+                fingerprint = _Fingerprint(batch.count, batch.index, batch.log_time, checksum)
+                copies.append(_Copy(key, offset, fingerprint, source.replica_name))
+    copies.sort(key=_BY_BATCH)
+
+    mismatches = []
+    for (key, offset), batch_copies in groupby(copies, key=_BY_BATCH):
+        holders: dict[_Fingerprint, list[str]] = {}
+        for copy in batch_copies:
+            holders.setdefault(copy.fingerprint, []).append(copy.replica_name)
+        if len(holders) > 1:
+            name_lists = sorted(", ".join(sorted(names)) for names in holders.values())
+            sides = " and ".join(f"({names})" for names in name_lists)
+            mismatches.append(_Mismatch(key, offset, sides, batches=1))
+    return _merge_by_key(mismatches)
+
+
+def _merge_by_key(mismatches: Iterable[_Mismatch]) -> list[_Mismatch]:
+    """Reduce the mismatches of each key to its first, with the count of all."""
+    merged: dict[Key, _Mismatch] = {}
+    for mismatch in sorted(mismatches, key=_BY_BATCH):
+        first = merged.get(mismatch.key)
+        if first is None:
+            merged[mismatch.key] = mismatch
+        else:
+            merged[mismatch.key] = first._replace(batches=first.batches + mismatch.batches)
+    return list(merged.values())
+
+
+def _describe(mismatches: Iterable[_Mismatch]) -> list[Difference]:
+    described = []
+    for mismatch in _merge_by_key(mismatches):
+        key = mismatch.key
+        detail = f"{mismatch.batches} kept batches differ, the first between {mismatch.sides}"
+        described.append(
+            Difference(
+                queue=key.queue, partition=key.partition, offset=mismatch.offset, detail=detail
+            )
+        )
+    return described

@@ -1,4 +1,13 @@
-"""A reader's lease on the logs of a running cluster. Replicas compact independently, so every node is asked."""
+"""A reader's log lease, which keeps the nodes of a running cluster from compacting what it will read.
+
+Without one, a long replay on a busy cluster fails because its next entries are gone.
+
+- Every node is asked, not only the leaders. Replicas compact independently, and the leadership may
+  pass to any of them during the read.
+- A node holds a log lease only in memory and only for a limited time, so that a reader that dies cannot
+  fill its disk. The reader therefore renews it in the background.
+- A node that refuses or cannot be reached does not fail the read, which may well succeed without it.
+"""
 
 import asyncio
 from collections.abc import Iterable, Mapping
@@ -14,21 +23,22 @@ from raftq.tasks import cancel_all, together
 from raftq.wire import operations as ops
 
 _RENEW_SECONDS: Final = 5.0
-"""Short, because a node that restarts has no lease until then."""
+"""This is short, because a node that restarts has no log lease until the next renewal."""
 _REQUEST_SECONDS: Final = 2.0
 
 
 class LogLease:
-    """Renews itself inside `async with`. Reading works without it, so failures only go to `problems`.
+    """A log lease that renews itself inside `async with`. Failures only go to `problems`.
 
     Args:
         router: The connections to use.
-        holder: What operators see.
-        after: For each group, the index after which entries stay whole. Change the attribute to advance.
-        hold_others: Keep all entries of the groups that `after` does not name.
-        seconds: How long it lasts without a renewal.
-        key: Identifies it among one user's leases; by default random.
-        release: Whether leaving the block ends it at once.
+        holder: The name under which operators see the log lease.
+        after: For each group, the index after which entries keep their bodies. A reader that has
+            advanced changes the attribute, and the next renewal sends it.
+        hold_others: Whether to keep all entries of the groups that `after` does not name.
+        seconds: How long the log lease lasts without a renewal.
+        key: The number that tells it from the same user's other log leases; by default random.
+        release: Whether leaving the block ends the log lease at once. Otherwise it expires.
     """
 
     def __init__(
@@ -47,9 +57,10 @@ class LogLease:
         self._hold_others = hold_others
         self._seconds = seconds
         self._key = router.outside.entropy.below(1 << 63) if key is None else key
-        self._release = release
+        self._ends_on_exit = release
         self._granted: dict[Address, None] = {}
-        self.after = dict(after or {})
+        """The nodes that have ever granted it. Unlike a set, a dict keeps simulated runs repeatable."""
+        self.after = {} if after is None else dict(after)
         self.problems: dict[Address, str] = {}
         """Why nodes did not grant the last renewal."""
 
@@ -60,8 +71,8 @@ class LogLease:
 
     async def __aexit__(self, *_: object) -> None:
         await cancel_all([self._renewing])
-        if self._release:
-            await self._send(self._granted, 0)
+        if self._ends_on_exit:
+            await self._send(self._granted, seconds=0)
 
     async def renew(self) -> None:
         """Send `after` to every node now."""
@@ -76,6 +87,7 @@ class LogLease:
             await self.renew()
 
     async def _send(self, addresses: Iterable[Address], seconds: float) -> dict[Address, str]:
+        """Set the log lease on these nodes, or end it with 0 seconds. Returns why any of them did not."""
         request = ops.LOG_LEASE(
             lease=self._key,
             holder=self._holder,
@@ -83,12 +95,14 @@ class LogLease:
             after=list(self.after.items()),
             hold_others=self._hold_others,
         )
-        timeout, problems = self._router.allow_network(_REQUEST_SECONDS), dict[Address, str]()
+        timeout = self._router.allow_network(_REQUEST_SECONDS)
+        problems: dict[Address, str] = {}
 
         async def send(address: Address) -> None:
             try:
                 connection = await self._router.to_address(address, timeout)
-                problem = (await connection.control(request, timeout))["refused"]
+                reply = await connection.control(request, timeout)
+                problem = reply["refused"]
             except RaftqError as error:
                 problem = str(error)
             if problem is None:
@@ -101,14 +115,16 @@ class LogLease:
 
 
 @runtime_checkable
-class _Leasing(Protocol):
+class _RunningCluster(Protocol):
+    """The only kind of source that can grant a log lease."""
+
     def lease(self, holder: str, **options: Any) -> LogLease: ...
 
 
 def holding(
     source: object, holder: str, groups: Iterable[GroupId]
 ) -> AbstractAsyncContextManager[object]:
-    """Keep all entries of these groups, if the source is a running cluster."""
-    if isinstance(source, _Leasing):
+    """A log lease on all entries of these groups. It does nothing unless the source is a running cluster."""
+    if isinstance(source, _RunningCluster):
         return source.lease(holder, after=dict.fromkeys(groups, Index(0)))
     return nullcontext()

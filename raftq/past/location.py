@@ -1,4 +1,8 @@
-"""Read-only access to a directory, on the local file system or served by a running node."""
+"""Read-only access to a directory, on the local file system or served by a running node.
+
+Scans and replays take a `Location`, so the same code reads both kinds. A location can be pickled,
+because Spark sends it to its executors.
+"""
 
 from contextlib import closing
 from pathlib import Path
@@ -30,11 +34,13 @@ def list_names(directory: Location) -> list[str]:
 
 def open_file(directory: Location, name: str) -> OfflineFile:
     """Open a file for reading. Raises: OSError."""
-    return PlainFile(directory / name) if isinstance(directory, Path) else directory.open(name)
+    if isinstance(directory, Path):
+        return PlainFile(directory / name)
+    return directory.open(name)
 
 
 def read_small_file(directory: Location, name: str) -> bytes:
-    """The verified payload of a small file. Raises: Corrupted, OSError."""
+    """The payload of a checksummed file in the format of `storage.small_file`. Raises: Corrupted, OSError."""
     with closing(open_file(directory, name)) as file:
         return small_file.decode(file.read(0, file.size()), file.path)
 
@@ -56,15 +62,20 @@ class MemoryFile(NamedTuple):
 
 
 class CachedDirectory:
-    """A directory whose `names` stay readable after their removal, if at most `max_bytes` long."""
+    """A directory with some of its files copied into memory.
+
+    A running node may delete a file between a scan and the replay that needs it. The files in `names`
+    stay readable after that, except those that are longer than `max_bytes`. The method `names` still
+    lists what the real directory has now.
+    """
 
     def __init__(self, directory: Location, names: list[str], max_bytes: int) -> None:
         self._directory = directory
-        self._files = {}
+        self._cached: dict[str, MemoryFile] = {}
         for name in names:
             with closing(open_file(directory, name)) as file:
                 if file.size() <= max_bytes:
-                    self._files[name] = MemoryFile(file.read(0, file.size()), file.path)
+                    self._cached[name] = MemoryFile(file.read(0, file.size()), file.path)
 
     def __repr__(self) -> str:
         return str(self._directory)
@@ -76,4 +87,6 @@ class CachedDirectory:
         return list_names(self._directory)
 
     def open(self, name: str) -> OfflineFile:
-        return self._files.get(name) or open_file(self._directory, name)
+        if name in self._cached:
+            return self._cached[name]
+        return open_file(self._directory, name)

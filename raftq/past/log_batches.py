@@ -1,4 +1,12 @@
-"""Reads the batches that are still in a replica's log, one live range at a time."""
+"""Reads the batches that are still in a replica's log, in parts that fit in a task.
+
+Replicas compact at their own pace, so a batch that one has in its kept files may still be in another's
+log. The checks of kept files (`kept_checks`, `kept_comparison`) therefore look in the logs too.
+
+A part is one *live range*: a stretch of one log file with consecutive entries. Batches are identified by
+a `Key` and an offset. The key includes the partition's *arrival*, because a partition that leaves a group
+and returns stores the same offsets there again.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -11,7 +19,7 @@ from raftq.ids import Index
 from raftq.past import directory as directories
 from raftq.past.location import Location
 from raftq.past.record import BEGINNING
-from raftq.past.steps import portions
+from raftq.past.steps import Load, portions
 from raftq.raft.entry import COMMANDS, commands, replaced
 from raftq.storage.batch_index import stamped
 from raftq.storage.kept.format import Key
@@ -19,31 +27,51 @@ from raftq.storage.reader import Replica
 from raftq.storage.reading import StoredBatch, published_at
 
 
-class LogOffsets(NamedTuple):
-    """The range of each partition's base offsets, up to the first damage."""
+def stores_message(header: bytes, queue: int, partition: int, offset: int) -> bool:
+    """Whether the command with this header stores the message, as a publish or as a move's copy."""
+    stamp = stamped(header)
+    if stamp is None:
+        return False
+    batch_queue, batch_partition, start, stop = stamp
+    return batch_queue == queue and batch_partition == partition and start <= offset < stop
 
-    ranges: dict[Key, tuple[int, int]]
+
+class OffsetSpan(NamedTuple):
+    """The offsets from `start` up to, but not including, `stop`."""
+
+    start: int
+    stop: int
+
+
+class LogOffsets(NamedTuple):
+    """Which batches one part of a log has, as far as it can be read."""
+
+    spans: dict[Key, OffsetSpan]
+    """For each key, the smallest span that contains the base offset of each of its batches."""
     damage: str
+    """Why the reading ended early, or empty."""
 
 
 class LogPart(NamedTuple):
-    """The entries after the index `after`, up to `last`. `replica` lists only their live range."""
+    """The entries after the index `after`, up to and including `last`."""
 
     directory: Location
     replica: Replica
+    """It lists only this part's live range, so that the part is small when it is pickled."""
     after: Index
     last: int
 
-    def measure(self) -> tuple[int, int]:
+    def measure(self) -> Load:
         (live,) = self.replica.ranges
-        return live.stop - live.start, self.last - live.first_index + 1
+        return Load(size=live.stop - live.start, rows=self.last - live.first_index + 1)
 
     def batches(self) -> Iterator[tuple[Key, StoredBatch]]:
-        """Those with a body. Raises: Corrupted."""
-        start = BEGINNING._replace(index=self.after)
+        """The batches whose bodies have not been compacted, with their keys. Raises: Corrupted."""
+        start = BEGINNING._replace(index=self.after)  # Only the index of a start selects entries.
         for entry in directories.entries(self.directory, self.replica, start):
-            for (header, body), is_gone in zip(commands(entry), replaced(entry), strict=True):
-                if entry.kind == COMMANDS and len(body) and not is_gone and stamped(header):
+            for (header, body), is_digest in zip(commands(entry), replaced(entry), strict=True):
+                has_body = len(body) > 0 and not is_digest
+                if entry.kind == COMMANDS and has_body and stamped(header):
                     stamp = read_stamp(header)
                     log_time = published_at(stamp, entry.log_time)
                     batch = StoredBatch(stamp.base_offset, stamp.count, entry.index, log_time, body)
@@ -52,29 +80,38 @@ class LogPart(NamedTuple):
                 return
 
     def offsets(self) -> LogOffsets:
-        ranges: dict[Key, tuple[int, int]] = {}
+        lowest: dict[Key, int] = {}
+        highest: dict[Key, int] = {}
+        damage = ""
         try:
-            for key, (offset, *_) in self.batches():
-                start, stop = ranges.get(key, (offset, offset))
-                ranges[key] = min(start, offset), max(stop, offset + 1)
+            for key, batch in self.batches():
+                offset = batch.base_offset
+                lowest[key] = min(lowest.get(key, offset), offset)
+                highest[key] = max(highest.get(key, offset), offset)
         except Corrupted as error:
-            return LogOffsets(ranges, str(error))
-        return LogOffsets(ranges, "")
+            damage = str(error)
+        spans = {key: OffsetSpan(start=lowest[key], stop=highest[key] + 1) for key in lowest}
+        return LogOffsets(spans, damage)
 
 
 def log_parts(directory: Location, replica: Replica, last: int) -> Iterator[LogPart]:
-    """The log up to the index `last`."""
+    """Divide the log up to the index `last` into one part for each live range.
+
+    Each part begins where the one before it ended, so entries that are missing between two live ranges
+    show as damage of the later part.
+    """
     after = replica.base.index
     for live in replica.ranges:
         if live.first_index <= last:
-            only = replace(replica, ranges=(live,), segments=(), snapshots=(), packed=())
-            yield LogPart(directory, only, after, min(live.last_index, last))
+            narrowed = replace(replica, ranges=(live,), segments=(), snapshots=(), packed=())
+            yield LogPart(directory, narrowed, after=after, last=min(live.last_index, last))
             after = live.last_index
 
 
 def offset_tasks(parts: Iterable[LogPart]) -> list[Callable[[], Iterable[LogOffsets]]]:
-    return [partial(_offsets, each) for each in portions(parts, LogPart.measure)]
+    """Tasks that together return one `LogOffsets` for each part, in order."""
+    return [partial(_read_offsets, portion) for portion in portions(parts, LogPart.measure)]
 
 
-def _offsets(parts: Iterable[LogPart]) -> Iterator[LogOffsets]:
+def _read_offsets(parts: Iterable[LogPart]) -> Iterator[LogOffsets]:
     return (part.offsets() for part in parts)

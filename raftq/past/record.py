@@ -1,4 +1,16 @@
-"""The interface to one group's log, from any source, and the range that can be replayed."""
+"""The interface to one group's log, from any source, and the range that can be replayed.
+
+A *source* is a running cluster, a set of data directories or a log archive. A *start* is a position
+with a known state: the beginning of the log, or a snapshot. A replay restores the last start that is not
+after its target, and applies the entries from there:
+
+    truncated    start         start      target    last
+    ............ |-------------|==========>---------|
+                 since                                  until
+
+A *moment* is a log time. A target outside the range raises MomentOutOfRange. It is never moved to the
+nearest one that is available, because the caller would take that state for the one that it asked for.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
@@ -15,13 +27,13 @@ from raftq.past.replay import AnyMachine, Replay
 from raftq.raft.entry import Entry
 
 Told = Callable[[int, int], None]
-"""A progress callback: gets the number of entries replayed, and their maximum total."""
+"""A progress callback. It gets the number of entries replayed, and their maximum total."""
 
 PROGRESS_EVERY_ENTRIES: Final = 1_000
 
-
 LOG_TIME_BEHIND_MICROS: Final = 1 * SECOND
-"""A request for a time this far ahead of the log waits, because log time lags and clocks differ."""
+"""A request for a time at most this far ahead of the log waits for it. Log time lags and clocks
+differ, so a request for the present would otherwise fail as being in the future."""
 
 
 class Start(NamedTuple):
@@ -32,7 +44,7 @@ class Start(NamedTuple):
     chain: bytes
 
 
-BEGINNING: Final = Start(Index(0), Micros(0), bytes(16))
+BEGINNING: Final = Start(index=Index(0), log_time=Micros(0), chain=bytes(16))
 
 
 class ReplayableRange(NamedTuple):
@@ -40,22 +52,23 @@ class ReplayableRange(NamedTuple):
 
     group: GroupId
     starts: tuple[Start, ...]
-    """Ascending, at least one. All entries after each are present, with their bodies."""
+    """There is at least one, and they ascend. All entries after each are present, with their bodies."""
     since: Micros
     """The earliest log time that can be replayed."""
     last: Index
     """The last entry that is known to be committed."""
     until: Micros
-    """The log time up to which no entry follows `last`."""
+    """The latest log time that can be replayed. No entry after `last` has an earlier one."""
 
     def before(self, index: Index) -> Start:
         """The nearest start for the state after the entry at `index`.
 
         Raises: MomentOutOfRange.
         """
-        first = max(self.starts[0].index, 1)
-        if index < first:
-            raise self._out_of_range(f"entry {index}", "gone" if index > 0 else "no entry")
+        if index <= 0:
+            raise self._out_of_range(f"entry {index}", "no entry")
+        if index < self.starts[0].index:
+            raise self._out_of_range(f"entry {index}", "gone")
         if index > self.last:
             raise self._out_of_range(f"entry {index}", "in the future")
         return [start for start in self.starts if start.index <= index][-1]
@@ -66,24 +79,28 @@ class ReplayableRange(NamedTuple):
         Raises: MomentOutOfRange.
         """
         if moment < self.since:
-            is_gone = self.starts[0].index > 0
-            raise self._out_of_range(utc(moment), "gone" if is_gone else "before the log began")
+            is_truncated = self.starts[0].index > 0
+            raise self._out_of_range(
+                utc(moment), "gone" if is_truncated else "before the log began"
+            )
         if moment > self.until:
             raise self._out_of_range(utc(moment), "in the future")
         return [start for start in self.starts if start.log_time <= moment][-1]
 
-    def _out_of_range(self, moment: str, why: str) -> MomentOutOfRange:
-        first = max(self.starts[0].index, 1)
+    def _out_of_range(self, target: str, why: str) -> MomentOutOfRange:
+        first_index = max(self.starts[0].index, 1)
         return MomentOutOfRange(
-            f"{moment} of group {self.group} is {why}; the available range is from entry "
-            f"{first} ({utc(self.since)}) to entry {self.last} ({utc(self.until)})"
+            f"{target} of group {self.group} is {why}; the available range is from entry "
+            f"{first_index} ({utc(self.since)}) to entry {self.last} ({utc(self.until)})"
         )
 
 
 class RecordedLog(Protocol):
     """One group's log, as far as a source has it."""
 
-    async def extent(self) -> ReplayableRange: ...
+    async def extent(self) -> ReplayableRange:
+        """The range that can be replayed now."""
+        ...
 
     async def snapshot(self, start: Start) -> Iterator[bytes]:
         """The slices of the snapshot at `start`, which must not be `BEGINNING`."""
@@ -115,7 +132,9 @@ class Source(Protocol):
         """The moves of the queue's partitions, in order. Cancelled ones may be left out."""
         ...
 
-    def record(self, group: GroupId) -> RecordedLog: ...
+    def record(self, group: GroupId) -> RecordedLog:
+        """The log of a group."""
+        ...
 
 
 async def begin(record: RecordedLog, machine: AnyMachine, start: Start) -> Replay[AnyMachine]:
@@ -149,9 +168,11 @@ async def replay_to(
     Raises: MomentOutOfRange.
     """
     extent = await record.extent()
-    if moment is not None and 0 < moment - extent.until <= LOG_TIME_BEHIND_MICROS:
-        await asyncio.sleep((moment - extent.until) / SECOND)
-        extent = await record.extent()
+    if moment is not None:
+        ahead_micros = moment - extent.until
+        if 0 < ahead_micros <= LOG_TIME_BEHIND_MICROS:
+            await asyncio.sleep(ahead_micros / SECOND)
+            extent = await record.extent()
     stop = extent.last if index is None else index
     start = extent.before(stop) if moment is None else extent.before_time(moment)
     replay = await begin(record, machine, start)
@@ -165,10 +186,10 @@ async def replay_to(
 
 def utc(moment: int) -> str:
     """Format microseconds since 1970 as ISO 8601, exactly, so that it can be used as input."""
-    found = datetime.fromtimestamp(moment / SECOND, UTC).isoformat(timespec="microseconds")
-    return found.replace("+00:00", "Z")
+    text = datetime.fromtimestamp(moment / SECOND, UTC).isoformat(timespec="microseconds")
+    return text.replace("+00:00", "Z")
 
 
-# Their names up to release 0.3.0.
+# Programs written against release 0.3.0 or earlier import these names.
 Extent = ReplayableRange
 Record = RecordedLog

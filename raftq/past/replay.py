@@ -1,6 +1,8 @@
-"""Applies entries to a private state machine, as the host does, but discards the effects.
+"""Applies entries to a private state machine, as a node does, but runs none of the effects.
 
-A new leader's no-op entry extends deadlines by the gap in log time before it.
+A replay must make exactly the calls that the node made, or it reaches a state that never existed.
+So it refuses a gap in the indexes and an entry whose bodies were compacted, and it also passes on each
+new leader's no-op entry, with which the state machine extends deadlines by the gap in log time.
 """
 
 from collections.abc import Iterator
@@ -27,7 +29,7 @@ class Replay(Generic[AnyMachine]):
     """A state machine as of the entry at `index`."""
 
     def __init__(self, machine: AnyMachine, index: Index, log_time: Micros) -> None:
-        """`machine` is empty, at index 0, or restored from the snapshot at `index`."""
+        """`machine` is either new, with an `index` of 0, or restored from the snapshot at `index`."""
         self.machine = machine
         self.index = index
         self.log_time = log_time
@@ -38,18 +40,24 @@ class Replay(Generic[AnyMachine]):
             pass
 
     def steps(self, entry: Entry) -> Iterator[AppliedCommand]:
-        """Like `apply`, but yields after each command, so that the state can be queried."""
+        """Like `apply`, but yields after each command, so that the state can be queried.
+
+        The caller must take every step. Only then do `index` and `log_time` advance.
+        """
         if entry.index != self.index + 1:
             raise Corrupted(f"entry {self.index + 1} is missing or damaged")
         if not is_whole(entry):
             raise Corrupted(f"bodies of entry {entry.index} were released")
         if entry.kind == COMMANDS:
             for position, (header, body) in enumerate(commands(entry)):
+                # This runs for every command of a log, so the records are built without keywords.
                 meta = Meta(entry.index, entry.term, entry.log_time, position)
-                yield AppliedCommand(meta, header, body, self.machine.apply(meta, header, body))
+                applied = self.machine.apply(meta, header, body)
+                yield AppliedCommand(meta, header, body, applied)
         elif entry.kind == NOOP:
             gap = Micros(max(entry.log_time - self.log_time, 0))
-            meta = Meta(entry.index, entry.term, entry.log_time, 0)
+            meta = Meta(index=entry.index, term=entry.term, log_time=entry.log_time, position=0)
             self.machine.leader_changed(meta, gap)
-            yield AppliedCommand(meta, b"", b"", Applied(None))
-        self.index, self.log_time = entry.index, entry.log_time
+            yield AppliedCommand(meta, header=b"", body=b"", applied=Applied(None))
+        self.index = entry.index
+        self.log_time = entry.log_time

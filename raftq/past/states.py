@@ -1,6 +1,17 @@
-"""The state of a queue's messages at an earlier log index or time."""
+"""The state of a queue's messages at an earlier log index or time.
 
-from collections.abc import Sequence
+The log of each partition's group is replayed up to that point. A partition may have moved between groups:
+its *route* lists its *stays*, one for each time that a group had it (see `moves`). During a move it is
+*fenced*, which means out of service and unchanged, until the next group activates it.
+
+- An index belongs to one group's log, so it needs a single group. A time selects each partition's group.
+- From the fence to the activation, a partition has the state with which it was fenced. Neither group
+  serves it then, but reporting it as absent would look like a loss of its messages.
+- A partition is reported as not existing yet only if that is certain. If it may have been in another
+  cluster, or in a group that is no longer recorded, the request fails.
+"""
+
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq.client.options import Moment, moment_us
@@ -68,36 +79,44 @@ class PartitionThen(NamedTuple):
                 f"{', '.join(self.standings)}"
             )
         return self._replace(
-            subscriptions=tuple(each for each in self.subscriptions if each.name == subscription),
+            subscriptions=tuple(
+                counts for counts in self.subscriptions if counts.name == subscription
+            ),
             standings={subscription: self.standings.get(subscription, [])},
         )
 
     def to_map(self) -> dict[str, Any]:
         """Plain values for JSON; times in seconds since 1970."""
-        return {
+        fields: dict[str, Any] = {
             "partition": self.partition,
             "group": self.group,
             "index": self.index,
             "log_time": self.log_time / SECOND,
             "next_offset": self.next_offset,
-            **({"transit": self.transit} if self.transit else {}),
-            "subscriptions": {
-                counts.name: {
-                    **{state: getattr(counts, state) for state in STATES},
-                    "ranges": [_range_map(each) for each in self.standings[counts.name]],
-                }
-                for counts in self.subscriptions
-            },
         }
+        if self.transit:
+            fields["transit"] = self.transit
+        fields["subscriptions"] = {
+            counts.name: _subscription_map(counts, self.standings[counts.name])
+            for counts in self.subscriptions
+        }
+        return fields
+
+
+def _subscription_map(counts: SubscriptionStats, ranges: list[Standing]) -> dict[str, Any]:
+    fields = {state: getattr(counts, state) for state in STATES}
+    fields["ranges"] = [_range_map(standing) for standing in ranges]
+    return fields
 
 
 def _range_map(standing: Standing) -> dict[str, Any]:
     """The non-empty fields of a range, without the attempts, which `history` reports."""
-    return {
-        name: value / SECOND if name in {"since", "until"} else value
-        for name, value in standing._asdict().items()
-        if name != "attempts" and (value or name == "start")
-    }
+    fields = {}
+    for name, value in standing._asdict().items():
+        is_set = bool(value) or name == "start"  # A start of 0 is a real offset.
+        if is_set and name != "attempts":
+            fields[name] = value / SECOND if name in {"since", "until"} else value
+    return fields
 
 
 async def queue_at(
@@ -133,106 +152,162 @@ async def queue_at(
     info = await source.queue(queue, moment)
     numbers = range(len(info.groups)) if partition is None else [partition_of(info, partition)]
     moves = await source.moves(info.id)
-    routes = {Partition(each): stays(info.groups[each], moves, each) for each in numbers}
+    routes = {Partition(number): stays(info.groups[number], moves, number) for number in numbers}
     if moment is not None:
         if group is not None:
             raise InvalidArgument(
                 "a time selects the group by itself; give a group only with an index"
             )
-        replays = _Replays(source, told)
-        visited = [stay.group for route in routes.values() for stay in route]
-        async with holding(source, "queue at", visited):
-            found = [
-                await _at_time(replays, info.id, number, begun_by(route, moment), moment)
-                for number, route in routes.items()
-            ]
-        for each in found:
-            _check_known(each, routes[each.partition], moment)
-        return found
-    if group is None:
-        groups = dict.fromkeys(route[-1].group for route in routes.values())
-        if len(groups) > 1:
-            raise InvalidArgument(
-                f"{queue!r} spans the groups {', '.join(map(str, groups))}, each with its own log "
-                "indexes; name a partition, or a time"
-            )
-        [group] = groups
-    here = [n for n, route in routes.items() if any(stay.group == group for stay in route)]
-    if not here:
-        which = "no partition" if partition is None else f"no partition {partition}"
-        raise InvalidArgument(f"group {group} has had {which} of {queue!r}")
-    record = source.record(GroupId(group))
-    async with holding(source, "queue at", [GroupId(group)]):
-        replay = await replay_to(record, QueueMachine(), index=Index(index or 0), told=told)
-    found = [_then(replay, info.id, GroupId(group), number) for number in here]
-    return [
-        each._replace(transit=AWAY)
-        if each.next_offset is None and routes[each.partition] != [Stay(each.group)]
-        else each
-        for each in found
+        return await _states_at_time(source, info.id, routes, moment, told)
+
+    assert index is not None
+    log_group = _only_current_group(queue, routes) if group is None else GroupId(group)
+    hosted = [
+        number for number, route in routes.items() if any(stay.group == log_group for stay in route)
     ]
+    if not hosted:
+        which = "no partition" if partition is None else f"no partition {partition}"
+        raise InvalidArgument(f"group {log_group} has had {which} of {queue!r}")
+    record = source.record(log_group)
+    async with holding(source, "queue at", [log_group]):
+        replay = await replay_to(record, QueueMachine(), index=Index(index), told=told)
+    states = []
+    for number in hosted:
+        state = _partition_state(replay, info.id, log_group, number)
+        # Before a move begins, its target has no record of the partition. Only the route shows that
+        # it was elsewhere.
+        has_moved = routes[number] != [Stay(log_group)]
+        if state.next_offset is None and has_moved:
+            state = state._replace(transit=AWAY)
+        states.append(state)
+    return states
 
 
-def _check_known(found: PartitionThen, route: Sequence[Stay], moment: Micros) -> None:
+def _only_current_group(queue: str, routes: Mapping[Partition, Sequence[Stay]]) -> GroupId:
+    """The group that has all these partitions now. Raises: InvalidArgument if there are several."""
+    groups = dict.fromkeys(route[-1].group for route in routes.values())
+    if len(groups) > 1:
+        raise InvalidArgument(
+            f"{queue!r} spans the groups {', '.join(map(str, groups))}, each with its own log "
+            "indexes; name a partition, or a time"
+        )
+    [group] = groups
+    return group
+
+
+async def _states_at_time(
+    source: Source,
+    queue: QueueId,
+    routes: Mapping[Partition, Sequence[Stay]],
+    moment: Micros,
+    told: Told | None,
+) -> list[PartitionThen]:
+    replays = _Replays(source, told)
+    groups = [stay.group for route in routes.values() for stay in route]
+    async with holding(source, "queue at", groups):
+        states = [
+            await _state_at_time(replays, queue, number, begun_by(route, moment), moment)
+            for number, route in routes.items()
+        ]
+    for state in states:
+        is_absent = state.next_offset is None and not state.transit
+        if is_absent:
+            _check_absence_is_certain(state.partition, routes[state.partition], moment)
+    return states
+
+
+def _check_absence_is_certain(partition: Partition, route: Sequence[Stay], moment: Micros) -> None:
     """Raises: MomentOutOfRange if the partition may have existed elsewhere at that time."""
-    if found.next_offset is not None or found.transit:
-        return
-    arrived, left = route[0].arrived, route[0].left
+    arrived = route[0].arrived
+    # A move without a source group came from another cluster.
     if arrived and not arrived.source and moment < arrived.decided_at:
+        origin = "from another cluster" if arrived.note == "" else arrived.note
         raise MomentOutOfRange(
-            f"{utc(moment)} is before partition {found.partition} was imported "
-            f"({arrived.note or 'from another cluster'}) at {utc(arrived.decided_at)}; for earlier "
+            f"{utc(moment)} is before partition {partition} was imported "
+            f"({origin}) at {utc(arrived.decided_at)}; for earlier "
             "times, read the data directories of the cluster that had it"
         )
+    # The metadata records only a partition's latest moves. If that list is full, the first stay of the
+    # route may not be the partition's first.
+    left = route[0].left
     moves = {move for stay in route for move in (stay.arrived, stay.left) if move}
     if left and len(moves) >= MOVES_KEPT and moment < left.decided_at:
         raise MomentOutOfRange(
-            f"{utc(moment)} is before the last {MOVES_KEPT} moves of partition {found.partition}; "
+            f"{utc(moment)} is before the last {MOVES_KEPT} moves of partition {partition}; "
             f"its groups are known from {utc(left.decided_at)}"
         )
 
 
 class _Replays:
-    """Replays a group once for all its partitions."""
+    """Caches replays, so that a group is replayed once for all its partitions."""
 
     def __init__(self, source: Source, told: Told | None) -> None:
         self._source = source
         self._told = told
-        self._known: dict[tuple[GroupId, Micros], Replay[QueueMachine]] = {}
+        self._finished: dict[tuple[GroupId, Micros], Replay[QueueMachine]] = {}
 
     async def at(self, group: GroupId, moment: Micros) -> Replay[QueueMachine]:
-        if (group, moment) not in self._known:
-            self._known[group, moment] = await replay_to(
+        if (group, moment) not in self._finished:
+            self._finished[group, moment] = await replay_to(
                 self._source.record(group), QueueMachine(), moment=moment, told=self._told
             )
-        return self._known[group, moment]
+        return self._finished[group, moment]
 
 
-async def _at_time(
+async def _state_at_time(
     replays: _Replays, queue: QueueId, partition: Partition, route: Sequence[Stay], moment: Micros
 ) -> PartitionThen:
-    """Between the fence and the activation, a partition has the state with which it was fenced."""
+    """The state in the latest stay that had begun by then, or else in the first."""
+    # A move is decided before its target activates the partition, so only the target's log can tell
+    # whether the stay had begun.
     for stay in reversed(route):
         replay = await replays.at(stay.group, moment)
         if stay.phase(replay.machine, queue, partition) != "before":
             break
-    transit, left = replay.machine.transit(queue, partition), stay.left
-    if left and left.target and transit and transit.move == left.move and not transit.export:
-        replay = await replays.at(stay.group, Micros(transit.since - 1))
-    return _then(replay, queue, stay.group, partition)
+    departed_at = _departure_time(replay.machine, stay, queue, partition)
+    if departed_at is not None:
+        # This group had dropped the fenced state, and the next had not activated it. The state has not
+        # changed since the fence, so it is read from just before the departure.
+        replay = await replays.at(stay.group, Micros(departed_at - 1))
+    return _partition_state(replay, queue, stay.group, partition)
 
 
-def _then(
+def _departure_time(
+    machine: QueueMachine, stay: Stay, queue: QueueId, partition: Partition
+) -> int | None:
+    """When the stay's group dropped the partition for another group of this cluster, if it has."""
+    transit = machine.transit(queue, partition)
+    if transit is None or stay.left is None or not stay.left.target:
+        return None
+    has_departed = transit.move == stay.left.move and transit.export is None
+    return transit.since if has_departed else None
+
+
+def _partition_state(
     replay: Replay[QueueMachine], queue: QueueId, group: GroupId, partition: Partition
 ) -> PartitionThen:
-    place = partition, group, replay.index, replay.log_time
-    found = state_of(replay.machine, queue, partition)
-    is_moving = replay.machine.transit(queue, partition) is not None
-    if found is None:
-        return PartitionThen(*place, None, (), {}, AWAY if is_moving else "")
-    counts, guests = describe_partition(found).subscriptions, Guests()
-    shown = {
-        name: [guests.standing(replay.machine, each) for each in ranges]
-        for name, ranges in standings(found).items()
-    }
-    return PartitionThen(*place, found.next_offset, counts, shown, FENCED if is_moving else "")
+    machine = replay.machine
+    is_moving = machine.transit(queue, partition) is not None
+    absent = PartitionThen(
+        partition=partition,
+        group=group,
+        index=replay.index,
+        log_time=replay.log_time,
+        next_offset=None,
+        subscriptions=(),
+        standings={},
+        transit=AWAY if is_moving else "",
+    )
+    state = state_of(machine, queue, partition)
+    if state is None:
+        return absent
+    guests = Guests()
+    return absent._replace(
+        next_offset=state.next_offset,
+        subscriptions=describe_partition(state).subscriptions,
+        standings={
+            name: [guests.standing(machine, standing) for standing in ranges]
+            for name, ranges in standings(state).items()
+        },
+        transit=FENCED if is_moving else "",
+    )

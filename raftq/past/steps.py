@@ -1,13 +1,21 @@
-"""Work that divides itself into tasks of bounded size, to run in this process or on executors.
+"""Work that divides itself into tasks of bounded size, to run in this process or on Spark executors.
 
-A *step* is either a result, or a `Divided` whose join gives the next step. All of it can be pickled.
+One task for a whole replica could need more memory than an executor has. But only the work itself can
+tell how large it is, once it has listed the files. So a *job* is a function that returns a *step*:
+either its result, or a `Divided` with the tasks to run next, and a *join* that makes the next step from
+what they return.
+
+    job() -> Divided(tasks, join) -> join(items of the tasks) -> Divided(...) -> ... -> result
+
+Jobs, tasks, joins and results all travel to and from executors, so they must be picklable: use `partial`
+and module-level functions, and hold no open file.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from raftq.errors import Busy
 from raftq.limits import MIB
@@ -18,12 +26,12 @@ TASK_ROWS: Final = 200_000
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 Run = Callable[[Sequence[Callable[[], Any]]], Iterable[Any]]
-"""Runs tasks, and returns their results in order."""
+"""A function that runs tasks somewhere, and returns their results in order."""
 
 
 @dataclass(frozen=True)
 class Divided(Generic[Result]):
-    """`join` receives the items that the tasks return, in order. It may stop early."""
+    """Unfinished work. `join` receives the items of all tasks, in order, and need not take them all."""
 
     tasks: Sequence[Callable[[], Iterable[Any]]]
     join: Callable[[Iterable[Any]], "Result | Divided[Result]"]
@@ -37,24 +45,34 @@ Step: TypeAlias = Result | Divided[Result]
 
 @dataclass(frozen=True)
 class Interrupted:
-    """A file that the work needed is no longer available."""
+    """The outcome of a job that needed a file which a running node has deleted or no longer serves.
+
+    It is returned instead of raised, so that the other jobs finish and only this one is repeated.
+    """
 
     error: Busy | FileNotFoundError
 
 
-def portions(items: Iterable[Item], measure: Callable[[Item], tuple[int, int]]) -> list[list[Item]]:
-    """The items of each task, in order. `measure` gives an item's bytes and rows."""
-    found: list[list[Item]] = []
-    load = 0.0
+class Load(NamedTuple):
+    """The cost of one item of work: the bytes to read, and the entries or batches among them."""
+
+    size: int
+    rows: int
+
+
+def portions(items: Iterable[Item], measure: Callable[[Item], Load]) -> list[list[Item]]:
+    """Split the items, in order, into one list for each task. An oversized item gets its own task."""
+    tasks: list[list[Item]] = []
+    filled = 0.0  # The last task is full at 1.
     for item in items:
-        size, rows = measure(item)
-        share = max(size / TASK_BYTES, rows / TASK_ROWS)
-        if not found or load + share > 1:
-            found.append([])
-            load = 0.0
-        found[-1].append(item)
-        load += share
-    return found
+        load = measure(item)
+        share = max(load.size / TASK_BYTES, load.rows / TASK_ROWS)
+        if not tasks or filled + share > 1:
+            tasks.append([])
+            filled = 0.0
+        tasks[-1].append(item)
+        filled += share
+    return tasks
 
 
 def then(step: Step[Item], following: Callable[[Item], Result]) -> Step[Result]:
@@ -69,37 +87,52 @@ def _join_then(join: Callable[[Any], Any], following: Callable[[Any], Any], item
 
 
 def run_here(tasks: Sequence[Callable[[], Result]]) -> list[Result]:
+    """The `Run` that uses this process."""
     return [task() for task in tasks]
 
 
 def attempt_all(jobs: Sequence[Callable[[], Step[Result]]], run: Run) -> list[Result | Interrupted]:
-    """Finish all jobs, in shared rounds of tasks. A small job takes a single task."""
-    steps = list(run([partial(_advance, job, to_the_end=run is run_here) for job in jobs]))
-    while divided := {at: step for at, step in enumerate(steps) if isinstance(step, Divided)}:
-        tasks = [partial(_collect, task) for step in divided.values() for task in step.tasks]
-        results, joins = iter(run(tasks)), {}
-        for at, step in divided.items():
-            own = list(islice(results, len(step.tasks)))
-            steps[at] = next((each for each in own if isinstance(each, Interrupted)), None)
-            if steps[at] is None:
-                items = [item for each in own for item in each]
-                joins[at] = partial(_advance, partial(step.join, items))
-        for at, following in zip(joins, run(list(joins.values())), strict=True):
-            steps[at] = following
-    return steps
+    """Run each job to its result or its interruption.
+
+    A call of `run` is expensive on Spark, so all jobs share them: each round has one call for the tasks
+    of all unfinished jobs, and one for their joins. A small job is finished by the very first call.
+    """
+    is_local = run is run_here
+    steps = list(run([partial(_advance, job, to_the_end=is_local) for job in jobs]))
+    while True:
+        unfinished = {job: step for job, step in enumerate(steps) if isinstance(step, Divided)}
+        if not unfinished:
+            return steps
+        tasks = [partial(_collect, task) for step in unfinished.values() for task in step.tasks]
+        results = iter(run(tasks))
+        joins = {}
+        for job, step in unfinished.items():
+            job_results = list(islice(results, len(step.tasks)))
+            interruptions = [result for result in job_results if isinstance(result, Interrupted)]
+            if interruptions:
+                steps[job] = interruptions[0]
+            else:
+                items = [item for result in job_results for item in result]
+                joins[job] = partial(_advance, partial(step.join, items))
+        for job, next_step in zip(joins, run(list(joins.values())), strict=True):
+            steps[job] = next_step
 
 
 def finish_all(jobs: Sequence[Callable[[], Step[Result]]], run: Run = run_here) -> list[Result]:
-    """Raises: Busy, FileNotFoundError."""
+    """Like `attempt_all`, but an interruption is an error. Raises: Busy, FileNotFoundError."""
     results: list[Result] = []
-    for each in attempt_all(jobs, run):
-        if isinstance(each, Interrupted):
-            raise each.error
-        results.append(each)
+    for outcome in attempt_all(jobs, run):
+        if isinstance(outcome, Interrupted):
+            raise outcome.error
+        results.append(outcome)
     return results
 
 
 def _advance(job: Callable[[], object], *, to_the_end: bool = False) -> object:
+    """Run a job until it is finished, is interrupted, or has several tasks to spread over executors.
+
+    With `to_the_end`, it runs those tasks too.
+    """
     try:
         step = job()
         while isinstance(step, Divided) and (to_the_end or len(step.tasks) <= 1):
@@ -110,4 +143,5 @@ def _advance(job: Callable[[], object], *, to_the_end: bool = False) -> object:
 
 
 def _collect(task: Callable[[], Iterable[object]]) -> object:
+    """A task's items as a list, which unlike a generator can be pickled, or else `Interrupted`."""
     return _advance(lambda: list(task()))

@@ -1,4 +1,15 @@
-"""Offline verification of replica directories: every hash chain, and replicas against each other."""
+"""Verifies replica directories offline, without Spark. It is the work of `raftq log verify`.
+
+There are three checks, because each misses what the next one finds:
+
+1. Each replica alone: every entry follows from the one before it by the hash chain, and a valid snapshot
+   covers the entries that were truncated.
+2. A group's replicas against each other, because an intact log may still be the wrong one. Chain hashes
+   are compared only up to each replica's *commit mark*, the highest index that its files record as
+   committed. Beyond it, replicas may differ without any fault. Kept files, which hold the needed batches
+   of truncated entries and have no chain, are compared batch by batch.
+3. The replicas found against those that must exist (`coverage`), because an absent one shows no damage.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -12,12 +23,13 @@ from raftq.past.coverage import Coverage, Verdict, assess, lost_tails, one_clust
 from raftq.past.inventory import (
     ReplicaFiles,
     data_directories,
-    group_of,
+    group_of_path,
     local_nodes,
     scan,
     scan_directory,
 )
 from raftq.past.kept_checks import KeptBatches
+from raftq.past.kept_comparison import ComparedReplica
 from raftq.storage.offline import GROUP_PREFIX, OpenFile, open_directory
 from raftq.storage.reader import FoundEntry, Replica, entries_in
 from raftq.storage.walk import Condition
@@ -30,13 +42,15 @@ class Directory(NamedTuple):
 
     path: Path
     group: str
+    """The directory's name without its prefix. One that was moved aside keeps its suffix, so it is not
+    compared with the group's current replicas."""
     replica: Replica
     open_file: OpenFile
     kept: KeptBatches = KeptBatches()
 
 
 def read_directory(path: Path) -> Directory:
-    """Walk one replica's directory."""
+    """Scan one replica's directory."""
     return _directory(scan_directory(path))
 
 
@@ -53,6 +67,7 @@ class Checked(NamedTuple):
     directory: Directory
     entries: int
     size: int
+    """The bytes of those entries."""
     problems: list[str]
     chains: dict[int, bytes]
     """Chain hashes by index, up to the commit mark, for comparison with other replicas."""
@@ -66,9 +81,10 @@ class Verification(NamedTuple):
     coverage: Coverage
 
     def verdict(self, *, allow_partial: bool) -> Verdict:
-        is_wrong = bool(self.differences) or any(each.problems for each in self.checked)
+        is_wrong = bool(self.differences) or any(replica.problems for replica in self.checked)
         # Finding no replica at all does not count as a partial result.
-        allow_partial = allow_partial and bool(self.checked)
+        if not self.checked:
+            allow_partial = False
         return self.coverage.verdict(has_violations=is_wrong, allow_partial=allow_partial)
 
 
@@ -80,53 +96,65 @@ def verify(paths: list[Path]) -> Verification:
 
     Raises: InvalidArgument, OSError.
     """
-    named = [path for path in dict.fromkeys(paths) if _is_replica(path)]
-    roots = [path for path in paths if path not in named]
+    replica_paths = [path for path in dict.fromkeys(paths) if _is_replica(path)]
+    roots = [path for path in paths if path not in replica_paths]
     nodes = local_nodes(_data_directories(roots))
-    found = [scan(node, group) for node in nodes for group in node.groups]
-    single = [scan_directory(path) for path in named]
-    coverage = Coverage(missing=tuple(lost_tails(single)))
+    node_replicas = [scan(node, group) for node in nodes for group in node.groups]
+    lone_replicas = [scan_directory(path) for path in replica_paths]
+
+    coverage = Coverage(missing=tuple(lost_tails(lone_replicas)))
     if nodes:
         is_one_node = len(roots) == 1 and roots[0] == nodes[0].directory
-        coverage = coverage.plus(assess(nodes, found, whole_cluster=not is_one_node).coverage)
+        evidence = assess(nodes, node_replicas, whole_cluster=not is_one_node)
+        coverage = coverage.plus(evidence.coverage)
         if is_one_node:
             note = "only this node was checked; give all data directories to check the cluster"
             coverage = coverage.plus(Coverage(notes=(note,)))
-    _, members, conflicts = one_cluster([*nodes, *(each.node for each in single)])
-    # An emptied directory is reported as missing, not as damaged.
-    held = [each for each in found if each.replica.incarnation or each.replica.segments] + single
-    checked = [_check(_directory(each)) for each in held]
-    comparable = [one for one, each in zip(checked, held, strict=True) if each.node in members]
-    return Verification(checked, compare(comparable), coverage._replace(conflicts=conflicts))
+    cluster = one_cluster([*nodes, *(files.node for files in lone_replicas)])
+
+    # An emptied directory has been reported as missing. Checking it would also call it damaged.
+    nonempty = [
+        files for files in node_replicas if files.replica.incarnation or files.replica.segments
+    ]
+    checked = []
+    comparable = []
+    for files in nonempty + lone_replicas:
+        result = _check(_directory(files))
+        checked.append(result)
+        # Another cluster's logs differ in every group, which would bury the one real finding.
+        if files.node in cluster.nodes:
+            comparable.append(result)
+    return Verification(
+        checked, compare(comparable), coverage._replace(conflicts=cluster.conflicts)
+    )
 
 
 def verify_logs(paths: list[Path]) -> tuple[list[Checked], list[str]]:
     """The replicas that `verify` checked, and all problems that concern more than one replica."""
-    checked, differences, coverage = verify(paths)
-    return checked, [*differences, *coverage.conflicts, *coverage.missing]
+    result = verify(paths)
+    problems = [*result.differences, *result.coverage.conflicts, *result.coverage.missing]
+    return result.checked, problems
 
 
 def _is_replica(path: Path) -> bool:
-    return path.is_dir() and group_of(path.name.partition(".")[0]) is not None
+    return path.is_dir() and group_of_path(path) is not None
 
 
 def _data_directories(roots: list[Path]) -> dict[str, Path]:
-    """Spelled as the user spelled them, because the output repeats them."""
-    found = data_directories(roots, keep_empty=True, depth=_SEARCH_DEPTH)
-    return {
-        label: next(
-            root / path.relative_to(root.resolve())
-            for root in roots
-            if path.is_relative_to(root.resolve())
-        )
-        for label, path in found.items()
-    }
+    """The data directories below `roots`, spelled as the user did, because the output repeats them."""
+    resolved = data_directories(roots, keep_empty=True, depth=_SEARCH_DEPTH)
+    spelled = {}
+    for label, path in resolved.items():
+        root = next(root for root in roots if path.is_relative_to(root.resolve()))
+        spelled[label] = root / path.relative_to(root.resolve())
+    return spelled
 
 
 def _directory(files: ReplicaFiles) -> Directory:
     path = Path(str(files.directory))
     group = path.name.removeprefix(GROUP_PREFIX)
-    return Directory(path, group, files.replica, open_directory(path)[1], files.kept)
+    _names, open_file = open_directory(path)
+    return Directory(path, group, files.replica, open_file, files.kept)
 
 
 def _check(directory: Directory) -> Checked:
@@ -141,51 +169,69 @@ def _check(directory: Directory) -> Checked:
     ]
     if not can_be_replayed(replica):
         problems.append("no valid snapshot covers the truncated entries")
-    count = size = 0
+    entry_count = 0
+    total_bytes = 0
     # The chain hash at the log's base must match the other replicas' too.
     chains: dict[int, bytes] = {replica.base.index: replica.base.chain}
-    expected = int(replica.first_index)
-    for found in entries_of(directory):
-        entry = found.entry
-        if entry.index != expected:
-            problems.append(f"entry {expected} is missing: the next one is {entry.index}")
-        if not found.proved:
+    next_index = int(replica.first_index)
+    for stored in entries_of(directory):
+        entry = stored.entry
+        if entry.index != next_index:
+            problems.append(f"entry {next_index} is missing: the next one is {entry.index}")
+        if not stored.proved:
             problems.append(f"entry {entry.index}: its chain does not verify")
-        expected = entry.index + 1
+        next_index = entry.index + 1
         if entry.index <= replica.commit_index:
             chains[entry.index] = entry.chain
-        count += 1
-        size += entry.size
-    if expected != replica.last_index + 1:
-        problems.append(f"the log should end at {replica.last_index}, it ends at {expected - 1}")
-    return Checked(directory, count, size, problems, chains)
+        entry_count += 1
+        total_bytes += entry.size
+    if next_index != replica.last_index + 1:
+        problems.append(f"the log should end at {replica.last_index}, it ends at {next_index - 1}")
+    return Checked(
+        directory, entries=entry_count, size=total_bytes, problems=problems, chains=chains
+    )
 
 
 def can_be_replayed(replica: Replica) -> bool:
     """Whether the log can be replayed, from its beginning or from a valid snapshot."""
-    lowest = replica.replayed_from
-    sound = (snapshot.index for snapshot in replica.snapshots if not snapshot.problem)
-    return not lowest or any(lowest <= index <= replica.last_index for index in sound)
+    lowest_index = replica.replayed_from
+    if lowest_index == 0:
+        return True
+    valid_indexes = (snapshot.index for snapshot in replica.snapshots if not snapshot.problem)
+    return any(lowest_index <= index <= replica.last_index for index in valid_indexes)
 
 
 def compare(checked: list[Checked]) -> list[str]:
     """Where replicas of one group differ, up to what each of them has marked as committed."""
-    groups: dict[str, list[Checked]] = defaultdict(list)
-    for each in checked:
-        groups[each.directory.group].append(each)
-    differences = []
-    for group, replicas in sorted(groups.items()):
-        for first, other in combinations(replicas, 2):
-            common = sorted(first.chains.keys() & other.chains.keys())
-            unequal = next((i for i in common if first.chains[i] != other.chains[i]), None)
-            if unequal is not None:
-                differences.append(
-                    f"group {group} differs from index {unequal} on: {first.directory.path} and "
+    by_group: dict[str, list[Checked]] = defaultdict(list)
+    for replica in checked:
+        by_group[replica.directory.group].append(replica)
+    differences: list[str] = []
+    for group, replicas in sorted(by_group.items()):
+        differences += _chain_differences(group, replicas)
+        differences += _kept_differences(group, [replica.directory for replica in replicas])
+    return differences
+
+
+def _chain_differences(group: str, replicas: list[Checked]) -> Iterator[str]:
+    for first, other in combinations(replicas, 2):
+        for index in sorted(first.chains.keys() & other.chains.keys()):
+            if first.chains[index] != other.chains[index]:
+                yield (
+                    f"group {group} differs from index {index} on: {first.directory.path} and "
                     f"{other.directory.path} are not replicas of one log"
                 )
-        stored = {str(each.path): (each.path, each.replica, each.kept) for each, *_ in replicas}
-        differences += [
-            f"group {group}, queue {queue}, partition {partition}, offset {offset}: {detail}"
-            for queue, partition, offset, detail in kept_comparison.differences([stored])[0]
-        ]
-    return differences
+                break  # Each hash covers the one before it, so all later ones differ too.
+
+
+def _kept_differences(group: str, directories: list[Directory]) -> Iterator[str]:
+    replicas = {
+        str(directory.path): ComparedReplica(directory.path, directory.replica, directory.kept)
+        for directory in directories
+    }
+    (differences,) = kept_comparison.differences([replicas])
+    for difference in differences:
+        yield (
+            f"group {group}, queue {difference.queue}, partition {difference.partition}, "
+            f"offset {difference.offset}: {difference.detail}"
+        )

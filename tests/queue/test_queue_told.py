@@ -11,10 +11,10 @@ from queue_world import QUEUE
 
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.machine import Applied
-from raftq.past.lives import _Tracker
 from raftq.past.moves import Stay
 from raftq.past.record import BEGINNING
 from raftq.past.replay import AppliedCommand
+from raftq.past.tracker import MessageTracker
 from raftq.queue.machine import QueueMachine
 
 LEADS_TO = {
@@ -33,7 +33,7 @@ LEADS_TO = {
 }
 
 
-class Watcher(_Tracker):
+class Watcher(MessageTracker):
     """Looks behind every command."""
 
     def _may_concern(self, step):
@@ -73,11 +73,11 @@ def led_to(events, subscription):
 def test_nothing_is_missed(seed):
     log = random_log(seed, 500).log
     places = [(partition, offset) for partition in range(PARTITIONS) for offset in range(0, 60, 7)]
-    told = followed(log, _Tracker, places)
+    told = followed(log, MessageTracker, places)
     kinds = set()
     for life, watcher in zip(told, followed(log, Watcher, places), strict=True):
         assert life._events == watcher._events
         kinds |= {event.what for event in life._events}
-        for name, standing in life._standings().items():
+        for name, standing in life._read_standings().items():
             assert led_to(life._events, name) == standing.state
     assert kinds >= {"published", "delivered", "acknowledged", "nacked", "expired", "dead"}

@@ -107,7 +107,7 @@ def rewrite(directory, change):
     """Merge the kept files into one with valid checksums, and `change` each batch."""
     files, pieces, data = open_kept(directory, list_names(directory)), [], b""
     for old in (piece for file in files.files.values() for piece in file.pieces):
-        batches = list(map(change, read_piece(directory, old)[0]))
+        batches = list(map(change, read_piece(directory, old).intact))
         piece, more = formats.encode_piece(old.key, batches, file=999, position=len(data))
         pieces, data = [*pieces, piece], data + more
     checksum, end = formats.encode_rows(pieces)

@@ -12,7 +12,7 @@ from test_storage_safety import units_of
 
 from raftq.past import steps
 from raftq.past.inventory import NodeFiles, scan, scan_all
-from raftq.past.kept_comparison import differences
+from raftq.past.kept_comparison import ComparedReplica, differences
 from raftq.past.location import MemoryFile
 from raftq.past.log_batches import log_parts
 from raftq.raft.ready import SnapshotMeta
@@ -262,9 +262,12 @@ def test_kept_batches_are_compared_once_each_in_tasks_of_bounded_size(
         "sparse": with_kept(batches[:: entries // 5], per_piece=5),
     }
     found = {name: scan(each.node(), 1) for name, each in nodes.items()}
-    group = {name: (each.directory, each.replica, each.kept) for name, each in found.items()}
+    group = {
+        name: ComparedReplica(each.directory, each.replica, each.kept)
+        for name, each in found.items()
+    }
     [[whole]] = differences([group])
-    assert whole[:3] == (5, 3, min(wrong))
+    assert (whole.queue, whole.partition, whole.offset) == (5, 3, min(wrong))
     assert whole.detail.startswith(f"{len(wrong)} kept batches differ")
 
     monkeypatch.setattr(steps, "TASK_ROWS", 15)

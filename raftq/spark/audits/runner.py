@@ -9,7 +9,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from raftq.ids import METADATA_GROUP
-from raftq.past.kept_comparison import differences
+from raftq.past.kept_comparison import ComparedReplica, differences
 from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits import integrity, lifecycle, moves, offsets, replicas, sequences
 from raftq.spark.audits.acknowledged import LogExtent, acknowledged
@@ -190,7 +190,9 @@ class AuditRunner:
 
     def _compare_kept(self) -> None:
         groups = {
-            group: {one.node: (one.directory, one.replica, one.kept) for one in members}
+            group: {
+                one.node: ComparedReplica(one.directory, one.replica, one.kept) for one in members
+            }
             for group, members in self._groups.items()
             if any(one.kept.ranges for one in members)
         }

@@ -144,7 +144,7 @@ class RaftqReader(DataSourceReader):
         has_batches = options.table in {BATCHES, MESSAGES} or "batches" in schema.names
         needs_catalog = options.once or has_batches
         if options.once or options.queues:
-            for conflict in one_cluster(nodes)[2]:
+            for conflict in one_cluster(nodes).conflicts:
                 raise ClusterMismatch(conflict)
         catalog = plan.catalog_of(nodes) if needs_catalog else Catalog({}, {})
         queues = frozenset(map(catalog.queue_id, options.queues)) if options.queues else None
