@@ -138,7 +138,7 @@ class Lock:
                 if not delete_or_replace(self._store, self.name, b""):
                     self._warn(
                         f"the lock {self._store}/{self.name} stays behind, because these "
-                        "credentials may not delete it. It is released, and blocks nothing"
+                        "credentials may not delete it. It is freed, and blocks nothing"
                     )
             except (RaftqError, OSError) as error:
                 reason = str(error)

@@ -47,7 +47,7 @@ class Replay(Generic[AnyMachine]):
         if entry.index != self.index + 1:
             raise Corrupted(f"entry {self.index + 1} is missing or damaged")
         if not is_whole(entry):
-            raise Corrupted(f"bodies of entry {entry.index} were released")
+            raise Corrupted(f"bodies of entry {entry.index} were removed")
         if entry.kind == COMMANDS:
             for position, (header, body) in enumerate(commands(entry)):
                 # This runs for every command of a log, so the records are built without keywords.

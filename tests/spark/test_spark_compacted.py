@@ -174,7 +174,7 @@ def test_a_snapshot_that_is_not_what_the_log_leads_to_is_found(leader, tmp_path,
 
 def test_an_entry_without_its_bodies_is_never_replayed(cluster):
     directory = cluster / "n1" / "group-1"
-    with pytest.raises(Corrupted, match="bodies of entry 3 were released"):
+    with pytest.raises(Corrupted, match="bodies of entry 3 were removed"):
         list(
             machine_replay.digests(
                 directory, read_directory(directory).replica, start=0, common=0, stop=53, every=100

@@ -132,7 +132,7 @@ def test_inspect_shows_what_is_gone(cluster):
     assert (short["base_index"], short["released"], short["first_index"]) == (20, 20, 21)
     assert short["not_whole_through"] == packed["not_whole_through"]
     _, shown = run("inspect", cluster)
-    assert "n3/group-1: history begins at entry 21: entries up to 20 were released" in shown
+    assert "n3/group-1: history begins at entry 21: entries up to 20 were truncated" in shown
     assert f"n2/group-1: {packed['not_whole']} entries up to" in shown
 
 
@@ -145,7 +145,7 @@ def test_entries_are_shown_with_what_they_lack(cluster):
     assert gone
     assert not LIVE.intersection(gone)
     _, shown = run("inspect", cluster / "n2", "--entries", "--from", "9", "--limit", "1")
-    assert shown.rstrip().endswith("1 bodies released")
+    assert shown.rstrip().endswith("1 bodies removed")
 
 
 def test_what_is_gone_rightly_is_sound(cluster):

@@ -127,7 +127,9 @@ def _truncation_notes(directory: Directory) -> list[str]:
     found, replica = [], directory.replica
     base = replica.base
     if base.index:
-        how = "were released" if replica.released else "are in the snapshot that the log began with"
+        how = (
+            "were truncated" if replica.released else "are in the snapshot that the log began with"
+        )
         found.append(
             f"history begins at entry {replica.first_index}: entries up to {base.index} {how}"
         )
@@ -233,7 +235,7 @@ def _show_entries(directory: Directory, start: int, limit: int, *, as_json: bool
         else:
             is_patch = found.segment >= PATCH
             location = "a patch" if is_patch else f"segment {found.segment}"
-            remark = "" if is_whole(entry) else f"  {fields['bodies_released']} bodies released"
+            remark = "" if is_whole(entry) else f"  {fields['bodies_released']} bodies removed"
             remark += "" if found.proved else "  NOT PROVED"
             for step in moves:
                 remark += (

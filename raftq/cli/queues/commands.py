@@ -179,7 +179,7 @@ def describe(
     for option, value in sorted(found.config.items()):
         print_text(f"  {_setting(option, value)}")
     print_table(
-        ("partition", "group", "leader", "released below", "first offset", "next offset"),
+        ("partition", "group", "leader", "truncated below", "first offset", "next offset"),
         [
             (p.partition, p.group, p.leader, p.released, p.first_offset, p.next_offset)
             for p in found.partitions

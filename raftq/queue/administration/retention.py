@@ -290,12 +290,12 @@ def _out_of_order(state: State, meta: Meta, command: ReleaseHistory) -> InvalidA
     previous = state.shared.released
     if previous != (command.after, command.chain_after):
         return InvalidArgument(
-            f"the previous release ended at index {previous[0]}, not at {command.after}"
+            f"the previous truncation ended at index {previous[0]}, not at {command.after}"
         )
     stays = command.passes and previous == (command.through, command.chain)
     if not stays and not command.after < command.through < meta.index:
         return InvalidArgument(
-            f"index {meta.index} cannot release the entries after {command.after} through "
+            f"index {meta.index} cannot truncate the entries after {command.after} through "
             f"{command.through}"
         )
     if command.passes:
@@ -303,7 +303,7 @@ def _out_of_order(state: State, meta: Meta, command: ReleaseHistory) -> InvalidA
     if state.shared.passing:
         return InvalidArgument("this log has passed messages, so it needs RELEASE_PAST")
     if any(each.phase == FENCED for each in state.transits.values()):
-        return InvalidArgument("a fenced partition cannot record a release")
+        return InvalidArgument("a fenced partition cannot record a truncation")
     return None
 
 
@@ -339,13 +339,13 @@ def _refused(state: State, found: ReleasedRange, *, passes: bool) -> InvalidArgu
     needed_from = partition.held_from(partition.needed_from)
     if not partition.released == before <= offset <= needed_from:
         return InvalidArgument(
-            f"queue {queue}, partition {number} has released offsets below {partition.released} and "
-            f"needs those from {needed_from} on: {before} to {offset} cannot be released"
+            f"queue {queue}, partition {number} is truncated below offset {partition.released} and "
+            f"needs those from {needed_from} on: {before} to {offset} cannot be truncated"
         )
     if outcomes != _outcomes(partition, offset):
         return InvalidArgument(
             f"queue {queue}, partition {number}: the messages {before} to {offset} did not end as "
-            "this release says"
+            "this truncation says"
         )
     return None
 

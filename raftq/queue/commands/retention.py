@@ -101,11 +101,11 @@ def read_release_history(header: bytes) -> ReleaseHistory:
     row_struct = layout.PASSED_STRUCT if passes else layout.RELEASED_STRUCT
     outcomes_at = head.size + count * row_struct.size
     if outcomes_at > len(header):
-        raise ProtocolError(f"a release claims {count} ranges in {len(header)} bytes")
+        raise ProtocolError(f"a truncation claims {count} ranges in {len(header)} bytes")
     rows = list(row_struct.iter_unpack(header[head.size : outcomes_at]))
     end = outcomes_at + sum([row[4] for row in rows]) * layout.OUTCOME_STRUCT.size
     if end > len(header):
-        raise ProtocolError(f"a release claims more outcomes than there are in {len(header)} bytes")
+        raise ProtocolError(f"a truncation claims more outcomes than fit in {len(header)} bytes")
     names, after_names = read_names(header, end, name_count)
     audited = header[after_names:]
     if not passes or len(audited) != count * layout.AUDIT_FROM_STRUCT.size:
@@ -119,7 +119,7 @@ def read_release_history(header: bytes) -> ReleaseHistory:
         if any(
             subscription >= len(names) or name >= len(names) for subscription, name, _ in numbered
         ):
-            raise InvalidArgument("an outcome of a release has no name")
+            raise InvalidArgument("an outcome of a truncation has no name")
         outcomes = [OutcomeCount(names[row[0]], names[row[1]], row[2]) for row in numbered]
         where = (QueueId(queue), Partition(partition), Offset(before), Offset(offset))
         ranges.append(ReleasedRange(*where, tuple(outcomes), *past))

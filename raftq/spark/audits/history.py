@@ -378,7 +378,7 @@ def _unauthorized(machine: QueueMachine, one: Planned, gone: _GoneBodies) -> Ite
     held = Chains(one.directory, one.replica).at(through) if through else None
     if held is not None and held != chain and through <= one.marked_through:
         detail = (
-            f"the release of entries up to {through} names a different chain value than the log has"
+            f"the truncation up to entry {through} names a different chain value than the log has"
         )
         yield _finding(one.node, one.group, detail)
     needed: dict[tuple[QueueId, Partition], tuple[int, int]] = {}
