@@ -13,6 +13,8 @@ Modules
     startup       recovery, walk, replay, file_cache
     corruption    damage, scrub, patches
     compaction    compaction, old_snapshots; kept holds the live batches of truncated entries
+    key index     keys
+    background    waiting, for jobs that run in steps
     offline use   reader, offline, summaries, scan_join
 
 Two hashes

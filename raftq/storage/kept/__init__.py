@@ -1,13 +1,24 @@
-"""Kept files: the batches that a release has passed, beside the log. Decision 0033 has the reasons.
+"""Kept files hold the old batches that a replica still needs after it has deleted their log entries.
 
-format     the bytes of a kept file and of the manifest
-files      finds and verifies batches; read-only, so offline tools use it too
+Without them, one old message, such as a dead letter, would hold every later entry on disk. With them,
+a truncation may *pass* that message: each replica first copies its batch to a kept file.
+
+    offsets    0 . . . 7 . . . . . 31 32 . . | 40 41 42 43 ...
+               kept files: 7, 31 and 32      | the log
+
+A gap below the log is normally settled messages, but may be a loss. Only the state machine can tell.
+Decision 0033 has the reasons for the design.
+
+format     encodes a kept file and the manifest
+files      finds and verifies batches; it writes nothing, so offline tools use it too
 writer     writes one file
-store      a running replica's files, and whether they are complete
-needs      what the files ask of a state machine
-lookup     joins them with the log, and checks the gaps
-copying    copies batches from the log before it is released
+store      owns a running replica's files, and knows whether they are complete
+needs      declares what the files ask of a state machine
+lookup     joins the files with the log, and tells settled gaps from losses
+copying    copies batches from the log before their entries are deleted
 merging    rewrites files that are small, half dead or damaged
+entries    presents a kept batch as a log entry
 
-Long operations are generators, which yield the bytes of each step, or 0 while they wait for the disk.
+Long operations are generators. Each step yields its cost in bytes, by which the caller throttles it:
+1 for a step that reads or writes little, and 0 while it waits for the disk.
 """

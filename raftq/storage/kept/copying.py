@@ -1,13 +1,26 @@
-"""Copies batches from the log to a kept file, before their entries are released.
+"""Copies the live batches of old log entries to a kept file, so that those entries can be deleted.
 
-Repair and packing may move entries between two steps, so a copy remembers only offsets and indexes.
-It takes the batches from entries that the chain has verified, and reads no entry without one.
-The entry after a hole has no chain value to start from, so checksums and the index vouch for its batches.
+A batch is *live* while a consumer or an audit may read it. A *hole* is a range of entries that this
+replica lost to corruption. A copy first selects the entries that hold live batches, then reads only
+those, and then commits the file. It is a generator, so the log may change between its steps. Each step
+yields its cost in bytes, by which the caller throttles it, or 0 while it waits for the disk.
+
+Rules:
+
+1. Between steps, a copy remembers only offsets and entry indexes. A position in a file would go stale,
+   because repair and compaction move entries to other files.
+2. Batches come from entries that the log's hash chain has verified. A kept file has only checksums of
+   its own, so it would make corrupted bytes look valid for ever.
+3. The entry after a hole cannot be verified by the chain. Its batches are copied if their checksums
+   hold and the log's batch index agrees, since they may be the last copy.
+4. A copy that met a hole still lets the entries be deleted: the peers may have deleted theirs, so the
+   hole might never be filled. But it is not recorded as complete. The replica then cannot lead until
+   it has fetched the missing batches by offset (`host/repair/kept.py`).
 """
 
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq import batch
 from raftq.errors import Corrupted, RaftqError
@@ -15,33 +28,89 @@ from raftq.ids import Index, Offset
 from raftq.raft.entry import COMMANDS, Entry, commands
 from raftq.storage.damage import Damage
 from raftq.storage.kept.format import Key
-from raftq.storage.kept.store import KeptStore
+from raftq.storage.kept.store import CopiedEntries, KeptStore
 from raftq.storage.kept.writer import STEP_BYTES
 from raftq.storage.patches import Patches
 from raftq.storage.reading import LogFiles, StoredBatch, check_batch, published_at
 from raftq.storage.replay import LogContents
 
 _STEP_ENTRIES: Final = 64
+"""One step reads at most this many entries."""
 _STEP_LOOKUPS: Final = 100
+"""One step of the selection makes this many lookups."""
 _SCAN_MESSAGES: Final = 5_000
+"""One lookup asks which of this many offsets are live."""
+_STRIDE_BATCHES: Final = 64
+"""The selection tries to mark the entries of this many live batches with one lookup."""
+_STRIDE_ENTRIES_MAX: Final = 2 * _STRIDE_BATCHES
+"""If those batches are spread over more entries, too many would be read in vain."""
 
 FindLive = Callable[[Key, int, int], Sequence[tuple[int, int]]]
-"""The ascending ranges in [start, stop) whose bodies must stay."""
+"""Given a key and offsets [start, stop), returns the ascending ranges of live offsets among them."""
 
 
 class Live:
-    """Ascending offset ranges."""
+    """The live offsets of one partition, as ascending ranges [start, stop)."""
 
     def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
         self.ranges = list(ranges)
 
     def overlaps(self, start: int, stop: int) -> bool:
-        at = bisect_left(self.ranges, (stop, 0))
-        return at > 0 and self.ranges[at - 1][1] > start
+        starting_below = bisect_left(self.ranges, (stop, 0))
+        if not starting_below:
+            return False
+        _, last_stop = self.ranges[starting_below - 1]
+        return last_stop > start
+
+
+class _IndexedBatch(NamedTuple):
+    """A batch as the log's batch index knows it: offsets [start, stop), in the entry `entry`."""
+
+    start: int
+    stop: int
+    entry: int
+
+
+class _Selection:
+    """The live offsets in the entries (after, through], and the entries that must be read for them."""
+
+    def __init__(self, after: Index, through: Index) -> None:
+        self.after = after
+        self.through = through
+        self.live: dict[Key, Live] = {}
+        self._first = after + 1
+        self._is_marked = bytearray(through - after)
+        """One byte for each entry from `_first` on."""
+
+    def mark(self, first: int, last: int) -> None:
+        """Mark the entries `first` to `last`, as far as they belong to this copy."""
+        low = max(first - self._first, 0)
+        high = min(last + 1 - self._first, len(self._is_marked))
+        if low < high:
+            self._is_marked[low:high] = b"\1" * (high - low)
+
+    def next_marked(self, start: int) -> Index | None:
+        """The first marked entry from `start` on."""
+        position = self._is_marked.find(1, max(start - self._first, 0))
+        return None if position < 0 else Index(self._first + position)
+
+    def end_of_marked(self, start: Index, count_max: int) -> Index:
+        """The entry after the consecutive marked ones from `start` on, of which it takes `count_max` at most."""
+        low = start - self._first
+        high = min(low + count_max, len(self._is_marked))
+        unmarked = self._is_marked.find(0, low, high)
+        return Index(self._first + (high if unmarked < 0 else unmarked))
+
+
+class _ReadStep(NamedTuple):
+    """The entries that one step has read."""
+
+    entries: list[Entry]
+    met_hole: bool
 
 
 class Copier:
-    """Copies from one log."""
+    """Copies batches from one replica's log to its kept files."""
 
     def __init__(
         self,
@@ -61,127 +130,159 @@ class Copier:
     def copy(
         self, through: Index, partitions: Iterable[Key], find_live: FindLive
     ) -> Generator[int, None, bool]:
-        """Returns whether the entries up to `through` may be released; if not, try again.
+        """Copy the live batches of the entries up to `through`.
+
+        Returns whether those entries may now be deleted. If not, the caller tries again later.
 
         Raises: OSError.
         """
-        store, contents = self._store, self._contents
+        store = self._store
+        contents = self._contents
         after = max(contents.base.index, store.complete_through)
         if through <= after:
+            # An earlier copy covers these entries, but it may have failed to save the manifest.
             yield from store.save()
             return True
-        log = contents.resets, contents.base.index
-        holes = self._holes_in(after, through)
-        repaired = self._patches.repaired_entries
-        live: dict[Key, Live] = {}
-        is_wanted = bytearray(through - after)
-        for lookups, _ in enumerate(self._select(after, is_wanted, live, partitions, find_live), 1):
-            if not lookups % _STEP_LOOKUPS:
-                yield 1
-        # The selection misses the batches of a hole, even of one that was repaired meanwhile.
-        is_lossless = not holes and repaired == self._patches.repaired_entries
-        is_lossless &= not self._holes_in(after, through)
+        resets_before = contents.resets
+        base_before = contents.base.index
+        selection = _Selection(after, through)
+        is_lossless = yield from self._select(selection, partitions, find_live)
         with store.writing() as writer:
             try:
-                for entries, has_all in self._read(after, is_wanted, live):
-                    is_lossless &= has_all
-                    batches = live_batches(entries, live)
-                    yield 1 + sum([entry.size for entry in entries])
-                    for key, found in batches.items():
-                        yield from writer.add(key, found)
+                for step in self._read(selection):
+                    if step.met_hole:
+                        is_lossless = False
+                    batches_by_key = live_batches(step.entries, selection.live)
+                    # The cost is at least 1, because 0 would mean a wait for the disk.
+                    yield 1 + sum([entry.size for entry in step.entries])
+                    for key, batches in batches_by_key.items():
+                        yield from writer.add(key, batches)
             except Corrupted:
-                return False
-            if log != (contents.resets, contents.base.index):
-                return False
-            yield from store.commit(writer, copied=(after, through) if is_lossless else None)
+                return False  # The corrupted entries are a hole now, which a repair may fill.
+            if contents.resets != resets_before or contents.base.index != base_before:
+                return False  # The log has a new start, which the selection does not describe.
+            copied = CopiedEntries(after=after, through=through) if is_lossless else None
+            yield from store.commit(writer, copied=copied)
         return True
 
-    def _holes_in(self, after: Index, through: Index) -> bool:
-        holes = self._contents.entries.holes
-        return any(hole.first <= through and hole.last > after for hole in holes)
-
-    def _at(self, key: Key, offset: int) -> tuple[int, int, int] | None:
-        """The offsets and the entry of the batch that holds `offset`, or else of the next one."""
-        contents = self._contents
-        found = contents.batches.first_from(key[0], key[1], Offset(offset))
-        if not found or contents.batches.arrival(key[0], key[1]) != key[2]:
-            return None
-        start, count, location = found
-        index = contents.entries.index_at(location.segment, location.position)
-        assert index is not None, "a batch is part of an entry"
-        return start, start + count, index
+    # --- Selecting ------------------------------------------------------------------------------
 
     def _select(
-        self,
-        after: Index,
-        is_wanted: bytearray,
-        live: dict[Key, Live],
-        partitions: Iterable[Key],
-        find_live: FindLive,
-    ) -> Iterator[None]:
-        """Fill `live`, and mark the entries after `after` that hold those messages. Yields for each lookup."""
-        through = after + len(is_wanted)
+        self, selection: _Selection, partitions: Iterable[Key], find_live: FindLive
+    ) -> Generator[int, None, bool]:
+        """Fill in the selection, and return whether it has seen every batch.
+
+        The batch index lacks the batches of a hole. So the selection may have missed some if there was
+        a hole at any time: at its start, at its end, or one that opened and was repaired in between.
+        """
+        had_hole = self._has_hole(selection)
+        repaired_before = self._patches.repaired_entries
+        lookups = 0
         for key in partitions:
-            end = 0
-            while (first := self._at(key, end)) and first[2] <= through:
-                end = max(first[0], end) + _SCAN_MESSAGES
-                ranges = find_live(key, end - _SCAN_MESSAGES, end)
-                live.setdefault(key, Live()).ranges += ranges
-                for start, stop in ranges:
-                    for low, high in self._entries_of(key, start, stop, through):
-                        marked = slice(max(low - after - 1, 0), max(high - after, 0))
-                        is_wanted[marked] = b"\1" * len(is_wanted[marked])
-                        yield
-                yield
+            for _ in self._select_partition(selection, key, find_live):
+                lookups += 1
+                if lookups % _STEP_LOOKUPS == 0:
+                    yield 1
+        was_repaired = self._patches.repaired_entries != repaired_before
+        return not (had_hole or was_repaired or self._has_hole(selection))
+
+    def _has_hole(self, selection: _Selection) -> bool:
+        holes = self._contents.entries.holes
+        return any(
+            hole.first <= selection.through and hole.last > selection.after for hole in holes
+        )
+
+    def _batch_from(self, key: Key, offset: int) -> _IndexedBatch | None:
+        """The batch that holds `offset`, or else the next one."""
+        batches = self._contents.batches
+        located = batches.first_from(key.queue, key.partition, Offset(offset))
+        # The index answers for the partition's latest arrival in the group. If that is not the
+        # key's, the batch has the right offsets, but belongs to another stay of the partition.
+        if located is None or batches.arrival(key.queue, key.partition) != key.arrival:
+            return None
+        start, count, location = located
+        entry = self._contents.entries.index_at(location.segment, location.position)
+        assert entry is not None, "a batch is part of an entry"
+        return _IndexedBatch(start=start, stop=start + count, entry=entry)
+
+    def _select_partition(
+        self, selection: _Selection, key: Key, find_live: FindLive
+    ) -> Iterator[None]:
+        """Add one partition to the selection. It yields once for each lookup, to let the caller pause."""
+        scan_stop = 0
+        while True:
+            next_batch = self._batch_from(key, scan_stop)
+            if next_batch is None or next_batch.entry > selection.through:
+                break
+            scan_start = max(next_batch.start, scan_stop)
+            scan_stop = scan_start + _SCAN_MESSAGES
+            ranges = find_live(key, scan_start, scan_stop)
+            selection.live.setdefault(key, Live()).ranges += ranges
+            for start, stop in ranges:
+                yield from self._mark_entries(selection, key, start, stop)
+            yield
+        yield
+
+    def _mark_entries(
+        self, selection: _Selection, key: Key, start: int, stop: int
+    ) -> Iterator[None]:
+        """Mark the entries that hold offsets [start, stop), and a few others. It yields for each lookup."""
+        while start < stop:
+            first = self._batch_from(key, start)
+            if first is None or first.start >= stop or first.entry > selection.through:
+                return
+            # A lookup for every batch would be slow. So this guesses that the next batches are as
+            # large as the first, looks up one far ahead, and marks all entries up to that one.
+            ahead = first.start + _STRIDE_BATCHES * (first.stop - first.start)
+            last = self._batch_from(key, min(ahead, stop - 1))
+            if last is None or last.entry - first.entry > _STRIDE_ENTRIES_MAX:
+                last = first
+            selection.mark(first.entry, last.entry)
+            start = last.stop
             yield
 
-    def _entries_of(
-        self, key: Key, start: int, stop: int, through: int
-    ) -> Iterator[tuple[int, int]]:
-        """Inclusive ranges of entries, which have the batches in [start, stop) and few others."""
-        while (
-            start < stop
-            and (first := self._at(key, start))
-            and first[0] < stop
-            and first[2] <= through
-        ):
-            # If the next batches are like this one and close together, take them at once.
-            last = self._at(key, min(first[0] + _STEP_ENTRIES * (first[1] - first[0]), stop - 1))
-            if last is None or last[2] - first[2] > 2 * _STEP_ENTRIES:
-                last = first
-            start = last[1]
-            yield first[2], last[2]
+    # --- Reading --------------------------------------------------------------------------------
 
-    def _read(
-        self, after: Index, is_wanted: bytearray, live: dict[Key, Live]
-    ) -> Iterator[tuple[list[Entry], bool]]:
-        """The marked entries, a step at a time, and whether none was lost. Raises: Corrupted."""
-        at, stored = is_wanted.find(1), self._contents.entries
-        while at >= 0:
-            found, has_all, room, left = list[Entry](), True, STEP_BYTES, _STEP_ENTRIES
-            while at >= 0 and room > 0 and left > 0:
-                count = (is_wanted[at : at + left] + b"\0").find(0)
-                first, stop = Index(after + 1 + at), Index(after + 1 + at + count)
-                locations = self._files.locations(first, stop, room)
+    def _read(self, selection: _Selection) -> Iterator[_ReadStep]:
+        """Read the marked entries, a step at a time. Raises: Corrupted."""
+        first = selection.next_marked(0)
+        while first is not None:
+            step_entries: list[Entry] = []
+            met_hole = False
+            bytes_left = STEP_BYTES
+            entries_left = _STEP_ENTRIES
+            while first is not None and bytes_left > 0 and entries_left > 0:
+                stop = selection.end_of_marked(first, entries_left)
+                # The locations end before any hole, so there are none if `first` itself is lost.
+                locations = self._files.locations(first, stop, bytes_left)
                 try:
-                    read = self._files.entries(first, locations)
+                    entries = self._files.entries(first, locations)
                 except Corrupted as error:
                     self._damage.suspect(first, stop, str(error))
                     raise
-                follows_hole = stored.is_lost(Index(first - 1))
-                found += read[1:] if follows_hole and not self._is_intact(read[:1], live) else read
-                has_all &= bool(locations) and not follows_hole
-                room -= sum([each.length for each in locations])
-                left -= len(locations) + 1
-                at = is_wanted.find(1, at + max(len(locations), 1))
-            yield found, has_all
+                follows_hole = self._contents.entries.is_lost(Index(first - 1))
+                if follows_hole and not self._has_intact_batches(entries[:1], selection.live):
+                    entries = entries[1:]  # Rule 3.
+                step_entries += entries
+                if follows_hole or not locations:
+                    met_hole = True
+                bytes_left -= sum([location.length for location in locations])
+                # The read itself counts as one entry, so that a step over lost entries ends too.
+                entries_left -= len(locations) + 1
+                first = selection.next_marked(first + max(len(locations), 1))
+            yield _ReadStep(step_entries, met_hole)
 
-    def _is_intact(self, entries: list[Entry], live: dict[Key, Live]) -> bool:
+    def _has_intact_batches(self, entries: list[Entry], live: dict[Key, Live]) -> bool:
+        """Whether each live batch passes its checksum, and is where the batch index says."""
         try:
             for key, batches in live_batches(entries, live).items():
-                for start, count, index, _, data in batches:
-                    check_batch(data, start, count)
-                    if self._at(key, start) != (start, start + count, index):
+                for stored in batches:
+                    start = stored.base_offset
+                    check_batch(stored.data, start, stored.count)
+                    claimed = _IndexedBatch(
+                        start=start, stop=start + stored.count, entry=stored.index
+                    )
+                    if self._batch_from(key, start) != claimed:
                         return False
         except RaftqError:
             return False
@@ -189,20 +290,21 @@ class Copier:
 
 
 def live_batches(entries: list[Entry], live: dict[Key, Live]) -> dict[Key, list[StoredBatch]]:
-    found: dict[Key, list[StoredBatch]] = {}
+    """Copy the published batches that have a live offset out of `entries`."""
+    batches_by_key: dict[Key, list[StoredBatch]] = {}
     for entry in entries:
-        for header, body in commands(entry) if entry.kind == COMMANDS else ():
-            # The digest of a packed body is shorter than any batch.
-            if (
-                len(body) < batch.HEADER_BYTES
-                or len(header) != batch.STAMP_BYTES
-                or header[0] != batch.PUBLISH
-            ):
+        if entry.kind != COMMANDS:
+            continue
+        for header, body in commands(entry):
+            is_publish = len(header) == batch.STAMP_BYTES and header[0] == batch.PUBLISH
+            # Compaction replaces a settled body by its digest, which is shorter than any batch.
+            if not is_publish or len(body) < batch.HEADER_BYTES:
                 continue
             stamp = batch.read_stamp(header)
-            key, start = Key(stamp.queue, stamp.partition, stamp.arrival), stamp.base_offset
+            key = Key(stamp.queue, stamp.partition, stamp.arrival)
+            start = stamp.base_offset
             if key in live and live[key].overlaps(start, start + stamp.count):
                 log_time = published_at(stamp, entry.log_time)
                 stored = StoredBatch(start, stamp.count, entry.index, log_time, bytes(body))
-                found.setdefault(key, []).append(stored)
-    return found
+                batches_by_key.setdefault(key, []).append(stored)
+    return batches_by_key

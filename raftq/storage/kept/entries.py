@@ -1,4 +1,8 @@
-"""Presents a kept batch as an entry, for the history of a message."""
+"""Presents a kept batch as a log entry, for tools that read a message's history from entries.
+
+The batch's real entry has been deleted. The substitute has its index, but it has term 0 and belongs
+to no hash chain, so it must never be appended to a log or verified against one.
+"""
 
 from raftq.batch import IMPORTED, encode_stamp
 from raftq.ids import Term
@@ -8,10 +12,17 @@ from raftq.storage.reading import StoredBatch
 
 
 def as_entry(key: Key, batch: StoredBatch) -> Entry:
-    """It has term 0 and is in no chain. After an arrival the batch may be a copy, so it is stamped as one."""
-    queue, partition, arrival = key
-    origin = (arrival | IMPORTED, batch.log_time) if arrival else (0, 0)
-    stamp = encode_stamp(queue, partition, batch.base_offset, batch.count, *origin)
+    """Build an entry whose only command publishes `batch`."""
+    flags = 0
+    appended_at = 0
+    if key.arrival:
+        # The partition has moved into this group. A kept file does not record whether a batch came
+        # with the move or was published here later, so every batch is stamped as imported.
+        flags = key.arrival | IMPORTED
+        appended_at = batch.log_time
+    stamp = encode_stamp(
+        key.queue, key.partition, batch.base_offset, batch.count, flags, appended_at
+    )
     return build(
         previous_chain=GENESIS,
         index=batch.index,

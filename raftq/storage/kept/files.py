@@ -1,7 +1,16 @@
-"""Finds and verifies the batches in one replica's kept files. It writes nothing.
+"""Finds and verifies batches in one replica's kept files, which hold batches whose entries were deleted.
 
-Memory holds a row for each piece and a few tables. Pieces overlap only after a repair or a crash.
-A read that meets corruption raises `DamagedBatches`. Once that is passed to `exclude`, reads skip them.
+A file consists of *pieces*: ascending batches of one partition, with a *table* that describes each.
+Memory holds one row for each piece, and only a few tables, so it does not grow with each batch.
+This module writes nothing, so offline tools use it too.
+
+Rules:
+
+1. Pieces may overlap, because a repair or a crash can store a batch twice. Reads merge them, or a
+   reader would get a message twice or out of order.
+2. A read verifies every batch that it returns, and raises `DamagedBatches` on corruption. Once the
+   caller has passed that to `exclude`, reads leave those batches out, and use another copy if any.
+3. A gap is no error here, because settled messages leave gaps too. `lookup.py` tells them from losses.
 """
 
 from bisect import bisect_left, bisect_right
@@ -22,15 +31,18 @@ from raftq.storage.offline import OpenFile
 from raftq.storage.reading import StoredBatch
 
 _CACHED_TABLES: Final = 8
+_UNKNOWN_CHECKSUM: Final = 0
 _START: Final = attrgetter("start")
 
 
 class DamagedBatches(Exception):
-    """The batches at `bases` in a piece are corrupted; None means its table."""
+    """A piece's batches with the first offsets `bases` are corrupted. None means that its table is."""
 
     def __init__(self, piece: Piece, bases: Sequence[int] | None) -> None:
-        self.piece, self.bases = piece, bases
-        first, last = (bases[0], bases[-1]) if bases else (piece.start, piece.stop - 1)
+        self.piece = piece
+        self.bases = bases
+        first = bases[0] if bases else piece.start
+        last = bases[-1] if bases else piece.stop - 1
         super().__init__(
             f"{file_name(piece.file)} is corrupted at offsets {first} to {last} of queue "
             f"{piece.queue}, partition {piece.partition}"
@@ -38,67 +50,103 @@ class DamagedBatches(Exception):
 
 
 class Slice(NamedTuple):
-    """The rows [low, high) of a piece's table; never empty."""
+    """The batches in rows [low, high) of a piece's table. A slice is never empty."""
 
     piece: Piece
     table: Table
     low: int
     high: int
 
+    @property
+    def size(self) -> int:
+        """The bytes of the batches."""
+        return sum(self.table.lengths[self.low : self.high])
+
     def first_bytes(self, size: int) -> "Slice":
-        """The batches that fit in `size` bytes, but at least one."""
-        piece, table, low, high = self
-        end = table.positions[low] + size
-        high = bisect_right(table.positions, end, low + 1, high)
-        fits = table.positions[high - 1] + table.lengths[high - 1] <= end
-        return Slice(piece, table, low, max(high - (not fits), low + 1))
+        """The leading batches that fit in `size` bytes, but at least one."""
+        table = self.table
+        limit = table.positions[self.low] + size
+        high = bisect_right(table.positions, limit, self.low + 1, self.high)
+        # All these batches begin within the limit, but the last one may end beyond it.
+        if table.positions[high - 1] + table.lengths[high - 1] > limit:
+            high -= 1
+        return Slice(self.piece, table, self.low, max(high, self.low + 1))
 
 
-class _Run:
-    """The pieces of one arrival, by their first offsets."""
+class Gaps(NamedTuple):
+    """The result of one step of a search for offsets without a batch."""
+
+    ranges: list[tuple[int, int]]
+    """Ascending ranges [start, stop)."""
+    resume_at: int
+    """The offset from which the next step searches."""
+
+
+class _NextBatch(NamedTuple):
+    """The first batch that one piece can contribute to a read."""
+
+    base: int
+    piece: Piece
+    table: Table
+    row: int
+
+
+_LOWEST_FIRST: Final = attrgetter("base", "piece")
+"""Either copy of a batch would do. Comparing the pieces only makes the choice repeatable."""
+
+
+class _Arrival:
+    """The pieces of one `Key`, from all files, ordered by their first offsets."""
 
     __slots__ = ("newest", "pieces", "size", "stops")
 
     def __init__(self, pieces: Iterable[Piece]) -> None:
         self.pieces = sorted(pieces, key=_START)
-        # Running maxima, which can be bisected although pieces overlap.
-        self.stops = list(accumulate([each.stop for each in self.pieces], max))
-        self.newest = list(accumulate([each.newest for each in self.pieces], max))
-        self.size = sum([each.size for each in self.pieces])
+        # These two hold running maxima, which ascend and can be bisected even if pieces overlap.
+        self.stops = list(accumulate([piece.stop for piece in self.pieces], max))
+        self.newest = list(accumulate([piece.newest for piece in self.pieces], max))
+        self.size = sum([piece.size for piece in self.pieces])
 
-    def within(self, start: int, stop: int) -> Iterator[Piece]:
+    def overlapping(self, start: int, stop: int) -> Iterator[Piece]:
+        low = bisect_right(self.stops, start)
         high = bisect_left(self.pieces, stop, key=_START)
-        for at in range(bisect_right(self.stops, start), high):
-            if self.pieces[at].stop > start:
-                yield self.pieces[at]
+        for number in range(low, high):
+            if self.pieces[number].stop > start:
+                yield self.pieces[number]
 
 
-_NO_RUN: Final = _Run(())
+_NO_PIECES: Final = _Arrival(())
 
 
 class KeptFiles:
-    """The files that the manifest among `names` lists; all of them if it is lost."""
+    """The kept files of a directory with these `names`.
+
+    It uses the files that the manifest lists. If the manifest is lost, it uses all that it finds.
+    """
 
     def __init__(self, names: Sequence[str], open_file: OpenFile) -> None:
         self._open_file = open_file
         self.files: dict[int, KeptFile] = {}
         self.missing: dict[int, int] = {}
-        """The checksums of the listed files that cannot be read; 0 if unknown."""
+        """The listed files that cannot be read: the checksum of each, by its number."""
         self.excluded: dict[Piece, Sequence[int] | None] = {}
+        """The first offsets of each piece's corrupted batches. None excludes the whole piece."""
         self.problems: list[str] = []
-        """Those found while opening."""
-        self.runs: dict[tuple[QueueId, Partition], dict[int, _Run]] = {}
-        self._tables: dict[Piece, Table] = {}
+        """The damage that was found while opening."""
         self.manifest: Manifest | None = None
-        """As it was when opening."""
-        numbers = [number for name in names if (number := formats.number_of(name)) is not None]
+        """The manifest as it was when opening. Later changes do not update it."""
+        self._arrivals: dict[tuple[QueueId, Partition], dict[int, _Arrival]] = {}
+        self._tables: dict[Piece, Table] = {}
+        """A cache, in which the least recently used table comes first."""
+        numbers = [number for number in map(formats.number_of, names) if number is not None]
         if numbers or MANIFEST in names:
             try:
                 self.manifest = self.read_manifest()
                 self.missing = dict(self.manifest.checksums)
             except (Corrupted, OSError) as error:
                 self.problems.append(f"the manifest of the kept files is lost: {error}")
-                self.missing = dict.fromkeys(numbers, 0)
+                self.missing = dict.fromkeys(numbers, _UNKNOWN_CHECKSUM)
+            # Every file counts as missing until it has been opened.
             self.problems += self.open_missing()
 
     def read_manifest(self) -> Manifest:
@@ -107,19 +155,20 @@ class KeptFiles:
             return formats.decode_manifest(small_file.decode(file.read(0, file.size()), file.path))
 
     def read_rows(self, number: int, checksum: int) -> KeptFile:
-        """Raises: Corrupted."""
+        """Read a file's rows, and compare its checksum with the manifest's. Raises: Corrupted."""
         try:
             with closing(self._open_file(file_name(number))) as file:
-                found = formats.read_rows(file, number)
+                kept_file = formats.read_rows(file, number)
         except (Corrupted, OSError) as error:
             raise Corrupted(f"{file_name(number)} is lost: {error}") from error
-        if checksum not in {0, found.checksum}:
+        if checksum not in {_UNKNOWN_CHECKSUM, kept_file.checksum}:
             raise Corrupted(f"{file_name(number)} is not the file that the manifest lists")
-        return found
+        return kept_file
 
     def open_missing(self) -> list[str]:
-        """Returns a message for each file that is still missing."""
-        opened, problems = [], []
+        """Try to open the missing files, and return a message for each that is still missing."""
+        opened = []
+        problems = []
         for number, checksum in list(self.missing.items()):
             try:
                 opened.append(self.read_rows(number, checksum))
@@ -130,163 +179,229 @@ class KeptFiles:
         return problems
 
     def replace(self, old: Collection[int], new: Iterable[KeptFile]) -> None:
-        changed: dict[Key, list[Piece]] = {}
+        """Stop reading the files with the `old` numbers, and start reading the `new` files."""
+        added_by_key: dict[Key, list[Piece]] = {}
         for number in old:
             for piece in self.files.pop(number).pieces:
-                changed[piece.key] = []
+                added_by_key[piece.key] = []
                 self.include(piece)
         for file in new:
             self.files[file.number] = file
             for piece in file.pieces:
-                changed.setdefault(piece.key, []).append(piece)
-        for key, added in changed.items():
-            runs = self.runs.pop(key[:2], {})
-            pieces = [each for each in runs.pop(key[2], _NO_RUN).pieces if each.file not in old]
-            if pieces or added:
-                runs[key[2]] = _Run(pieces + added)
-            if runs:
-                self.runs[key[:2]] = runs
+                added_by_key.setdefault(piece.key, []).append(piece)
+        for key, added in added_by_key.items():
+            arrivals = self._arrivals.pop((key.queue, key.partition), {})
+            before = arrivals.pop(key.arrival, _NO_PIECES)
+            remaining = [piece for piece in before.pieces if piece.file not in old]
+            if remaining or added:
+                arrivals[key.arrival] = _Arrival(remaining + added)
+            if arrivals:
+                self._arrivals[key.queue, key.partition] = arrivals
 
     # --- Corruption -----------------------------------------------------------------------------
 
     def exclude(self, damage: DamagedBatches) -> None:
-        piece, bases = damage.piece, damage.bases
-        self.excluded[piece] = bases and [*(self.excluded.get(piece) or ()), *bases]
+        """Make reads leave out the damaged batches."""
+        piece = damage.piece
+        if damage.bases is None:
+            self.excluded[piece] = None
+        elif (earlier := self.excluded.get(piece)) is not None:
+            self.excluded[piece] = [*earlier, *damage.bases]
+        else:
+            self.excluded[piece] = list(damage.bases)
         self._tables.pop(piece, None)
 
     def include(self, piece: Piece) -> None:
+        """Forget what was excluded from a piece, and its cached table."""
         self.excluded.pop(piece, None)
         self._tables.pop(piece, None)
 
     def verify(self, piece: Piece) -> DamagedBatches | None:
-        """Reread a piece, except what is excluded."""
+        """Read a piece from disk again, and return any damage that is not excluded yet."""
         self._tables.pop(piece, None)
         try:
-            if (table := self.table(piece)).bases:
-                self._bodies(Slice(piece, table, 0, len(table.bases)))
+            table = self.table(piece)
+            if table.bases:
+                self._verified_bodies(Slice(piece, table, 0, len(table.bases)))
         except DamagedBatches as damage:
             return damage
         return None
 
-    # --- Reading. All that need a table raise DamagedBatches. -------------------------------------
+    # --- Reading. Every method that needs a table may raise DamagedBatches. -----------------------
 
-    def _read(self, piece: Piece, position: int, length: int) -> bytes:
+    def _read_bytes(self, piece: Piece, position: int, length: int) -> bytes:
+        """An I/O error returns no bytes, which fail their checksum and so count as corruption."""
         with suppress(OSError), closing(self._open_file(file_name(piece.file))) as file:
             return file.read(position, length)
         return b""
 
     def table(self, piece: Piece) -> Table:
-        table = self._tables.pop(piece, None) or self._load_table(piece)
+        """A piece's table, without the excluded batches."""
+        table = self._tables.pop(piece, None)
+        if table is None:
+            table = self._load_table(piece)
         self._tables[piece] = table
         if len(self._tables) > _CACHED_TABLES:
             del self._tables[next(iter(self._tables))]
         return table
 
     def _load_table(self, piece: Piece) -> Table:
-        if (excluded := self.excluded.get(piece, ())) is None:
+        excluded = self.excluded.get(piece, ())
+        if excluded is None:
             return Table()
-        data = self._read(piece, piece.position, piece.batches * formats.TABLE_ROW_BYTES)
+        data = self._read_bytes(piece, piece.position, piece.batches * formats.TABLE_ROW_BYTES)
         if (table := formats.decode_table(piece, data)) is None:
             raise DamagedBatches(piece, None)
-        if not (bad := set(excluded)):
+        if not excluded:
             return table
-        is_good = [base not in bad for base in table.bases]
-        return Table._make(list(compress(column, is_good)) for column in table)
+        damaged_bases = set(excluded)
+        is_intact = [base not in damaged_bases for base in table.bases]
+        return Table._make(list(compress(column, is_intact)) for column in table)
 
-    def _bodies(self, part: Slice) -> list[memoryview]:
-        piece, table, low, high = part
-        positions, lengths = table.positions[low:high], table.lengths[low:high]
+    def _verified_bodies(self, part: Slice) -> list[memoryview]:
+        table = part.table
+        rows = slice(part.low, part.high)
+        positions = table.positions[rows]
+        lengths = table.lengths[rows]
         first = positions[0]
-        data = memoryview(self._read(piece, first, positions[-1] + lengths[-1] - first))
+        data = memoryview(self._read_bytes(part.piece, first, positions[-1] + lengths[-1] - first))
         bodies = [
-            data[at - first : at - first + size]
-            for at, size in zip(positions, lengths, strict=True)
+            data[position - first : position - first + length]
+            for position, length in zip(positions, lengths, strict=True)
         ]
-        is_bad = map(ne, map(xxh3_64_intdigest, bodies), table.checksums[low:high])
-        if bad := list(compress(table.bases[low:high], is_bad)):
-            raise DamagedBatches(piece, bad)
+        # This is on the read path, so `map` compares the checksums without a Python call per batch.
+        is_damaged = map(ne, map(xxh3_64_intdigest, bodies), table.checksums[rows])
+        damaged_bases = list(compress(table.bases[rows], is_damaged))
+        if damaged_bases:
+            raise DamagedBatches(part.piece, damaged_bases)
         return bodies
 
     def read(self, part: Slice) -> list[StoredBatch]:
-        columns = [column[part.low : part.high] for column in part.table[:4]]
-        rows = zip(*columns, self._bodies(part), strict=True)
-        return list(map(tuple.__new__, repeat(StoredBatch), rows))
+        """Read and verify the batches of a slice."""
+        table = part.table
+        rows = slice(part.low, part.high)
+        # This is on the read path. `tuple.__new__` builds each StoredBatch without a Python call,
+        # so these columns must be in the order of its fields.
+        fields = zip(
+            table.bases[rows],
+            table.counts[rows],
+            table.indexes[rows],
+            table.times[rows],
+            self._verified_bodies(part),
+            strict=True,
+        )
+        return list(map(tuple.__new__, repeat(StoredBatch), fields))
 
-    def _run(self, key: Key) -> _Run:
-        return self.runs.get(key[:2], {}).get(key[2], _NO_RUN)
+    def _pieces_of(self, key: Key) -> _Arrival:
+        return self._arrivals.get((key.queue, key.partition), {}).get(key.arrival, _NO_PIECES)
+
+    def has_partition(self, queue: QueueId, partition: Partition) -> bool:
+        return (queue, partition) in self._arrivals
 
     def arrival(self, queue: QueueId, partition: Partition) -> int:
-        """The partition's highest arrival in these files."""
-        return max(self.runs.get((queue, partition), ()), default=0)
+        """The partition's highest arrival in these files, or 0."""
+        return max(self._arrivals.get((queue, partition), ()), default=0)
 
     def bounds(self, key: Key) -> tuple[Offset, Offset] | None:
-        run = self._run(key)
-        return (run.pieces[0].start, run.stops[-1]) if run.pieces else None
+        """The first stored offset and the one after the last, or None if there is no piece."""
+        arrival = self._pieces_of(key)
+        return (arrival.pieces[0].start, arrival.stops[-1]) if arrival.pieces else None
 
     def pieces(self, key: Key, start: int, stop: int) -> Iterator[Piece]:
-        """Those that overlap [start, stop)."""
-        return self._run(key).within(start, stop)
+        """The pieces that overlap offsets [start, stop), ordered by their first offsets."""
+        return self._pieces_of(key).overlapping(start, stop)
 
     def slices(self, key: Key, start: int, stop: int) -> Iterator[Slice]:
-        """The batches that overlap [start, stop): ascending, each once."""
+        """The batches that overlap offsets [start, stop), in ascending order and each once.
+
+        Each round takes batches from the piece that has the lowest one, until another piece takes over:
+
+            piece A   10 11 12 .  .  15
+            piece B   .  .  12 13 14
+            slices    A: 10 11   A: 12   B: 13 14   A: 15
+        """
         while start < stop:
-            heads, end = [], stop
+            candidates: list[_NextBatch] = []
+            # A round ends with the first piece that ends, so that later tables are not loaded yet.
+            round_stop = stop
             for piece in self.pieces(key, start, stop):
-                if piece.start >= end:
+                if piece.start >= round_stop:
                     break
                 table = self.table(piece)
-                at = bisect_right(table.stops, start)
-                if at < len(table.bases) and table.bases[at] < stop:
-                    heads.append((table.bases[at], piece, table, at))
-                    end = min(end, piece.stop)
-            if not heads:
+                row = bisect_right(table.stops, start)
+                if row < len(table.bases) and table.bases[row] < stop:
+                    candidates.append(_NextBatch(table.bases[row], piece, table, row))
+                    round_stop = min(round_stop, piece.stop)
+            if not candidates:
                 return
-            (_, piece, table, low), *others = sorted(heads)
-            high = bisect_left(table.bases, min(others[0][0], end) if others else end, low + 1)
-            start = table.stops[high - 1]
-            yield Slice(piece, table, low, high)
+            lowest, *others = sorted(candidates, key=_LOWEST_FIRST)
+            if others:
+                round_stop = min(round_stop, others[0].base)
+            high = bisect_left(lowest.table.bases, round_stop, lowest.row + 1)
+            start = lowest.table.stops[high - 1]
+            yield Slice(lowest.piece, lowest.table, lowest.row, high)
 
-    def gaps(self, key: Key, start: int, stop: int) -> tuple[list[tuple[int, int]], int]:
-        """The first ranges in [start, stop) without a batch, and where to continue. Reads about one table."""
+    def gaps(self, key: Key, start: int, stop: int) -> Gaps:
+        """Find the first ranges in [start, stop) that have no batch. One call reads about one table."""
+        # A row shows whether its piece has every offset, so such pieces are skipped without a read.
         for piece in self.pieces(key, start, stop):
             is_dense = piece.messages == piece.stop - piece.start and piece not in self.excluded
             if piece.start > start or not is_dense:
                 break
             start = max(start, piece.stop)
         if (part := next(self.slices(key, start, stop), None)) is None:
-            return [(start, stop)] if start < stop else [], stop
-        _, table, low, high = part
-        between = zip([start, *table.stops[low : high - 1]], table.bases[low:high], strict=True)
-        return [each for each in between if each[0] < each[1]], table.stops[high - 1]
+            ranges = [(start, stop)] if start < stop else []
+            return Gaps(ranges, resume_at=stop)
+        bases = part.table.bases[part.low : part.high]
+        stops = part.table.stops[part.low : part.high]
+        previous_stops = [start, *stops[:-1]]
+        ranges = [
+            (previous_stop, base)
+            for previous_stop, base in zip(previous_stops, bases, strict=True)
+            if previous_stop < base
+        ]
+        return Gaps(ranges, resume_at=stops[-1])
 
     def first_since(self, key: Key, timestamp: Micros) -> Offset | None:
-        """The first batch that was published at or after `timestamp`."""
-        run = self._run(key)
-        if (at := bisect_left(run.newest, timestamp)) < len(run.pieces):
-            for _, table, low, high in self.slices(key, run.pieces[at].start, run.stops[-1]):
-                if (row := bisect_left(table.times, timestamp, low, high)) < high:
-                    return Offset(table.bases[row])
+        """The first offset of the first batch that was published at or after `timestamp`."""
+        arrival = self._pieces_of(key)
+        number = bisect_left(arrival.newest, timestamp)
+        if number == len(arrival.pieces):
+            return None
+        for part in self.slices(key, arrival.pieces[number].start, arrival.stops[-1]):
+            row = bisect_left(part.table.times, timestamp, part.low, part.high)
+            if row < part.high:
+                return Offset(part.table.bases[row])
         return None
 
     def begin_of_newest(self, key: Key, stop: int, size: int) -> Offset:
-        """The first offset of the last batches below `stop` that fit in `size` bytes; 0 if all fit.
+        """The offset from which the batches below `stop` fit in `size` bytes, or 0 if all of them fit.
 
-        Where pieces overlap it counts too few, because too many would expire messages early.
+        Retention by size expires the messages below it. Where pieces overlap, the overlap counts for
+        only one of them. That may count too few bytes, but too many would expire messages early.
         """
-        run = self._run(key)
-        for piece in reversed(run.pieces if run.size > size else []):
-            if piece.stop <= stop and piece.size <= size:
-                size -= piece.size
+        arrival = self._pieces_of(key)
+        if arrival.size <= size:
+            return Offset(0)
+        room = size
+        for piece in reversed(arrival.pieces):
+            if piece.stop <= stop and piece.size <= room:
+                room -= piece.size
             elif piece.start < stop:
                 table = self.table(piece)
-                for at in reversed(range(bisect_right(table.stops, stop))):
-                    if (size := size - table.lengths[at]) < 0:
-                        return Offset(table.stops[at])
+                for row in reversed(range(bisect_right(table.stops, stop))):
+                    room -= table.lengths[row]
+                    if room < 0:
+                        return Offset(table.stops[row])
             stop = min(stop, piece.start)
         return Offset(0)
 
     def is_complete(self, *, base: Index, kept_after: Index | None) -> bool:
-        """Whether a stopped replica, whose log starts after `base`, had all that it needs."""
-        through = self.manifest.complete_through if self.manifest else 0
-        is_sound = not self.problems and not self.excluded
-        return is_sound and (kept_after is None or base <= max(kept_after, through))
+        """Whether a stopped replica, whose log starts after entry `base`, had every batch that it needs.
+
+        No entry up to `kept_after` has a needed batch. None means that no deleted entry had one.
+        """
+        if self.problems or self.excluded:
+            return False
+        copied_through = 0 if self.manifest is None else self.manifest.complete_through
+        return kept_after is None or base <= max(kept_after, copied_through)

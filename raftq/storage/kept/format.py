@@ -1,4 +1,7 @@
-"""The formats of a kept file and of the manifest. Integers are little-endian, checksums xxh3-64.
+"""Encodes kept files, which hold batches whose log entries were deleted, and the manifest that lists them.
+
+A file consists of *pieces*. A piece holds ascending batches of one partition, after a *table* that
+describes each batch. The file ends with one *row* for each piece, and a start reads only those rows.
 
     file      pieces | a row for each | "rqkf" | version u32 | rows u32 | checksum u64 (from the rows on)
     piece     table | the batches, unchanged
@@ -7,7 +10,13 @@
               | size u32 | newest i64 | position u64 | the table's checksum u64
     manifest  a small file (`small_file.py`): complete_through u64 | files x { number u64 | checksum u64 }
 
-Neither depends on the replica, so a forced recovery can copy them.
+Integers are little-endian, and checksums are xxh3-64.
+
+Rules:
+
+1. Each level holds the checksums of the next: manifest, rows, table, batch. So a file that was swapped
+   for another is detected, and one corrupted batch does not cost its neighbours.
+2. No byte depends on the replica, because a forced recovery copies these files to other replicas.
 """
 
 import re
@@ -27,14 +36,16 @@ from raftq.storage.segment import ReadableFile
 
 MANIFEST: Final = "kept"
 TABLE_ROW_BYTES: Final = 40
+"""The bytes that one batch takes in its piece's table, over all six columns."""
 
 _NAME: Final = re.compile(r"([0-9]{12})\.kept")
-_COLUMNS: Final = "QIQqIQ"
+_COLUMN_TYPES: Final = "QIQqIQ"
 _ROW: Final = Struct("<QQIIIIQIqQQ")
-_END: Final = Struct("<4sII")
-_MAGIC: Final = (b"rqkf", 1)
-_NUMBER: Final = Struct("<Q")
-_LISTED: Final = Struct("<QQ")
+_TRAILER: Final = Struct("<4sII")
+_MAGIC: Final = b"rqkf"
+_VERSION: Final = 1
+_U64: Final = Struct("<Q")
+_LISTED_FILE: Final = Struct("<QQ")
 
 
 class Key(NamedTuple):
@@ -54,12 +65,13 @@ def file_name(number: int) -> str:
 
 
 def number_of(name: str) -> int | None:
-    """None if `name` is not that of a kept file."""
-    return int(found[1]) if (found := _NAME.fullmatch(name)) else None
+    """The number in a kept file's name, or None for any other name."""
+    match = _NAME.fullmatch(name)
+    return None if match is None else int(match.group(1))
 
 
 class Piece(NamedTuple):
-    """Ascending batches of one arrival of a partition, in offsets [start, stop). There may be gaps."""
+    """The row of a piece: ascending batches of one `Key`, in offsets [start, stop), perhaps with gaps."""
 
     start: Offset
     stop: Offset
@@ -69,11 +81,15 @@ class Piece(NamedTuple):
     batches: int
     messages: int
     size: int
-    """The bytes of the batches."""
+    """The bytes of the batches, without the table."""
     newest: Micros
+    """The latest publish time among the batches."""
     position: int
+    """Where the table begins in the file."""
     checksum: int
+    """The checksum of the table."""
     file: int
+    """The number of the file. It comes from the file's name, and is not stored in the row."""
 
     @property
     def key(self) -> Key:
@@ -81,20 +97,24 @@ class Piece(NamedTuple):
 
 
 class Table(NamedTuple):
-    """A column for each property of a piece's batches."""
+    """Describes a piece's batches. Each column has one value for each batch."""
 
     bases: Sequence[int] = ()
+    """The first offsets."""
     counts: Sequence[int] = ()
     indexes: Sequence[int] = ()
+    """The log entries from which the batches were copied."""
     times: Sequence[int] = ()
     lengths: Sequence[int] = ()
     checksums: Sequence[int] = ()
     stops: Sequence[int] = ()
+    """The offset after each batch. This column and the next are computed, not stored."""
     positions: Sequence[int] = ()
+    """Where each batch begins in the file."""
 
 
 class KeptFile(NamedTuple):
-    """A file and its rows."""
+    """What memory holds of one file."""
 
     number: int
     checksum: int
@@ -106,66 +126,140 @@ class Manifest(NamedTuple):
     """The files that a replica should have."""
 
     complete_through: Index
-    """Every needed batch of the entries up to this one is in a listed file."""
+    """Every needed batch of the entries up to this one is in a listed file. It is 0 after a loss."""
     checksums: dict[int, int]
-    """By file number."""
+    """The checksum of each file, by its number."""
 
 
 def encode_piece(
     key: Key, batches: Sequence[StoredBatch], *, file: int, position: int
 ) -> tuple[Piece, bytes]:
-    bases, counts, indexes, times, bodies = zip(*batches, strict=True)
-    columns = (bases, counts, indexes, times, map(len, bodies), map(xxh3_64_intdigest, bodies))
-    table = b"".join([array(*each) for each in zip(_COLUMNS, columns, strict=True)])
+    """Return the row and the bytes of a piece that will be written at `position`."""
+    bases = [batch.base_offset for batch in batches]
+    counts = [batch.count for batch in batches]
+    indexes = [batch.index for batch in batches]
+    times = [batch.log_time for batch in batches]
+    bodies = [batch.data for batch in batches]
+    lengths = list(map(len, bodies))
+    checksums = list(map(xxh3_64_intdigest, bodies))
+    columns: list[Sequence[int]] = [bases, counts, indexes, times, lengths, checksums]
+    table = b"".join(
+        [array(kind, values) for kind, values in zip(_COLUMN_TYPES, columns, strict=True)]
+    )
     data = b"".join((table, *bodies))
-    totals = len(batches), sum(counts), len(data) - len(table), max(times)
-    where = position, xxh3_64_intdigest(table), file
-    return Piece._make((bases[0], bases[-1] + counts[-1], *key, *totals, *where)), data
+    piece = Piece(
+        start=bases[0],
+        stop=Offset(bases[-1] + counts[-1]),
+        queue=key.queue,
+        partition=key.partition,
+        arrival=key.arrival,
+        batches=len(batches),
+        messages=sum(counts),
+        size=len(data) - len(table),
+        newest=max(times),
+        position=position,
+        checksum=xxh3_64_intdigest(table),
+        file=file,
+    )
+    return piece, data
 
 
 def decode_table(piece: Piece, data: bytes) -> Table | None:
-    """None if it fails its checksum."""
+    """Decode a piece's table, or return None if it fails its checksum."""
     if xxh3_64_intdigest(data) != piece.checksum:
         return None
-    columns, at = [array(kind) for kind in _COLUMNS], 0
+    columns = [array(kind) for kind in _COLUMN_TYPES]
+    consumed = 0
     for column in columns:
-        column.frombytes(data[at : (at := at + column.itemsize * piece.batches)])
-    stops = array("Q", map(add, columns[0], columns[1]))
-    positions = array("Q", accumulate(columns[4][:-1], initial=piece.position + at))
-    return Table._make((*columns, stops, positions))
+        column_bytes = column.itemsize * piece.batches
+        column.frombytes(data[consumed : consumed + column_bytes])
+        consumed += column_bytes
+    bases, counts, indexes, times, lengths, checksums = columns
+    return Table(
+        bases=bases,
+        counts=counts,
+        indexes=indexes,
+        times=times,
+        lengths=lengths,
+        checksums=checksums,
+        stops=array("Q", map(add, bases, counts)),
+        positions=array("Q", accumulate(lengths[:-1], initial=piece.position + consumed)),
+    )
+
+
+def _encode_row(piece: Piece) -> bytes:
+    return _ROW.pack(
+        piece.start,
+        piece.stop,
+        piece.queue,
+        piece.partition,
+        piece.arrival,
+        piece.batches,
+        piece.messages,
+        piece.size,
+        piece.newest,
+        piece.position,
+        piece.checksum,
+    )
+
+
+def _decode_row(rows: bytes, row_position: int, file: int) -> Piece:
+    start, stop, queue, partition, arrival, batches, messages, size, newest, position, checksum = (
+        _ROW.unpack_from(rows, row_position)
+    )
+    return Piece(
+        start=start,
+        stop=stop,
+        queue=queue,
+        partition=partition,
+        arrival=arrival,
+        batches=batches,
+        messages=messages,
+        size=size,
+        newest=newest,
+        position=position,
+        checksum=checksum,
+        file=file,
+    )
 
 
 def encode_rows(pieces: Sequence[Piece]) -> tuple[int, bytes]:
-    """A file's checksum, and its bytes after the pieces."""
-    data = b"".join([_ROW.pack(*piece[:-1]) for piece in pieces]) + _END.pack(*_MAGIC, len(pieces))
+    """Return a file's checksum, and all its bytes after the pieces."""
+    data = b"".join(map(_encode_row, pieces)) + _TRAILER.pack(_MAGIC, _VERSION, len(pieces))
     checksum = xxh3_64_intdigest(data)
-    return checksum, data + _NUMBER.pack(checksum)
+    return checksum, data + _U64.pack(checksum)
 
 
 def read_rows(file: ReadableFile, number: int) -> KeptFile:
-    """Raises: Corrupted, OSError."""
-    size, end_bytes = file.size(), _END.size + _NUMBER.size
+    """Read and verify the end of a file, but none of its pieces. Raises: Corrupted, OSError."""
+    size = file.size()
+    end_bytes = _TRAILER.size + _U64.size
+    # A file that is too short is padded, so that it fails the check below like any other.
     end = file.read(max(size - end_bytes, 0), end_bytes).ljust(end_bytes)
-    magic, version, count = _END.unpack_from(end)
-    start = size - end_bytes - count * _ROW.size
-    if (magic, version) != _MAGIC or start < 0:
+    magic, version, count = _TRAILER.unpack_from(end)
+    rows_position = size - end_bytes - count * _ROW.size
+    if magic != _MAGIC or version != _VERSION or rows_position < 0:
         raise Corrupted("its end is invalid")
-    rows = file.read(start, count * _ROW.size)
-    (checksum,) = _NUMBER.unpack_from(end, _END.size)
-    if xxh3_64_intdigest(rows + end[: _END.size]) != checksum:
+    rows = file.read(rows_position, count * _ROW.size)
+    (checksum,) = _U64.unpack_from(end, _TRAILER.size)
+    if xxh3_64_intdigest(rows + end[: _TRAILER.size]) != checksum:
         raise Corrupted("its rows fail their checksum")
-    pieces = [Piece._make((*row, number)) for row in _ROW.iter_unpack(rows)]
-    return KeptFile(number, checksum, size, pieces)
+    pieces = [_decode_row(rows, position, number) for position in range(0, len(rows), _ROW.size)]
+    return KeptFile(number=number, checksum=checksum, size=size, pieces=pieces)
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    rows = [_LISTED.pack(*each) for each in sorted(manifest.checksums.items())]
-    return b"".join((_NUMBER.pack(manifest.complete_through), *rows))
+    listed = [
+        _LISTED_FILE.pack(number, checksum)
+        for number, checksum in sorted(manifest.checksums.items())
+    ]
+    return b"".join((_U64.pack(manifest.complete_through), *listed))
 
 
 def decode_manifest(payload: bytes) -> Manifest:
     """Raises: Corrupted."""
-    if len(payload) % _LISTED.size != _NUMBER.size:
+    if len(payload) % _LISTED_FILE.size != _U64.size:
         raise Corrupted(f"a manifest cannot have {len(payload)} bytes")
-    listed = dict(_LISTED.iter_unpack(payload[_NUMBER.size :]))
-    return Manifest(_NUMBER.unpack_from(payload)[0], listed)
+    (complete_through,) = _U64.unpack_from(payload)
+    checksums = dict(_LISTED_FILE.iter_unpack(payload[_U64.size :]))
+    return Manifest(complete_through=complete_through, checksums=checksums)

@@ -1,10 +1,27 @@
-"""Joins the kept files with the log: they supply a partition's offsets below its first batch there.
+"""Answers lookups for the offsets below a partition's first batch in the log.
 
-A gap among them is either settled messages or a loss. The state machine tells which.
+When old log entries are deleted, the batches that are still wanted are first copied to *kept files*:
+
+    offsets    0 . . . 7 . . . . . 31 32 . . | 40 41 42 43 ...
+               kept files: 7, 31 and 32      | the log
+
+A gap below the log is either settled messages or a loss. It is a loss if the state machine *needs* a
+message in it. Recording a loss makes the replica *incomplete*: it stops leading, and fetches from its peers.
+
+Rules:
+
+1. Kept files supply only offsets below the log's first batch. A batch is in both places between its
+   copy and the deletion of its entry, and must not be returned or counted twice.
+2. A read that skips a needed message fails. Otherwise a loss would look like ordinary retention.
+3. No message counts as needed until a restarted state machine has replayed the committed log. Its
+   older state still asks for messages that were settled, and rightly dropped, later.
+4. Only the highest stored *arrival* of a partition is read. That number rises each time the partition
+   moves into the group, and an earlier stay may have left stale batches at the same offsets.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, TypeVar
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 from raftq.errors import Corrupted
 from raftq.ids import Micros, Offset, Partition, QueueId
@@ -17,45 +34,71 @@ from raftq.storage.reading import StoredBatch
 from raftq.storage.replay import LogContents
 
 NO_END: Final = Offset(1 << 64)
+"""An offset above all real ones."""
 
 _Result = TypeVar("_Result")
 
 
 class UnrecordedLossError(Exception):
-    """A kept batch at `offset` is damaged or missing. Passing `cause` to `KeptStore.lose` records that."""
+    """A kept batch at `offset` is damaged or missing, and the caller asked not to record that.
+
+    Moves and backups first ask whether a peer has a good copy. If none has, recording the loss on each
+    replica would leave the group without a leader. To record it, pass `cause` to `KeptStore.lose`.
+    """
 
     def __init__(self, key: Key, offset: int, cause: Corrupted | DamagedBatches) -> None:
         super().__init__(str(cause))
-        self.key, self.offset, self.cause = key, offset, cause
+        self.key = key
+        self.offset = offset
+        self.cause = cause
+
+
+class KeptBatches(NamedTuple):
+    """The result of a read."""
+
+    batches: list[StoredBatch]
+    is_cut: bool
+    """Whether the size limit ended the read, so that the offsets after the last batch are no gap."""
 
 
 class KeptLookup:
-    """Lookups below the log. Unless stated otherwise, they record corruption and continue without the batch."""
+    """Looks up batches, bounds and publish times below the log.
+
+    Unless stated otherwise, a lookup that meets corruption records it and continues without that batch.
+    """
 
     def __init__(self, store: KeptStore, contents: LogContents) -> None:
         self._store = store
         self._files = store.files
         self._contents = contents
         self.is_replayed: Callable[[], bool] = lambda: True
-        """Set by the host. Until a restarted state machine has caught up, it needs messages that are gone."""
+        """The host sets this. It tells whether the state machine has caught up (rule 3)."""
 
     @property
     def is_complete(self) -> bool:
+        """Whether the kept files have every needed batch, as far as is known."""
         return self._store.is_complete
 
     def key(self, queue: QueueId, partition: Partition) -> Key:
-        """That of the partition's highest stored arrival."""
+        """The key of the partition's highest arrival, in the log or in the kept files (rule 4)."""
         in_log = self._contents.batches.arrival(queue, partition)
-        return Key(queue, partition, max(in_log, self._files.arrival(queue, partition)))
+        in_files = self._files.arrival(queue, partition)
+        return Key(queue, partition, max(in_log, in_files))
 
     def _log_start(self, queue: QueueId, partition: Partition) -> Offset:
+        """The partition's first offset in the log, or `NO_END` if the log has none of its batches."""
         bounds = self._contents.batches.bounds(queue, partition)
-        return NO_END if bounds is None else bounds[0]
+        if bounds is None:
+            return NO_END
+        start, _ = bounds
+        return start
 
     def concerns(self, queue: QueueId, partition: Partition, offset: int) -> bool:
+        """Whether a read from `offset` must consult the kept files before the log."""
         return self._store.is_used and offset < self._log_start(queue, partition)
 
-    def _recording(self, look_up: Callable[[], _Result]) -> _Result:
+    def _recording_damage(self, look_up: Callable[[], _Result]) -> _Result:
+        """Retry a lookup until it succeeds. That ends, because each try excludes the damage it met."""
         while True:
             try:
                 return look_up()
@@ -64,22 +107,33 @@ class KeptLookup:
 
     def batches(
         self, key: Key, start: int, stop: int, max_bytes: int, *, records_damage: bool = True
-    ) -> tuple[list[StoredBatch], bool]:
-        """Batches as from `GroupLog.batches`, with unchecked gaps, and whether `max_bytes` ended them."""
+    ) -> KeptBatches:
+        """Read the kept batches that overlap [start, stop), up to `max_bytes`.
 
-        def read() -> tuple[list[StoredBatch], bool]:
-            found, room = list[StoredBatch](), max_bytes
-            for whole in self._files.slices(key, start, min(stop, self._log_start(*key[:2]))):
-                part = whole.first_bytes(room)
-                room -= sum(part.table.lengths[part.low : part.high])
-                if room >= 0 or not found:
-                    found += self._files.read(part)
-                if room <= 0 or part.high < whole.high:
-                    return found, True
-            return found, False
+        The first batch is returned whatever its size, or a reader could never get past it. The result
+        may have gaps, which a reader must pass to `check_gaps` (rule 2).
 
+        Raises: UnrecordedLossError, only without `records_damage`.
+        """
+
+        def read() -> KeptBatches:
+            batches: list[StoredBatch] = []
+            room = max_bytes
+            kept_stop = min(stop, self._log_start(key.queue, key.partition))
+            for available in self._files.slices(key, start, kept_stop):
+                # This takes at least one batch, so the room is negative if not even that fits.
+                taken = available.first_bytes(room)
+                room -= taken.size
+                if room >= 0 or not batches:
+                    batches += self._files.read(taken)
+                if room <= 0 or taken.high < available.high:
+                    return KeptBatches(batches, is_cut=True)
+            return KeptBatches(batches, is_cut=False)
+
+        if records_damage:
+            return self._recording_damage(read)
         try:
-            return self._recording(read) if records_damage else read()
+            return read()
         except DamagedBatches as damage:
             offset = damage.bases[0] if damage.bases else max(start, damage.piece.start)
             raise UnrecordedLossError(key, offset, damage) from damage
@@ -87,96 +141,149 @@ class KeptLookup:
     def first_needed(
         self, queue: QueueId, partition: Partition, start: int, stop: int
     ) -> Offset | None:
-        """The first offset in [start, stop) that should be in a kept file."""
+        """The first offset in [start, stop) that must be in a kept file, or None."""
         machine = self._store.machine
+        # While `passing` is None, the group has never deleted an entry with a needed message.
         if machine is None or machine.passing is None or not self.is_replayed():
             return None
         stop = min(stop, self._log_start(queue, partition))
-        found = (
-            machine.first_needed(queue, partition, Offset(start), Offset(stop))
-            if start < stop
-            else None
-        )
-        kept = None if found is None else machine.kept_of(queue, partition)
-        return found if kept is not None and kept.arrival >= self.key(queue, partition)[2] else None
+        if start >= stop:
+            return None
+        needed = machine.first_needed(queue, partition, Offset(start), Offset(stop))
+        if needed is None:
+            return None
+        stored = machine.kept_of(queue, partition)
+        # Storage may be ahead, with batches of an arrival that is not applied yet. Then the state
+        # machine speaks of an earlier arrival, whose batches are hidden rather than lost (rule 4).
+        if stored is None or stored.arrival < self.key(queue, partition).arrival:
+            return None
+        return needed
 
     def check_gaps(
         self, key: Key, gaps: Sequence[tuple[int, int]], *, records_damage: bool = True
     ) -> None:
-        """Raises: Corrupted, or else UnrecordedLossError, if a message in these ranges is needed.
+        """Check that a read may skip these ranges of offsets, for which it found no batch.
 
-        During a repair, so is any damaged one: a reader or a mirror may want it, and a peer may have it.
+        It may not skip a needed message. During a repair, it may not skip a damaged batch either, even
+        a settled one: a reader or a mirror may want that, and a peer may still supply it.
+
+        Raises: Corrupted; or, without `records_damage`, UnrecordedLossError if the loss is new.
         """
-        for gap in gaps:
-            offset = self.first_needed(key[0], key[1], *gap)
-            if offset is None and not self._is_in_repair(key, *gap):
-                continue
-            offset = Offset(gap[0]) if offset is None else offset
-            error = Corrupted(f"offset {offset} of queue {key[0]}, partition {key[1]} is missing")
-            if self._store.is_complete and not self._contents.entries.holes:
+        for start, stop in gaps:
+            offset = self.first_needed(key.queue, key.partition, start, stop)
+            if offset is None:
+                if not self._is_in_repair(key, start, stop):
+                    continue
+                offset = Offset(start)
+            error = Corrupted(
+                f"offset {offset} of queue {key.queue}, partition {key.partition} is missing"
+            )
+            # If a repair is running, recording the loss again would void its progress. If the log
+            # has a hole, the batch may be in that hole, and the repair of the log brings it back.
+            is_new_loss = self._store.is_complete and not self._contents.entries.holes
+            if is_new_loss:
                 if not records_damage:
                     raise UnrecordedLossError(key, offset, error)
                 self._store.lose(error)
             raise error
 
     def _is_in_repair(self, key: Key, start: int, stop: int) -> bool:
-        pieces = () if self._store.is_complete else self._files.pieces(key, start, stop)
-        return any(piece in self._files.excluded for piece in pieces)
+        if self._store.is_complete:
+            return False
+        return any(piece in self._files.excluded for piece in self._files.pieces(key, start, stop))
 
     def gaps(self, kept: Stored, end: Offset) -> Iterator[list[tuple[int, int]]]:
-        """A partition's unreleased ranges below the log that have no batch, in steps."""
+        """Yield, in steps, a partition's ranges without a batch that are below both `end` and the log.
+
+        The search begins at `kept.released`, below which the group has truncated everything.
+        """
         key = Key(kept.queue, kept.partition, kept.arrival)
+        # If all batches of this arrival are lost, storage does not know of it. It would take an
+        # earlier arrival for the current one, and the search would end without finding the gap.
         self._contents.batches.note_arrival(key)
-        yield from self.gaps_within(key, kept.released, min(end, self._log_start(*key[:2])))
+        stop = min(end, self._log_start(key.queue, key.partition))
+        yield from self.gaps_within(key, kept.released, stop)
 
     def gaps_within(self, key: Key, start: int, stop: int) -> Iterator[list[tuple[int, int]]]:
-        """The ranges in [start, stop) that no kept file has, in steps."""
+        """Yield, in steps, the ranges in [start, stop) that no kept file has.
 
-        def step() -> tuple[list[tuple[int, int]], int]:
-            return self._files.gaps(key, start, stop)
-
-        while start < stop and key == self.key(*key[:2]):
-            found, start = self._recording(step)
-            yield found
+        It stops if a later arrival appears between two steps, because this one no longer matters then.
+        """
+        while start < stop and key == self.key(key.queue, key.partition):
+            gaps = self._recording_damage(partial(self._files.gaps, key, start, stop))
+            start = gaps.resume_at
+            yield gaps.ranges
 
     def scrub(self) -> Iterator[int]:
-        """Compare the files with what the state machine needs."""
+        """Record a loss if a needed batch is missing. Each step yields a nominal cost in bytes."""
         machine = self._store.machine
         if machine is None or machine.passing is None:
             return
         try:
             for kept in machine.kept():
-                # The newest batches may be applied, but still on their way to the log.
+                key = Key(kept.queue, kept.partition, kept.arrival)
+                # From `passed` on, batches belong in the log. The newest may be applied but not yet
+                # written there, and would look lost.
                 for gaps in self.gaps(kept, kept.passed):
-                    self.check_gaps(Key(kept.queue, kept.partition, kept.arrival), gaps)
+                    self.check_gaps(key, gaps)
                     yield STEP_BYTES
         except Corrupted:
-            return  # The repair examines all partitions.
+            return  # One loss is enough, because the repair examines all partitions.
 
     def bounds(self, queue: QueueId, partition: Partition) -> tuple[Offset, Offset] | None:
-        """Of the files and the log together. They include a lost start, so that reading it fails."""
-        found = self._contents.batches.bounds(queue, partition)
-        if self._files.runs and (kept := self._files.bounds(self.key(queue, partition))):
-            found = (min(kept[0], found[0]), max(kept[1], found[1])) if found else kept
-        lost = self.first_needed(queue, partition, 0, found[0] if found else NO_END)
-        return found if lost is None else (lost, found[1] if found else lost)
+        """The first offset and the one after the last, over the kept files and the log together.
+
+        If a needed message is lost below the first stored batch, the bounds start at that message.
+        A reader who starts there gets an error, instead of silently skipping it (rule 2).
+        """
+        bounds = self._contents.batches.bounds(queue, partition)
+        if self._files.has_partition(queue, partition):
+            bounds = _spanning(bounds, self._files.bounds(self.key(queue, partition)))
+        if bounds is None:
+            lost = self.first_needed(queue, partition, 0, NO_END)
+            return None if lost is None else (lost, lost)
+        start, stop = bounds
+        lost = self.first_needed(queue, partition, 0, start)
+        return bounds if lost is None else (lost, stop)
 
     def first_since(self, queue: QueueId, partition: Partition, timestamp: Micros) -> Offset | None:
+        """The first offset below the log that was published at or after `timestamp`, or None."""
         key = self.key(queue, partition)
-        found = self._recording(lambda: self._files.first_since(key, timestamp))
-        return None if found is None or found >= self._log_start(queue, partition) else found
+        offset = self._recording_damage(lambda: self._files.first_since(key, timestamp))
+        if offset is None or offset >= self._log_start(queue, partition):
+            return None
+        return offset
 
     def published_at(self, queue: QueueId, partition: Partition, offset: Offset) -> Micros | None:
-        if (queue, partition) not in self._files.runs:
+        """The publish time of the batch that holds `offset`, or of the next one below the log."""
+        if not self._files.has_partition(queue, partition):
             return None
-        key, stop = self.key(queue, partition), self._log_start(queue, partition)
-        part = self._recording(lambda: next(self._files.slices(key, offset, stop), None))
+        key = self.key(queue, partition)
+        stop = self._log_start(queue, partition)
+        part = self._recording_damage(lambda: next(self._files.slices(key, offset, stop), None))
         return None if part is None else Micros(part.table.times[part.low])
 
     def begin_of_newest(self, queue: QueueId, partition: Partition, size: int) -> Offset:
-        """For a partition whose batches in the log all fit in `size` bytes."""
-        if (queue, partition) not in self._files.runs:
+        """The offset from which the partition's batches fit in `size` bytes, or 0 if all of them fit.
+
+        The caller has already found that the batches in the log fit.
+        """
+        if not self._files.has_partition(queue, partition):
             return Offset(0)
-        key, stop = self.key(queue, partition), self._log_start(queue, partition)
-        size -= self._contents.batches.stored_bytes(queue, partition)
-        return self._recording(lambda: self._files.begin_of_newest(key, stop, size))
+        key = self.key(queue, partition)
+        stop = self._log_start(queue, partition)
+        room = size - self._contents.batches.stored_bytes(queue, partition)
+        return self._recording_damage(lambda: self._files.begin_of_newest(key, stop, room))
+
+
+def _spanning(
+    one: tuple[Offset, Offset] | None, other: tuple[Offset, Offset] | None
+) -> tuple[Offset, Offset] | None:
+    """The smallest range of offsets that contains both, where None is the empty range."""
+    if one is None:
+        return other
+    if other is None:
+        return one
+    one_start, one_stop = one
+    other_start, other_stop = other
+    return min(one_start, other_start), max(one_stop, other_stop)

@@ -1,4 +1,8 @@
-"""What kept files ask of a state machine. `raftq.machine.Retaining` satisfies and documents it."""
+"""Declares what kept files ask of a state machine, which storage may not import.
+
+Kept files hold old batches whose log entries were deleted. Settled messages are left out, so only the
+state machine knows whether a missing batch is a loss. `raftq.machine.Retaining` satisfies `Needs`.
+"""
 
 from collections.abc import Iterator
 from typing import Protocol
@@ -7,7 +11,11 @@ from raftq.ids import Index, Offset, Partition, QueueId
 
 
 class Stored(Protocol):
-    """One partition."""
+    """Where the state machine expects one partition's batches to be.
+
+    Below `released`, no batch is needed. From `passed` on, batches are still in the log. Those in
+    between may be only in kept files. `arrival` rises each time the partition moves into the group.
+    """
 
     @property
     def queue(self) -> QueueId: ...
@@ -21,18 +29,33 @@ class Stored(Protocol):
     def passed(self) -> Offset: ...
 
 
-class Needs(Protocol):
-    """Which messages a replica must have."""
+class Passing(Protocol):
+    """Records that a group's truncations may pass messages that are still needed."""
 
     @property
-    def passing(self) -> tuple[Index, Index] | None:
-        """Begins with the end of the last ordinary release."""
+    def kept_after(self) -> Index:
+        """The end of the last truncation that passed none. No earlier entry has a needed batch."""
         ...
 
-    def kept(self) -> Iterator[Stored]: ...
 
-    def kept_of(self, queue: QueueId, partition: Partition) -> Stored | None: ...
+class Needs(Protocol):
+    """Tells which messages a replica must have."""
+
+    @property
+    def passing(self) -> Passing | None:
+        """None as long as every needed batch is in the log, so that no kept file is required."""
+        ...
+
+    def kept(self) -> Iterator[Stored]:
+        """The group's partitions."""
+        ...
+
+    def kept_of(self, queue: QueueId, partition: Partition) -> Stored | None:
+        """One partition, or None if it is deleted or unknown."""
+        ...
 
     def first_needed(
         self, queue: QueueId, partition: Partition, start: Offset, stop: Offset
-    ) -> Offset | None: ...
+    ) -> Offset | None:
+        """The first offset in [start, stop) whose loss would be the loss of a message."""
+        ...

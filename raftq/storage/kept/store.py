@@ -1,19 +1,28 @@
-"""A running replica's kept files: their manifest, and whether they are complete.
+"""Owns a running replica's kept files, which hold the needed batches of log entries that were deleted.
+
+The *manifest* lists the files. The replica is *complete* if they have every batch that it needs from
+before its log. An incomplete replica cannot lead, and fetches batches from its peers
+(`host/repair/kept.py`). A batch is *dead* once it is settled and no audit needs it.
 
 Rules:
 
-1. A file is listed once it is durable, and deleted once a manifest without it is.
-2. A change is made only when the log durably marks as committed all that was applied before it. So a batch
-   that was left out as dead is dead after a restart too, even without a leader.
-3. `complete_through` advances only over entries that were copied without a loss, so a release
-   over a hole, or an installed snapshot, leaves the replica incomplete.
-4. A file that is damaged, or of unknown origin, stays until the replica is complete.
+1. A file is listed only once it is durable, and deleted only once a manifest without it is durable.
+   Otherwise a crash would leave a manifest that lists a missing file, which is a loss.
+2. A file that leaves out dead batches is listed only once the log's durable commit mark covers the
+   entries that made them dead. Otherwise all replicas could restart without applying those entries,
+   need a message that none has, and so never elect the leader that would tell them it is settled.
+3. `complete_through` advances only over entries that were copied without a loss. So a truncation over
+   a hole, or a snapshot from a peer, leaves the replica incomplete instead of silently lacking messages.
+4. A file that is damaged, or that the manifest does not list, is not deleted until the replica is
+   complete. Until then it may hold the last copy of a batch.
+
+Long operations are generators, which yield the bytes of each step, or 0 while they wait for the disk.
 """
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from raftq.env import Disk
 from raftq.errors import Corrupted
@@ -23,27 +32,39 @@ from raftq.storage.damage import Damage
 from raftq.storage.kept.files import DamagedBatches, KeptFiles
 from raftq.storage.kept.format import MANIFEST, Key, Manifest, encode_manifest, file_name, number_of
 from raftq.storage.kept.needs import Needs
-from raftq.storage.kept.writer import KeptWriter, wait_for
+from raftq.storage.kept.writer import KeptWriter
 from raftq.storage.listings import Listings
 from raftq.storage.replay import LogContents
 from raftq.storage.sizes import Sizes
+from raftq.storage.waiting import Done, wait_for
 
 
 class CommitMarks(Protocol):
     """The part of `LogWriter` that rule 2 reads."""
 
     @property
-    def shortage(self) -> object: ...
+    def shortage(self) -> object:
+        """None unless the log cannot write, for example because the disk is full."""
+        ...
 
     @property
     def commit_index(self) -> Index: ...
 
     @property
-    def synced_commit_index(self) -> Index: ...
+    def synced_commit_index(self) -> Index:
+        """The commit index that a restart would find in the log."""
+        ...
+
+
+class CopiedEntries(NamedTuple):
+    """The log entries (after, through], whose needed batches were all copied."""
+
+    after: Index
+    through: Index
 
 
 class KeptStore:
-    """Its generators raise OSError."""
+    """Adds, verifies and deletes one replica's kept files. Its generators raise OSError."""
 
     def __init__(
         self,
@@ -64,30 +85,35 @@ class KeptStore:
         self._listings = listings
         self.sizes = sizes
         self.machine: Needs | None = None
-        """Set by the host. It defines which messages must be here."""
+        """The host sets this. It defines which messages must be here."""
         names = disk.names(directory)
-        files = self.files = KeptFiles(names, lambda name: disk.open(f"{directory}/{name}"))
-        self._through = files.manifest.complete_through if files.manifest else Index(0)
+        files = KeptFiles(names, lambda name: disk.open(f"{directory}/{name}"))
+        self.files = files
+        self._copied_through = files.manifest.complete_through if files.manifest else Index(0)
         self._is_unchecked = False
+        """A loss was recorded or a check has begun, and no check has succeeded since."""
         self._losses = 0
-        self._suspects = [*files.files] if not self._through else []
-        """The manifest records a loss, but not its place."""
+        self._suspect_files = [] if self._copied_through else list(files.files)
+        """A manifest records a loss as index 0, but not its place. The repair must read every file."""
         self._has_manifest = files.manifest is not None
         self._is_saving = False
         self.bad_rows: set[int] = set()
-        """The files whose rows are intact only in memory."""
-        stored = {number for name in names if (number := number_of(name)) is not None}
-        self._number = max([0, *stored, *files.missing])
-        self._unknown = sorted(stored.difference(files.files, files.missing))
-        self._unlisted: list[int] = []
-        self.is_unsaved = bool(self._unknown)
+        """The files whose rows are corrupted on disk, but still intact in memory."""
+        on_disk = {number for number in map(number_of, names) if number is not None}
+        self._last_number = max([0, *on_disk, *files.missing])
+        self._to_delete_when_complete = sorted(on_disk.difference(files.files, files.missing))
+        """Files that are not read, but that rule 4 protects."""
+        self._to_delete: list[int] = []
+        """Files that wait only for the next manifest (rule 1)."""
+        self.is_unsaved = bool(self._to_delete_when_complete)
+        """Whether the host should run `save`."""
         self._writers: list[KeptWriter] = []
         for problem in files.problems:
             self.lose(Corrupted(problem))
 
     @property
     def is_used(self) -> bool:
-        """Whether a release has passed messages, as far as this replica knows."""
+        """Whether any batch may belong in kept files, as far as this replica knows."""
         is_passing = self.machine is not None and self.machine.passing is not None
         return is_passing or self._has_manifest or self._is_unchecked
 
@@ -103,53 +129,72 @@ class KeptStore:
 
     @property
     def complete_through(self) -> Index:
-        """The last entry that need not be copied."""
-        passing = self.machine.passing if self.machine is not None else None
-        return max(self._through, passing[0] if passing else self._contents.base.index)
+        """The entries up to this one have no needed batch that is not yet copied."""
+        passing = None if self.machine is None else self.machine.passing
+        # Until truncations may pass needed messages, a deleted entry cannot have had any.
+        unneeded_through = self._contents.base.index if passing is None else passing.kept_after
+        return max(self._copied_through, unneeded_through)
 
     @property
     def is_complete(self) -> bool:
         return not self._is_unchecked and self._contents.base.index <= self.complete_through
 
     def lose(self, error: Corrupted | DamagedBatches) -> None:
-        """Record a damaged or missing batch, which starts a repair."""
+        """Record a damaged or missing batch. That makes the replica incomplete, which starts a repair."""
         if isinstance(error, DamagedBatches):
             self.files.exclude(error)
-        self._through, self._is_unchecked = Index(0), True
+        self._copied_through = Index(0)
+        self._is_unchecked = True
         self._losses += 1
         self.is_unsaved = True
         self._damage.note(str(error))
 
     def begin_check(self) -> Callable[[], None]:
-        """Call the result after finding every needed batch below the log. A loss meanwhile voids it."""
-        self._through, self._is_unchecked = self._contents.base.index, True
-        began = self._losses, self._contents.resets
+        """Begin a search for every needed batch below the log. Call the result if it finds them all.
 
-        def passed() -> None:
-            if began == (self._losses, self._contents.resets):
-                self._is_unchecked, self.is_unsaved = False, True
-                self._unknown += self.files.missing
-                self.files.missing.clear()
+        That call makes the replica complete, unless a loss was recorded or a snapshot replaced the
+        log meanwhile. In those cases a batch that the search had found may be gone again.
+        """
+        self._copied_through = self._contents.base.index
+        self._is_unchecked = True
+        losses_before = self._losses
+        resets_before = self._contents.resets
 
-        return passed
+        def declare_complete() -> None:
+            if self._losses != losses_before or self._contents.resets != resets_before:
+                return
+            self._is_unchecked = False
+            self.is_unsaved = True
+            self._to_delete_when_complete += self.files.missing
+            self.files.missing.clear()
+
+        return declare_complete
 
     def reread_damage(self) -> Iterator[int]:
-        """The error may have been transient, or an operator may have put a file back."""
+        """Read again what is damaged or suspect.
+
+        The error may have been transient, or an operator may have put a file back.
+        """
         files = self.files
         files.open_missing()
-        suspects, self._suspects = (
-            [files.files[each] for each in self._suspects if each in files.files],
-            [],
-        )
-        for piece in [*files.excluded, *(piece for file in suspects for piece in file.pieces)]:
-            if piece.file in files.files:
-                files.include(piece)
-                if damage := files.verify(piece):
-                    files.exclude(damage)
-                yield piece.size
+        pieces = list(files.excluded)
+        for number in self._suspect_files:
+            if number in files.files:
+                pieces += files.files[number].pieces
+        self._suspect_files = []
+        for piece in pieces:
+            if piece.file not in files.files:
+                continue  # A merge has replaced the file since the last step.
+            files.include(piece)
+            if (damage := files.verify(piece)) is not None:
+                files.exclude(damage)
+            yield piece.size
 
     def scrub(self) -> Iterator[int]:
-        """Verify the files. A manifest or rows that fail are rewritten from memory."""
+        """Verify the manifest and the files.
+
+        A corrupted manifest or corrupted rows are no loss, because they can be rewritten from memory.
+        """
         files = self.files
         try:
             if self._has_manifest:
@@ -159,7 +204,9 @@ class KeptStore:
             self._damage.note(f"the manifest of the kept files is lost: {error}")
         for file in list(files.files.values()):
             for piece in file.pieces:
-                if file.number in files.files and (damage := files.verify(piece)):
+                # A merge may delete the file between two steps, which must not count as a loss.
+                damage = files.verify(piece) if file.number in files.files else None
+                if damage is not None:
                     self.lose(damage)
                 yield piece.size
             try:
@@ -171,38 +218,39 @@ class KeptStore:
 
     @property
     def damaged(self) -> set[int]:
-        """The numbers of the files that are read, but should be rewritten."""
+        """The numbers of the files that are still read, but have damage and should be rewritten."""
         return self.bad_rows | {piece.file for piece in self.files.excluded}
 
     # --- Changes --------------------------------------------------------------------------------
 
     @contextmanager
     def writing(self, replaced: Collection[int] = ()) -> Iterator[KeptWriter]:
-        """A new file, which is removed again unless it is passed to `commit` inside the block."""
+        """Begin a new file, which is deleted again unless it is passed to `commit` inside the block."""
 
         def is_occupied(key: Key, start: int, stop: int) -> bool:
-            found = self.files.pieces(key, start, stop)
-            return any(each.start >= start and each.file not in replaced for each in found)
+            pieces = self.files.pieces(key, start, stop)
+            return any(piece.start >= start and piece.file not in replaced for piece in pieces)
 
-        number = self._number = self._number + 1
+        self._last_number += 1
+        number = self._last_number
+        # Writing a file frees space in the end, so it may use half of the disk's reserve.
         reserve = self.sizes.reserve_bytes // 2
         writer = KeptWriter(
             self._disk, self._directory, number, reserve_bytes=reserve, is_occupied=is_occupied
         )
         self._writers.append(writer)
-        is_running = True
+        may_delete = True
         try:
             yield writer
         except GeneratorExit:
-            is_running = False  # The log is closed, and the directory may belong to a new one.
+            # The job was dropped because the log is closed. The directory may belong to a new log
+            # by now, whose file of the same name must not be deleted.
+            may_delete = False
             raise
         finally:
             self._writers.remove(writer)
-            if (
-                is_running
-                and writer.added_bytes
-                and number not in (*self.files.files, *self._unlisted)
-            ):
+            is_committed = number in self.files.files or number in self._to_delete
+            if may_delete and writer.added_bytes and not is_committed:
                 writer.abandon()
 
     def commit(
@@ -210,48 +258,62 @@ class KeptStore:
         writer: KeptWriter,
         *,
         replaced: Collection[int] = (),
-        copied: tuple[Index, Index] | None = None,
+        copied: CopiedEntries | None = None,
     ) -> Iterator[int]:
-        """List a new file, unless it is empty. It has all that is needed of the entries in `copied`: (after, through]."""
-        applied = self._marks.commit_index
+        """List the writer's file, unless it is empty, in place of the `replaced` files."""
+        # Whatever the writer left out as dead was made dead by an entry up to this one.
+        judged_through = self._marks.commit_index
         if not self._has_manifest:
-            yield from self.save()  # After a crash, a file without one would look like a loss.
-        new = [(yield from writer.finish())] if writer.added_bytes else []
-        while self._marks.synced_commit_index < applied:
+            # After a crash, a kept file without any manifest would look as if that had been lost.
+            yield from self.save()
+        new_files = []
+        if writer.added_bytes:
+            file = yield from writer.finish()
+            new_files.append(file)
+        while self._marks.synced_commit_index < judged_through:  # Rule 2.
             if self._marks.shortage is not None:
                 raise OSError("the log has no room for its commit mark")
             yield 0
-        self.files.replace(replaced, new)
-        self._unlisted += replaced
+        self.files.replace(replaced, new_files)
+        self._to_delete += replaced
         self.bad_rows.difference_update(replaced)
-        if copied is not None and copied[0] <= self.complete_through:
-            self._through = max(self._through, copied[1])
+        # Rule 3: the copied entries must follow the complete ones without a gap.
+        if copied is not None and copied.after <= self.complete_through:
+            self._copied_through = max(self._copied_through, copied.through)
         yield from self.save()
 
     def save(self) -> Iterator[int]:
-        """Make the manifest durable, and delete the files that it does not list."""
+        """Make the manifest durable, and then delete the files that it no longer lists."""
         self.is_unsaved = True
+        # Saves take turns, or an older manifest could overwrite a newer one.
         while self._is_saving:
             yield 0
         if self.is_complete:
-            self._unlisted += self._unknown
-            self._unknown = []
-        listed = {file.number: file.checksum for file in self.files.files.values()}
-        through = Index(0) if self._is_unchecked else self._through
-        payload = encode_manifest(Manifest(through, listed | self.files.missing))
-        unlisted = list(self._unlisted)
-        yield from wait_for(partial(self._write_manifest, payload))
-        self._unlisted = [number for number in self._unlisted if number not in unlisted]
+            self._to_delete += self._to_delete_when_complete
+            self._to_delete_when_complete = []
+        readable = {file.number: file.checksum for file in self.files.files.values()}
+        # The manifest records an open loss, so that a restart does not forget it.
+        manifest = Manifest(
+            complete_through=Index(0) if self._is_unchecked else self._copied_through,
+            checksums=readable | self.files.missing,
+        )
+        # A file that is replaced during the write is still listed in this manifest, and must stay.
+        unlisted = list(self._to_delete)
+        yield from wait_for(partial(self._write_manifest, encode_manifest(manifest)))
+        self._to_delete = [number for number in self._to_delete if number not in unlisted]
         for number in unlisted:
-            with suppress(OSError):  # The next start finds it again.
+            with suppress(OSError):  # The next start finds the file again.
                 self._listings.discard(file_name(number))
 
-    def _write_manifest(self, payload: bytes, done: Callable[[OSError | None], None]) -> None:
+    def _write_manifest(self, payload: bytes, done: Done) -> None:
         def saved(error: OSError | None) -> None:
             self._is_saving = False
-            self._has_manifest |= error is None
-            self.is_unsaved |= error is not None
+            if error is None:
+                self._has_manifest = True
+            else:
+                self.is_unsaved = True
             done(error)
 
-        self._is_saving, self.is_unsaved = True, False
+        self._is_saving = True
+        self.is_unsaved = False
         small_file.save_later(self._disk, f"{self._directory}/{MANIFEST}", payload, saved)

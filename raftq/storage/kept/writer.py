@@ -1,4 +1,17 @@
-"""Writes one kept file. It has a temporary name until it is synced."""
+"""Writes one kept file, which holds batches whose log entries are about to be deleted.
+
+Batches are buffered for each partition, and written as *pieces*: ascending batches of one partition,
+with a table that describes them. The methods are generators, which yield 0 while they wait for the disk
+and 1 after a step of work.
+
+Rules:
+
+1. The file has a temporary name until it is synced, so a crash leaves no torn file under a real name.
+2. A piece does not span the start of a piece in another file. Overlapping pieces make reads slower,
+   and make retention by size count too few bytes.
+3. A write never takes the last `reserve_bytes` of the disk. Consumers need them to acknowledge
+   messages, without which a full disk would never empty.
+"""
 
 import errno
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -11,32 +24,27 @@ from raftq.limits import KIB, MIB
 from raftq.storage.kept.format import KeptFile, Key, Piece, encode_piece, encode_rows, file_name
 from raftq.storage.reading import StoredBatch
 from raftq.storage.small_file import TEMPORARY
+from raftq.storage.waiting import wait_for
 
 PIECE_BATCHES: Final = 2_048
 PIECE_BYTES: Final = 512 * KIB
 STEP_BYTES: Final = 64 * KIB
-"""About a millisecond of work, if the batches are small."""
+"""The bytes to handle in one step. That is about a millisecond of work, if the batches are small."""
 
 _BUFFER_BYTES: Final = 16 * MIB
+"""Bounds the memory of all partitions' buffers together."""
 _BUFFERED_BATCH_BYTES: Final = 256
+"""Estimates the memory that a buffered batch takes beyond its data."""
+_PIECE_COST_BYTES: Final = KIB
+"""Each piece counts as this many more bytes of work, so that a step of tiny pieces ends too."""
 _SYNC_BYTES: Final = MIB
-"""One long sync would delay those of the logs."""
-
-
-def wait_for(begin: Callable[[Callable[[OSError | None], None]], None]) -> Iterator[int]:
-    """Start an operation of the disk, and wait for it. Raises: OSError."""
-    results: list[OSError | None] = []
-    begin(results.append)
-    while not results:
-        yield 0
-    if results[0] is not None:
-        raise results[0]
+"""The file is synced as it grows, because one long sync would delay the syncs of the logs."""
 
 
 class KeptWriter:
-    """Collects batches into pieces. After an OSError, call `abandon`.
+    """Collects batches into the pieces of one file. After an OSError, call `abandon`.
 
-    `is_occupied` tells whether another file has a piece in a range of offsets, which a new one must not span.
+    `is_occupied(key, start, stop)` tells whether another file has a piece that starts in those offsets.
     """
 
     def __init__(
@@ -57,64 +65,82 @@ class KeptWriter:
         self._file: File | None = None
         self._pieces: list[Piece] = []
         self._buffers: dict[Key, list[StoredBatch]] = {}
-        self._sizes: dict[Key, int] = {}
-        self._buffered = self._written = self._synced = 0
+        """The batches of each partition's next piece."""
+        self._buffer_sizes: dict[Key, int] = {}
+        self._memory_bytes = 0
+        self._written_bytes = 0
+        self._synced_bytes = 0
         self.added_bytes = 0
 
     def add(self, key: Key, batches: Iterable[StoredBatch]) -> Iterator[int]:
         for batch in batches:
             size = len(batch.data)
-            if buffer := self._buffers.get(key):
-                start, stop = buffer[-1].base_offset + buffer[-1].count, batch.base_offset
-                is_apart = start > stop or (start < stop and self._is_occupied(key, start, stop))
-                if (
-                    is_apart
-                    or len(buffer) >= PIECE_BATCHES
-                    or self._sizes[key] + size > PIECE_BYTES
-                ):
-                    yield from self._flush([key])
+            if key in self._buffers and not self._continues_piece(key, batch):
+                yield from self._flush([key])
             self._buffers.setdefault(key, []).append(batch)
-            self._sizes[key] = self._sizes.get(key, 0) + size
-            self._buffered += size + _BUFFERED_BATCH_BYTES
+            self._buffer_sizes[key] = self._buffer_sizes.get(key, 0) + size
+            self._memory_bytes += size + _BUFFERED_BATCH_BYTES
             self.added_bytes += size
-        if self._buffered > _BUFFER_BYTES:
+        if self._memory_bytes > _BUFFER_BYTES:
             yield from self._flush(list(self._buffers))
 
+    def _continues_piece(self, key: Key, batch: StoredBatch) -> bool:
+        """Whether `batch` may join the buffered batches of its partition."""
+        buffer = self._buffers[key]
+        buffered_stop = buffer[-1].base_offset + buffer[-1].count
+        if batch.base_offset < buffered_stop:
+            return False  # A piece must ascend, but a merge of overlapping pieces goes back.
+        leaves_gap = batch.base_offset > buffered_stop
+        if leaves_gap and self._is_occupied(key, buffered_stop, batch.base_offset):
+            return False
+        size = self._buffer_sizes[key] + len(batch.data)
+        return len(buffer) < PIECE_BATCHES and size <= PIECE_BYTES
+
     def _flush(self, keys: list[Key]) -> Iterator[int]:
-        work = 0
+        """Write the buffer of each key as one piece."""
+        work_bytes = 0
         for key in keys:
             batches = self._buffers.pop(key)
-            self._buffered -= self._sizes.pop(key) + len(batches) * _BUFFERED_BATCH_BYTES
-            piece, data = encode_piece(key, batches, file=self._number, position=self._written)
-            file = self._write(data)
+            self._memory_bytes -= self._buffer_sizes.pop(key) + len(batches) * _BUFFERED_BATCH_BYTES
+            piece, data = encode_piece(
+                key, batches, file=self._number, position=self._written_bytes
+            )
+            file = self._append(data)
             self._pieces.append(piece)
-            if self._written - self._synced >= _SYNC_BYTES:
-                self._synced = self._written
+            if self._written_bytes - self._synced_bytes >= _SYNC_BYTES:
+                self._synced_bytes = self._written_bytes
                 yield from wait_for(file.sync)
-            elif (work := work + len(data) + KIB) >= STEP_BYTES:
-                work = 0
+                continue
+            work_bytes += len(data) + _PIECE_COST_BYTES
+            if work_bytes >= STEP_BYTES:
+                work_bytes = 0
                 yield 1
 
-    def _write(self, data: bytes) -> File:
+    def _append(self, data: bytes) -> File:
+        """Append to the file, which the first call creates, and return it."""
         if self._disk.free_bytes() - len(data) < self._reserve_bytes:
             raise OSError(errno.ENOSPC, "the rest of the disk is reserved for acknowledgements")
-        file = self._file = self._file or self._disk.open(self._path, create=True)
-        file.write(self._written, (data,))
-        self._written += len(data)
-        return file
+        if self._file is None:
+            self._file = self._disk.open(self._path, create=True)
+        self._file.write(self._written_bytes, (data,))
+        self._written_bytes += len(data)
+        return self._file
 
     def finish(self) -> Generator[int, None, KeptFile]:
-        """Make the file and its name durable."""
+        """Write the rest, and make the file and its final name durable."""
         yield from self._flush(list(self._buffers))
         checksum, rows = encode_rows(self._pieces)
-        yield from wait_for(self._write(rows).sync)
+        file = self._append(rows)
+        yield from wait_for(file.sync)
         self.close()
-        disk, path = self._disk, self._path.removesuffix(TEMPORARY)
-        disk.rename(self._path, path)
-        self._path = path
-        sync = partial(disk.sync_directory, self._directory)
-        yield from wait_for(partial(disk.in_background, sync))
-        return KeptFile(self._number, checksum, self._written, self._pieces)
+        final_path = self._path.removesuffix(TEMPORARY)
+        self._disk.rename(self._path, final_path)
+        self._path = final_path
+        sync_directory = partial(self._disk.sync_directory, self._directory)
+        yield from wait_for(partial(self._disk.in_background, sync_directory))
+        return KeptFile(
+            number=self._number, checksum=checksum, size=self._written_bytes, pieces=self._pieces
+        )
 
     def close(self) -> None:
         if self._file is not None:
@@ -122,6 +148,7 @@ class KeptWriter:
             self._file = None
 
     def abandon(self) -> None:
+        """Close and delete the file."""
         self.close()
         with suppress(OSError):
             self._disk.discard(self._path)
