@@ -1,16 +1,32 @@
-"""One partition's index: adjacent runs, and then a *tail* of rows in memory.
+"""One partition's index from key hashes to offsets, a small log-structured merge tree.
+
+A *row* is the key hash and the offset of one message. The newest rows are the *tail*, in memory. A full
+tail is sorted and becomes a *run*, an immutable file (`runs.py`). Small runs are merged into larger ones.
+
+    offsets   0 ------------------ 32768 ----- 40960 ----- 49152 --- end
+              run (merged)         run         run         tail
+
+A row is *dead* once its message is gone. Lookups return dead rows too, until a merge drops them.
 
 Rules:
-1. It is derived from committed batches, and holds offsets, not places in files. So repair, packing and
-   releases do not affect it, and any part can be dropped and built again.
-2. Runs are merged four into one, so their number is logarithmic. One that is mostly dead is rewritten.
+
+1. The index holds offsets of committed batches, not positions in files. So repair and compaction,
+   which move batches, do not affect it, and any part can be dropped and built again from the log.
+2. Each run starts where the one before it stops. A gap would hide messages, and an overlap would
+   repeat them. So dropping a run from the middle drops everything after it too.
+3. Runs are merged only if together they are at least four times as large as the first. That keeps the
+   number of runs and the rewrites of each row logarithmic. A run that is mostly dead is rewritten alone.
+4. A merge is cancelled before any of its sources is dropped. Otherwise it would read a deleted file,
+   or put its result in the place of runs that are no longer there.
+5. A merge writes under a temporary name, and deletes its sources only after the rename. A crash then
+   leaves the sources, the result or both, and a start prefers the result.
 """
 
 from array import array
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import compress
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from raftq.batch import column, read_header
 from raftq.limits import MIB
@@ -18,12 +34,17 @@ from raftq.storage.kept.format import Key
 from raftq.storage.keys.runs import PAGE_BYTES, PAGE_ROWS, ROW, Run, RunFiles
 from raftq.storage.reading import StoredBatch
 from raftq.storage.small_file import TEMPORARY
+from raftq.storage.waiting import Done, wait_for
 
 TAIL_ROWS = 8_192
-_TAIL_BYTES: Final = 16 * MIB
-"""Of batches. The two bound what is read again after a restart."""
-_FAN_IN: Final = 4
-_FAN_IN_MAX: Final = 16
+"""The tail is full at this many rows. The simulator lowers it, to get many runs."""
+_TAIL_BATCH_BYTES: Final = 16 * MIB
+"""It is also full after this many bytes of batches. A restart must read the tail's batches again."""
+_HASH_BYTES: Final = 8
+_GROWTH: Final = 4
+"""The factor of rule 3."""
+_MERGED_RUNS_MAX: Final = 16
+"""A merge usually takes four runs, but up to this many if merging has fallen behind."""
 _UNSYNCED_PAGES: Final = 1_024
 """A larger merge is synced as it grows: it is slow to build again, and one long sync would delay the log."""
 
@@ -38,168 +59,264 @@ class Ranges(Protocol):
     def overlaps(self, start: int, stop: int) -> bool: ...
 
 
+class _DeadOffsets(NamedTuple):
+    """Sums up which offsets are dead, so that a change can be noticed cheaply."""
+
+    first_retained: int
+    gone_count: int
+
+
 class KeyIndex:
     """Finds the offsets of a key hash below `end`. Reads and merges raise DamagedRun or OSError."""
 
     def __init__(self, files: RunFiles, key: Key, stored: Iterable[Run]) -> None:
-        """A crash may have left gaps, or the sources of a merge, among the `stored` runs."""
-        self._files, self.key = files, key
+        self._files = files
+        self.key = key
         self.runs: list[Run] = []
-        for run in sorted(stored, key=lambda each: (each.start, -each.stop)):
+        # A crash may have left runs after a gap, or the sources of a merge beside its result. Of the
+        # runs with one start, the longest comes first and is used (rules 2 and 5).
+        for run in sorted(stored, key=lambda run: (run.start, -run.stop)):
             if not self.runs or run.start == self.runs[-1].stop:
                 self.runs.append(run)
             else:
                 files.remove(run)
-        self._merging: Generator[bool, None, None] | None = None
-        self._merging_from: Run | None = None
-        self._checked = 0, 0
-        """The first offset, and the number of gone ones, when no run was mostly dead."""
+        self._merging: Generator[int, None, None] | None = None
+        self._first_source: Run | None = None
+        """The oldest run that the merge in progress reads."""
+        self._last_examined = _DeadOffsets(first_retained=0, gone_count=0)
+        """What was dead when a search last found no run that is mostly dead."""
         self._begin_tail(self.runs[-1].stop if self.runs else 0)
 
     def _begin_tail(self, offset: int) -> None:
-        self._tail_start = self.end = offset
-        self._hashes, self._offsets, self._tail_bytes = bytearray(), array("Q"), 0
+        self._tail_start = offset
+        self.end = offset
+        """The next offset to index."""
+        self._tail_hashes = bytearray()
+        """Little-endian hashes in the order of their offsets, as in a batch's column."""
+        self._tail_offsets = array("Q")
+        self._tail_batch_bytes = 0
 
     def retain_from(self, first: int) -> None:
-        """Drop the runs below `first`. If it has fallen below them, start over."""
-        if first < (self.runs[0].start if self.runs else self._tail_start) or first > self.end:
+        """Drop the runs that lie wholly below `first`, the partition's first retained offset."""
+        index_start = self.runs[0].start if self.runs else self._tail_start
+        # An index grows only at its end. If it lacks retained offsets at its start, it must be built
+        # again. If it ends below `first`, nothing in it is of use.
+        if first < index_start or first > self.end:
             self.drop_from(0)
             self._begin_tail(first)
         while self.runs and self.runs[0].stop <= first:
-            if self.runs[0] == self._merging_from:
+            if self.runs[0] == self._first_source:
                 self.cancel_merge()
             self._files.remove(self.runs.pop(0))
 
     def drop_from(self, offset: int) -> None:
-        """Drop the run with this offset and everything after it."""
+        """Drop the run that covers `offset`, the later runs and the tail, so that they are built again."""
         self.cancel_merge()
         while self.runs and self.runs[-1].stop > offset:
             self._begin_tail(self.runs[-1].start)
             self._files.remove(self.runs.pop())
 
     def add(self, batch: StoredBatch) -> bool:
-        """Index the next batch until the tail is full. Returns whether it was, and became a run."""
-        header, base = read_header(batch.data), batch.base_offset
-        start, self.end = max(self.end, base), base + batch.count
-        if hashes := column(batch.data, header, "key_hash"):
-            self.end = min(self.end, start + TAIL_ROWS - len(self._offsets))
-            self._hashes += hashes[start - base : self.end - base]
-            self._offsets.extend(range(start, self.end))
-        self._tail_bytes += len(batch.data)
-        if len(self._offsets) < TAIL_ROWS and self._tail_bytes < _TAIL_BYTES:
+        """Index a batch's messages from `end` on, and return whether that filled the tail.
+
+        A full tail is written as a run, which may end in the middle of the batch. The caller must then
+        continue from the new `end`, with the same batch if necessary, or the rest would never be indexed.
+        """
+        header = read_header(batch.data)
+        base = batch.base_offset
+        start = max(self.end, base)
+        stop = base + batch.count
+        hashes = column(batch.data, header, "key_hash")
+        if hashes:
+            free_rows = TAIL_ROWS - len(self._tail_offsets)
+            stop = min(stop, start + free_rows)
+            self._tail_hashes += hashes[start - base : stop - base]
+            self._tail_offsets.extend(range(start, stop))
+        self.end = stop
+        self._tail_batch_bytes += len(batch.data)
+        if len(self._tail_offsets) < TAIL_ROWS and self._tail_batch_bytes < _TAIL_BATCH_BYTES:
             return False
-        tail = array("Q", self._hashes)
-        rows = sorted(compress(map(ROW.pack, tail, self._offsets), tail))
-        self.runs.append(Run(*self.key, self._tail_start, self.end, header.checksum, len(rows)))
-        self._files.write(self.runs[-1], rows)
-        self._begin_tail(self.end)
+        self._write_tail(header.checksum)
         return True
 
+    def _write_tail(self, last_batch_checksum: int) -> None:
+        hashes = array("Q", self._tail_hashes)
+        # This runs for every message, so it avoids a Python loop. `compress` drops the rows whose
+        # hash is 0, which marks a message without a key.
+        rows = sorted(compress(map(ROW.pack, hashes, self._tail_offsets), hashes))
+        run = Run(
+            queue=self.key.queue,
+            partition=self.key.partition,
+            arrival=self.key.arrival,
+            start=self._tail_start,
+            stop=self.end,
+            checksum=last_batch_checksum,
+            rows=len(rows),
+        )
+        self.runs.append(run)
+        self._files.write(run, rows)
+        self._begin_tail(self.end)
+
+    # --- Lookups --------------------------------------------------------------------------------
+
     def offsets(self, key_hash: int, start: int, stop: int, *, reverse: bool) -> Iterator[int]:
-        """Those of the hash in [start, stop). Do not change the index while iterating."""
-        parts = [
+        """Yield the offsets in [start, stop) that have this key hash, descending if `reverse`.
+
+        Do not change the index while iterating: runs are read lazily, and a merge deletes their files.
+        """
+        sources = [
             self._files.offsets(run, key_hash, start, stop, reverse=reverse)
             for run in self.runs
             if run.start < stop and start < run.stop
         ]
         if stop > self._tail_start:
-            parts.append(at for at in self._in_tail(key_hash, reverse) if start <= at < stop)
-        for part in reversed(parts) if reverse else parts:
-            yield from part
+            in_tail = self._offsets_in_tail(key_hash, reverse)
+            sources.append(offset for offset in in_tail if start <= offset < stop)
+        if reverse:
+            sources.reverse()
+        for source in sources:
+            yield from source
 
-    def _in_tail(self, key_hash: int, reverse: bool) -> Iterator[int]:
-        hashes, wanted = self._hashes, key_hash.to_bytes(8, "little")
-        at = hashes.rfind(wanted) if reverse else hashes.find(wanted)
-        while at >= 0:
-            if not at % 8:
-                yield self._offsets[at // 8]
-            at = hashes.rfind(wanted, 0, at + 7) if reverse else hashes.find(wanted, at + 1)
+    def _offsets_in_tail(self, key_hash: int, reverse: bool) -> Iterator[int]:
+        """Search the tail's hashes as bytes, which is much faster than comparing them one by one."""
+        hashes = self._tail_hashes
+        wanted = key_hash.to_bytes(_HASH_BYTES, "little")
+        position = hashes.rfind(wanted) if reverse else hashes.find(wanted)
+        while position >= 0:
+            # An unaligned match is the end of one hash and the start of the next.
+            if position % _HASH_BYTES == 0:
+                yield self._tail_offsets[position // _HASH_BYTES]
+            # The search moves on by one byte only, because a true match may overlap a false one.
+            if reverse:
+                position = hashes.rfind(wanted, 0, position + _HASH_BYTES - 1)
+            else:
+                position = hashes.find(wanted, position + 1)
+
+    # --- Merging --------------------------------------------------------------------------------
 
     def merge_step(self, first: int, gone: Ranges, reserve_bytes: int) -> bool:
-        """Returns whether there was work. A merge drops rows below `first` or `gone`, and leaves the reserve free."""
+        """Do one step of a merge, if one is running or due, and return whether there was one.
+
+        A merge drops the dead rows: those below offset `first`, and those whose offsets are in `gone`.
+        It does not begin if it could leave less than `reserve_bytes` of the disk free.
+        """
         if self._merging is None:
-            runs = self._due(first, gone)
-            size = PAGE_BYTES * sum([each.pages for each in runs])
-            if not runs or self._files.disk.free_bytes() < size + reserve_bytes:
+            sources = self._runs_to_merge(first, gone)
+            size = PAGE_BYTES * sum([run.pages for run in sources])
+            if not sources or self._files.disk.free_bytes() < size + reserve_bytes:
                 return False
-            self._merging, self._merging_from = self._merge(runs, first, gone), runs[0]
-        if not next(self._merging, False):
-            self.cancel_merge()
+            self._merging = self._merge(sources, first, gone)
+            self._first_source = sources[0]
+        if next(self._merging, None) is None:
+            self.cancel_merge()  # It has ended, so this only forgets it.
         return True
 
     def cancel_merge(self) -> None:
         if self._merging is not None:
             self._merging.close()
-        self._merging = self._merging_from = None
+        self._merging = None
+        self._first_source = None
 
-    def _due(self, first: int, gone: Ranges) -> list[Run]:
-        for run in self.runs if self._checked != (first, gone.count()) else ():
-            start = max(run.start, first)
-            live = run.stop - start - (gone.count_below(run.stop) - gone.count_below(start))
-            if 2 * live < run.rows:
-                return [run]
-        self._checked = first, gone.count()
-        sizes = [max(each.rows, TAIL_ROWS) for each in self.runs]
-        for at, size in enumerate(sizes):
-            if _FAN_IN * size <= sum(sizes[at : at + _FAN_IN_MAX]):
-                return self.runs[at : at + _FAN_IN_MAX]
+    def _runs_to_merge(self, first: int, gone: Ranges) -> list[Run]:
+        """Choose adjacent runs by rule 3, or none."""
+        dead = _DeadOffsets(first_retained=first, gone_count=gone.count())
+        if dead != self._last_examined:
+            for run in self.runs:
+                if _is_mostly_dead(run, first, gone):
+                    return [run]
+            self._last_examined = dead
+        # A run with few rows counts as a full tail, so that tiny and empty runs are merged in fours too.
+        sizes = [max(run.rows, TAIL_ROWS) for run in self.runs]
+        for number, size in enumerate(sizes):
+            candidates = slice(number, number + _MERGED_RUNS_MAX)
+            if sum(sizes[candidates]) >= _GROWTH * size:
+                return self.runs[candidates]
         return []
 
-    def _merge(self, runs: list[Run], first: int, gone: Ranges) -> Generator[bool, None, None]:
+    def _merge(self, sources: list[Run], first: int, gone: Ranges) -> Generator[int, None, None]:
         files = self._files
-        draft = runs[-1]._replace(start=max(runs[0].start, first), rows=0)
-        path = files.path(draft) + TEMPORARY
+        # The result stops where its last source does, and so has the same batch checksum.
+        draft = sources[-1]._replace(start=max(sources[0].start, first), rows=0)
+        temporary_path = files.path(draft) + TEMPORARY
         try:
-            files.disk.open(path, create=True).close()
-            steps = files.merged(runs)
-            if first > runs[0].start:
-                lowest = first.to_bytes(8, "big")
-                steps = ([row for row in some if row[8:] >= lowest] for some in steps)
+            files.disk.open(temporary_path, create=True).close()
+            steps = files.merged(sources)
+            if first > sources[0].start:
+                steps = (_without_offsets_below(first, rows) for rows in steps)
             if gone.overlaps(draft.start, draft.stop):
-                steps = (_without(gone, some) for some in steps)
-            merged = draft._replace(rows=(yield from self._write(path, draft, steps)))
-            files.disk.rename(path, files.path(merged))
+                steps = (_without_offsets_in(gone, rows) for rows in steps)
+            row_count = yield from self._write_rows(temporary_path, draft, steps)
+            result = draft._replace(rows=row_count)
+            files.disk.rename(temporary_path, files.path(result))
         finally:
             files.remove(draft, TEMPORARY)
-        at = self.runs.index(runs[0])
-        self.runs[at : at + len(runs)] = [merged]
-        for run in runs:
-            if run != merged:
+        number = self.runs.index(sources[0])
+        self.runs[number : number + len(sources)] = [result]
+        for run in sources:
+            # A run that was rewritten without any change has the result's name, and so its file.
+            if run != result:
                 files.remove(run)
 
-    def _write(
+    def _write_rows(
         self, path: str, run: Run, steps: Iterator[list[bytes]]
-    ) -> Generator[bool, None, int]:
-        """Returns the number of rows."""
-        rows, written, synced, is_last = list[bytes](), 0, 0, False
+    ) -> Generator[int, None, int]:
+        """Write the rows of each step to a file, and return how many there were."""
+        pending: list[bytes] = []
+        written_rows = 0
+        synced_pages = 0
+        is_last = False
         while not is_last:
-            some, page = next(steps, None), written // PAGE_ROWS
-            is_last = some is None
-            rows += some or ()
-            if count := len(rows) if is_last else len(rows) - len(rows) % PAGE_ROWS:
+            written_pages = written_rows // PAGE_ROWS
+            rows = next(steps, None)
+            if rows is None:
+                is_last = True
+                count = len(pending)
+            else:
+                # A page ends with its checksum, so only the last one may be written before it is full.
+                pending += rows
+                count = len(pending) - len(pending) % PAGE_ROWS
+            if count:
+                data = run.encode(pending[:count], written_pages)
                 with closing(self._files.disk.open(path)) as file:
-                    file.write(page * PAGE_BYTES, (run.encode(rows[:count], page),))
-                rows, written = rows[count:], written + count
-            if page >= synced + _UNSYNCED_PAGES or (is_last and synced):
-                synced = page
+                    file.write(written_pages * PAGE_BYTES, (data,))
+                del pending[:count]
+                written_rows += count
+            ends_large_merge = is_last and synced_pages > 0
+            if written_pages >= synced_pages + _UNSYNCED_PAGES or ends_large_merge:
+                synced_pages = written_pages
                 yield from self._sync(path)
-            yield True
-        return written
+            yield 1
+        return written_rows
 
-    def _sync(self, path: str) -> Iterator[bool]:
-        file, outcome = self._files.disk.open(path), list[OSError | None]()
+    def _sync(self, path: str) -> Iterator[int]:
+        file = self._files.disk.open(path)
 
-        def synced(error: OSError | None) -> None:
-            file.close()
-            outcome.append(error)
+        def sync_and_close(done: Done) -> None:
+            # The callback closes the file, because the merge may be cancelled during the sync.
+            def synced(error: OSError | None) -> None:
+                file.close()
+                done(error)
 
-        file.sync(synced)
-        while not outcome:
-            yield True
-        if error := outcome[0]:
-            raise error
+            file.sync(synced)
+
+        return wait_for(sync_and_close)
 
 
-def _without(gone: Ranges, rows: list[bytes]) -> list[bytes]:
+def _is_mostly_dead(run: Run, first: int, gone: Ranges) -> bool:
+    """Whether most rows are dead for certain, even if every live offset has a row."""
+    start = max(run.start, first)
+    gone_offsets = gone.count_below(run.stop) - gone.count_below(start)
+    live_offsets = run.stop - start - gone_offsets
+    return 2 * live_offsets < run.rows
+
+
+def _without_offsets_below(first: int, rows: list[bytes]) -> list[bytes]:
+    # A row's offset follows its hash and is big-endian, so it can be compared without unpacking it.
+    lowest = first.to_bytes(ROW.size - _HASH_BYTES, "big")
+    return [row for row in rows if row[_HASH_BYTES:] >= lowest]
+
+
+def _without_offsets_in(gone: Ranges, rows: list[bytes]) -> list[bytes]:
     offsets = [offset for _, offset in map(ROW.unpack, rows)]
-    return list(compress(rows, [not gone.overlaps(each, each + 1) for each in offsets]))
+    is_live = [not gone.overlaps(offset, offset + 1) for offset in offsets]
+    return list(compress(rows, is_live))

@@ -1,16 +1,26 @@
-"""A run: an immutable file with the sorted (key hash, offset) rows of a range of offsets.
+"""Writes, searches and merges *runs*, the immutable files of the index from key hashes to offsets.
+
+A run covers a range of one partition's offsets. It has a *row* for each message with a key, sorted by
+the key's hash and then by offset. Its name holds all its metadata, so a start opens no file.
 
     name  keys-QUEUE-PARTITION-ARRIVAL-START-STOP-CHECKSUM-ROWS
-    page  up to 255 rows of hash u64 | offset u64, big-endian | xxh3_64 of the rows
+    file  pages, all of 255 rows except the last
+    page  rows, and then their xxh3_64 checksum
+    row   u64 key hash, u64 offset
 
-Only the last page is shorter. A page's checksum is seeded with its number and the name up to ROWS,
-so it is valid in no other place.
+Rules:
+
+1. Rows are big-endian, so that sorting and bisecting them as bytes gives their numeric order.
+2. A page's checksum is seeded with the page's number and every number in the name except ROWS, which
+   a merge knows only at its end. So a page from another place or file is not taken for valid.
+3. A missing or corrupted run raises `DamagedRun`. Skipping it would silently hide a key's messages.
+4. A new run is not synced. If a crash tears it, it fails its checksums and is built again from the log.
 """
 
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from struct import Struct, unpack
 from typing import Final, NamedTuple
 
@@ -24,23 +34,28 @@ ROW: Final = Struct(">QQ")
 PAGE_ROWS: Final = 255
 _CHECKSUM_BYTES: Final = 8
 PAGE_BYTES: Final = PAGE_ROWS * ROW.size + _CHECKSUM_BYTES
+_HIGHEST_ROW: Final = b"\xff" * ROW.size
 _NAME: Final = re.compile("keys" + "-([0-9]+)" * 7)
-_PLACE: Final = Struct("<7Q")
-_GUESSES: Final = 5
-_MERGED_PAGES: Final = 32
-"""In one step."""
+_PAGE_SEED: Final = Struct("<7Q")
+_INTERPOLATIONS_MAX: Final = 5
+_MERGE_STEP_PAGES: Final = 32
+"""One step of a merge reads about this many pages, from all its runs together."""
 
 
 class Run(NamedTuple):
-    """It has a row for every retained message with a key in [start, stop)."""
+    """Identifies a run, which has a row for every retained, keyed message in offsets [start, stop)."""
 
     queue: QueueId
     partition: Partition
     arrival: int
+    """Rises each time that the partition moves into the group."""
     start: int
     stop: int
     checksum: int
-    """That of the batch at `stop` - 1."""
+    """The checksum of the batch that holds offset `stop - 1`.
+
+    A start compares it with the log, which may have lost its end or been replaced since the run was made.
+    """
     rows: int
 
     @property
@@ -49,18 +64,45 @@ class Run(NamedTuple):
 
     @property
     def name(self) -> str:
-        return "keys-" + "-".join(map(str, self))
+        return (
+            f"keys-{self.queue}-{self.partition}-{self.arrival}"
+            f"-{self.start}-{self.stop}-{self.checksum}-{self.rows}"
+        )
 
     @property
     def pages(self) -> int:
-        return -(-self.rows // PAGE_ROWS)
+        return (self.rows + PAGE_ROWS - 1) // PAGE_ROWS
 
     def page_checksum(self, number: int, rows: bytes) -> bytes:
-        return xxh3_64_digest(rows, xxh3_64_intdigest(_PLACE.pack(*self[:-1], number)))
+        seed = _PAGE_SEED.pack(
+            self.queue, self.partition, self.arrival, self.start, self.stop, self.checksum, number
+        )
+        return xxh3_64_digest(rows, xxh3_64_intdigest(seed))
 
     def encode(self, rows: Sequence[bytes], first_page: int = 0) -> bytes:
-        pages = (b"".join(rows[at : at + PAGE_ROWS]) for at in range(0, len(rows), PAGE_ROWS))
-        return b"".join([p + self.page_checksum(n, p) for n, p in enumerate(pages, first_page)])
+        """Encode sorted rows as consecutive pages, numbered from `first_page`."""
+        parts = []
+        for number, first_row in enumerate(range(0, len(rows), PAGE_ROWS), first_page):
+            page = b"".join(rows[first_row : first_row + PAGE_ROWS])
+            parts.append(page)
+            parts.append(self.page_checksum(number, page))
+        return b"".join(parts)
+
+
+def _run_named(name: str) -> Run | None:
+    """The run with this file name, or None for any other file."""
+    if (match := _NAME.fullmatch(name)) is None:
+        return None
+    queue, partition, arrival, start, stop, checksum, rows = map(int, match.groups())
+    return Run(
+        queue=QueueId(queue),
+        partition=Partition(partition),
+        arrival=arrival,
+        start=start,
+        stop=stop,
+        checksum=checksum,
+        rows=rows,
+    )
 
 
 class DamagedRun(Exception):
@@ -72,16 +114,20 @@ class DamagedRun(Exception):
 
 
 class _OpenRun:
+    """Reads the pages of a run from its file, or from memory if it could not be written."""
+
     def __init__(self, run: Run, source: File | bytes) -> None:
-        self._run, self._source = run, source
+        self._run = run
+        self._source = source
 
     def close(self) -> None:
         if not isinstance(self._source, bytes):
             self._source.close()
 
     def page(self, number: int) -> bytes:
-        """Its verified rows."""
-        source, position = self._source, number * PAGE_BYTES
+        """The rows of a page. Those from a file are verified."""
+        source = self._source
+        position = number * PAGE_BYTES
         if isinstance(source, bytes):
             return source[position : position + PAGE_BYTES][:-_CHECKSUM_BYTES]
         try:
@@ -94,42 +140,60 @@ class _OpenRun:
         return rows
 
     def seek(self, key_hash: int, offset: int) -> tuple[int, bytes]:
-        """The number and rows of a page in or next to which this row belongs.
+        """Return the number and the rows of the page in which this row would be sorted.
 
-        Hashes are uniform, so interpolation takes about two reads. Bisection bounds the other cases.
+        If it would fall between two pages, the result is either of them.
+
+        Hashes are uniform, so interpolating between them finds the page in about two reads. That fails
+        if one key fills many pages. After a few tries it therefore bisects, which bounds the reads.
         """
-        low, high, low_hash, high_hash, guesses = 0, self._run.pages, 0, 1 << 64, _GUESSES
+        wanted = (key_hash, offset)
+        # The row is in or next to pages [low, high), whose hashes are from low_hash to high_hash.
+        low = 0
+        high = self._run.pages
+        low_hash = 0
+        high_hash = 1 << 64
+        reads = 0
         while True:
-            number, guesses = (low + high) // 2, guesses - 1
-            if guesses >= 0:
+            if reads < _INTERPOLATIONS_MAX:
                 number = low + (high - low) * (key_hash - low_hash) // (high_hash - low_hash + 1)
+            else:
+                number = (low + high) // 2
+            reads += 1
             page = self.page(number)
-            first, last = ROW.unpack_from(page), ROW.unpack(page[-ROW.size :])
-            if (key_hash, offset) < first and number > low:
-                high, high_hash = number, first[0]
-            elif (key_hash, offset) > last and number + 1 < high:
-                low, low_hash = number + 1, last[0]
+            first_hash, first_offset = ROW.unpack_from(page)
+            last_hash, last_offset = ROW.unpack(page[-ROW.size :])
+            if wanted < (first_hash, first_offset) and number > low:
+                high = number
+                high_hash = first_hash
+            elif wanted > (last_hash, last_offset) and number + 1 < high:
+                low = number + 1
+                low_hash = last_hash
             else:
                 return number, page
 
 
 class RunFiles:
-    """The runs in a replica's directory. No file stays open. Reads raise DamagedRun or OSError."""
+    """The runs in a replica's directory. Reads raise DamagedRun or OSError.
+
+    No file stays open between reads, so many partitions cannot use up the node's file descriptors.
+    """
 
     def __init__(self, disk: Disk, directory: str) -> None:
-        self.disk, self._directory = disk, directory
+        self.disk = disk
+        self._directory = directory
         self._unwritten: dict[Run, bytes] = {}
-        """The runs for which the disk had no room, until they are merged."""
+        """The runs that could not be written. They are read from here, so a full disk stops no lookup."""
 
     def path(self, run: Run) -> str:
         return f"{self._directory}/{run.name}"
 
     def stored(self) -> list[Run]:
-        matches = map(_NAME.fullmatch, self.disk.names(self._directory))
-        return [Run._make(map(int, each.groups())) for each in matches if each]
+        runs = map(_run_named, self.disk.names(self._directory))
+        return [run for run in runs if run is not None]
 
     def write(self, run: Run, rows: Sequence[bytes]) -> None:
-        """It is not synced: a torn run is built again."""
+        """Store a new run without syncing it (rule 4). If the write fails, the run stays in memory."""
         data = run.encode(rows)
         try:
             with closing(self.disk.open(self.path(run), create=True)) as file:
@@ -140,63 +204,78 @@ class RunFiles:
 
     def remove(self, run: Run, suffix: str = "") -> None:
         self._unwritten.pop(run, None)
-        try:
+        with suppress(OSError):  # If the file exists, the next start finds it and removes it.
             self.disk.discard(self.path(run) + suffix)
-        except OSError:
-            return  # If it exists, the next start removes it.
 
     def _open(self, run: Run) -> "closing[_OpenRun]":
+        if run in self._unwritten:
+            return closing(_OpenRun(run, self._unwritten[run]))
         try:
-            return closing(
-                _OpenRun(run, self._unwritten.get(run) or self.disk.open(self.path(run)))
-            )
+            return closing(_OpenRun(run, self.disk.open(self.path(run))))
         except FileNotFoundError as error:
             raise DamagedRun(run) from error
 
-    def _pages(self, run: Run, first: int, count: int = 1) -> bytes:
+    def _read_pages(self, run: Run, first: int, count: int = 1) -> bytes:
+        """The rows of up to `count` pages."""
         with self._open(run) as opened:
             return b"".join(map(opened.page, range(first, min(first + count, run.pages))))
 
     def offsets(
         self, run: Run, key_hash: int, start: int, stop: int, *, reverse: bool
     ) -> Iterator[int]:
-        """Those of the hash in [start, stop)."""
+        """Yield the offsets in [start, stop) that have this key hash, descending if `reverse`."""
         if not run.rows:
             return
         with self._open(run) as opened:
             number, page = opened.seek(key_hash, stop if reverse else start)
-        step = -1 if reverse else 1
         while True:
-            low, high = (_position(page, ROW.pack(key_hash, each)) for each in (start, stop))
-            yield from [offset for _, offset in ROW.iter_unpack(page[low:high])][::step]
-            number += step
-            if (low if reverse else high < len(page)) or not 0 <= number < run.pages:
+            low = _position_of(ROW.pack(key_hash, start), page)
+            high = _position_of(ROW.pack(key_hash, stop), page)
+            offsets = [offset for _, offset in ROW.iter_unpack(page[low:high])]
+            # The adjacent page can have more only if no other row lies between these and the edge.
+            if reverse:
+                offsets.reverse()
+                number -= 1
+                may_continue = low == 0 and number >= 0
+            else:
+                number += 1
+                may_continue = high >= len(page) and number < run.pages
+            yield from offsets
+            if not may_continue:
                 return
-            page = self._pages(run, number)
+            page = self._read_pages(run, number)
 
     def merged(self, runs: Sequence[Run]) -> Iterator[list[bytes]]:
-        """The rows of all runs, ascending, a step's worth at a time."""
-        count = max(_MERGED_PAGES // len(runs), 1)
-        unread = {run: 0 for run in runs if run.rows}
-        buffers: dict[Run, list[bytes]] = {run: [] for run in unread}
-        while unread:
-            for run, page in list(unread.items()):
-                if len(buffers[run]) < count * PAGE_ROWS:
-                    data = self._pages(run, page, count)
-                    buffers[run] += unpack("16s" * (len(data) // ROW.size), data)
-                    unread[run] += count
-                    if unread[run] >= run.pages:
-                        del unread[run]
-            bound = min([buffers[run][-1] for run in unread], default=b"\xff" * ROW.size)
+        """Yield the rows of all runs in ascending order, one step's worth at a time."""
+        pages_per_read = max(_MERGE_STEP_PAGES // len(runs), 1)
+        # A run leaves `next_pages` once it is read to its end.
+        next_pages = {run: 0 for run in runs if run.rows}
+        buffers: dict[Run, list[bytes]] = {run: [] for run in next_pages}
+        while next_pages:
+            for run, page in list(next_pages.items()):
+                if len(buffers[run]) < pages_per_read * PAGE_ROWS:
+                    buffers[run] += _split_rows(self._read_pages(run, page, pages_per_read))
+                    next_pages[run] += pages_per_read
+                    if next_pages[run] >= run.pages:
+                        del next_pages[run]
+            # A run's unread rows are all above its last buffered one. So only rows up to the lowest
+            # of those can be yielded: a higher one might have to follow a row that is still unread.
+            bound = min([buffers[run][-1] for run in next_pages], default=_HIGHEST_ROW)
             rows: list[bytes] = []
             for buffer in buffers.values():
-                end = bisect_right(buffer, bound)
-                rows += buffer[:end]
-                del buffer[:end]
+                count = bisect_right(buffer, bound)
+                rows += buffer[:count]
+                del buffer[:count]
             yield sorted(rows)
 
 
-def _position(page: bytes, row: bytes) -> int:
-    """The bytes of the rows below `row`."""
+def _split_rows(data: bytes) -> tuple[bytes, ...]:
+    """One `unpack` cuts all rows apart, without a Python step for each."""
+    return unpack(f"{ROW.size}s" * (len(data) // ROW.size), data)
+
+
+def _position_of(row: bytes, page: bytes) -> int:
+    """The byte position in `page` of its first row that is not below `row`."""
     size = ROW.size
-    return size * bisect_left(range(0, len(page), size), row, key=lambda at: page[at : at + size])
+    positions = range(0, len(page), size)
+    return size * bisect_left(positions, row, key=lambda position: page[position : position + size])
