@@ -1,8 +1,15 @@
-"""Runs one replica's repair and scrub, and keeps its core informed of damage.
+"""Runs one replica's repair and scrub, and keeps its Raft *core* informed of damage.
 
-A damaged replica votes and follows, but does not lead and applies nothing past the damage. If the
-repair restored a configuration, the log's last entry or the snapshot, the core missed that when it
-started, and is replaced by a new one that reads the repaired log.
+A replica is *damaged* while its log has a *hole* (a range of lost entries), while it lacks the snapshot
+from which its log continues, or while its kept files may lack an old message that is still needed.
+
+Rules:
+
+1. A damaged replica votes and follows, so the group keeps its quorum. It does not lead, because it could
+   not supply what it lacks, and it applies nothing past a hole.
+2. The core reads the configuration, the log's last entry and the snapshot only when it starts. If a
+   repair restores one of them, the core is *stale*, and is replaced by one that reads the repaired log.
+   A stale core is never told that the damage is gone, so it cannot lead with an outdated view.
 """
 
 from collections.abc import Callable
@@ -50,15 +57,15 @@ class RepairCoordinator:
             environment.entropy.below,
             finish_snapshot=finish_snapshot,
         )
-        self._kept = KeptFetcher(group, self._send)
+        self._kept_fetcher = KeptFetcher(group, self._send)
         self._server = RepairServer(group, self._send, CatchUpShare(budget), propose)
         self.allowance = CatchUpShare(budget)
-        """The core's budget for sending old entries."""
+        """The bandwidth that the core may spend on sending old entries to lagging followers."""
         self.scrubber = Scrubber(group, environment.clock.monotonic(), snapshot_soon)
         self._group = group
         self._core_is_stale = False
         self._is_unrestored = group.log.needs_snapshot
-        """The state machine could not be restored, because its snapshot is lost."""
+        """Whether the state machine could not be restored at the start, because its snapshot is lost."""
         group.log.listen_to_damage(group.wake_for_maintenance)
 
     def _send(self, message: RepairMessage) -> None:
@@ -72,15 +79,15 @@ class RepairCoordinator:
             if isinstance(message, RepairRequest):
                 self._server.step(message)
             elif isinstance(message, BatchesResponse):
-                self._kept.step(message)
+                self._kept_fetcher.step(message)
             else:
                 self.fetcher.step(message)
             self._group.wake_for_maintenance()
 
     def should_drop(self, message: Message) -> bool:
-        """Whether to drop an append. The leader resends it.
+        """Whether to drop a message. A stale core gets no appends, which the leader sends again later.
 
-        Under steady load the stale core would otherwise never be idle, and so never be replaced.
+        Under steady load it would otherwise always have writes outstanding, and so never be replaced.
         """
         return self._core_is_stale and isinstance(message, Append)
 
@@ -93,22 +100,26 @@ class RepairCoordinator:
     def deadline(self) -> Micros:
         return min(
             self.fetcher.deadline,
-            self._kept.deadline,
+            self._kept_fetcher.deadline,
             self.scrubber.deadline,
             self._server.deadline,
             self.allowance.deadline,
         )
 
     def tick(self, now: Micros) -> None:
-        """Must run before the iteration takes a Ready from the core."""
+        """Advance the repair and the scrub.
+
+        Call it before taking a Ready from the core, so that its messages already reflect any new damage.
+        """
         self._server.tick(now)
         self.allowance.wake(now)
-        is_open = self.fetcher.tick(now)
+        is_log_damaged = self.fetcher.tick(now)
         if self._core_is_stale and not self.needs_snapshot:
             self._renew_core()
-        core, log = self._group.raft, self._group.log
-        self._kept.tick(now)
-        if not is_open and core.log.damaged and not self._core_is_stale:
+        core = self._group.raft
+        log = self._group.log
+        self._kept_fetcher.tick(now)
+        if not is_log_damaged and core.log.damaged and not self._core_is_stale:
             # The read error was transient, or only kept files were damaged.
             core.repaired()
         self.report_damage()
@@ -119,25 +130,30 @@ class RepairCoordinator:
 
     def report_damage(self) -> None:
         """Mark the damage in the core, before it sends any message that reports an intact log."""
-        core, log = self._group.raft, self._group.log
+        core = self._group.raft
+        log = self._group.log
         if self.fetcher.is_open:
             core.log.note_damage(log.holes[0].first if log.holes else log.first_index)
             if self.needs_snapshot:
+                # Without its snapshot, the state machine must not be given the next entry.
                 core.unreadable = core.apply_next
         elif not log.kept.is_complete:
+            # Every entry is intact, so the mark goes after the last. It only bars the replica from leading.
             core.log.note_damage(Index(log.last_index + 1))
 
     @property
     def needs_snapshot(self) -> bool:
         """Whether the state machine cannot be restored, or cannot continue, without a peer's snapshot."""
-        group, log = self._group, self._group.log
-        return log.needs_snapshot and (
-            self._is_unrestored or group.applied_index < log.first_index - 1
-        )
+        log = self._group.log
+        if not log.needs_snapshot:
+            return False
+        next_entry_is_gone = self._group.applied_index + 1 < log.first_index
+        return self._is_unrestored or next_entry_is_gone
 
     def repaired(self, *, renew_core: bool) -> None:
-        """All damage is repaired."""
-        self._core_is_stale = self._core_is_stale or renew_core
+        """The fetcher has repaired the log. `renew_core` tells whether that made the core stale."""
+        if renew_core:
+            self._core_is_stale = True
         if not self._core_is_stale:
             self._group.raft.repaired()
 
@@ -151,12 +167,14 @@ class RepairCoordinator:
         If this replica has applied those entries, it can compact them too, which removes the hole.
         Compaction needs two snapshots after the hole, so each call asks for one until it has them.
         """
-        group, log = self._group, self._group.log
-        if any(log.compaction.bound < hole.last <= group.applied_index for hole in log.holes):
+        log = self._group.log
+        applied_holes = [hole for hole in log.holes if hole.last <= self._group.applied_index]
+        if any(hole.last > log.compaction.bound for hole in applied_holes):
             self._snapshot_soon()
 
     def _renew_core(self) -> None:
-        group, old = self._group, self._group.raft
+        group = self._group
+        old = group.raft
         # The new core gets the stored log and the old core's commit index. With writes outstanding,
         # it would lose them and take the stored entries at those indexes for committed.
         if old.role is Role.LEADER or not old.is_settled or old.diverged is not None:
@@ -172,11 +190,12 @@ class RepairCoordinator:
     @property
     def health(self) -> str:
         """The replica's problem and its remedy; empty if it is healthy."""
-        group, log = self._group, self._group.log
+        group = self._group
+        log = group.log
         if group.quarantined is not None:
             return f"quarantined: {group.quarantined}"
         if not group.raft.may_vote:
-            # Data: the quorum survey looks for the first word of this text.
+            # Do not reword the first word of this text: the check of a group's quorum looks for it.
             return (
                 "amnesiac: it may have lost a vote or an acknowledged entry, so it does not "
                 "count towards the quorum; it is replaced once the group has a leader (if a "
@@ -191,7 +210,7 @@ class RepairCoordinator:
                 "until then it can vote but cannot lead"
             )
         if not log.kept.is_complete:
-            detail = f" ({self._kept.lacks})" if self._kept.lacks else ""
+            detail = f" ({self._kept_fetcher.lacks})" if self._kept_fetcher.lacks else ""
             return (
                 f"old messages are missing here and are being fetched from the other replicas{detail}; "
                 "until then it can vote but cannot lead"

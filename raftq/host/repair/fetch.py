@@ -1,24 +1,31 @@
-"""Fetches a replica's lost entries from its peers. `serve.py` is the responding side.
+"""Fetches a replica's lost log entries and snapshots from its peers. `serve.py` is the responding side.
 
-The log knows its holes (`GroupLog.holes`), which recovery, a read or the scrub has found. A hole is
-filled backwards. Any other replica, leader or not, is asked for the last missing entries. They must
-*join*: end in the chain value from which this log continues. That verifies them and the chain value
-before them, in which the next chunk must end. Chunks are collected into a patch of 1 to 16 MiB, which
-is synced and then shrinks the hole. If a peer lacks the entries, the next one is asked. If the
-snapshot that the log starts from is lost, a whole snapshot is fetched instead.
+A *hole* is a range of lost entries, which recovery, a read or the scrub has found (`GroupLog.holes`).
+Each entry has a *chain value*, a hash of the entry and of the chain value before it. So the entry after
+a hole vouches for the hole's last entry, that one for its predecessor, and a hole is filled backwards:
+
+    log        ... 10 | 11 12 13 14 15 16 | 17 ...      the hole is 11 to 16
+    chunk 1                      14 15 16               entry 17 must follow from 16
+    chunk 2             11 12 13                        entry 14 must follow from 13
+
+A chunk that passes this test *joins* the log. Chunks are collected into a *patch*, a file of 1 to 16 MiB,
+which is synced and only then shrinks the hole. A *round* asks each peer for each hole until none can help.
 
 Rules:
 
 1. One request is in flight at a time. Late and unrelated responses are dropped.
-2. Only entries that join are accepted; a peer that sends others is skipped for this round. They need
-   not be committed, because entries that join are exactly those that were lost. If a majority sends
-   the same entries and they do not join, the entry after the hole is corrupt too, and joins the hole.
-3. If no peer has the entries, the repair retries with a backoff of up to half a minute. It never
-   gives up, and never deletes anything.
-4. The peers may have compacted the entries. If applying waits for them, a snapshot is fetched to skip
-   the hole, which disappears when this log is compacted past it. That takes two snapshots, so
-   the leader of an idle group appends an entry for each (`serve.py`).
-5. The core is notified when all is repaired, or replaced (`coordinator.py`).
+2. Only entries that join are accepted, or another leader's history could be spliced into the log. They
+   may come from any replica and need not be committed, because they are exactly those that were lost.
+3. If a majority sends the same entries and they do not join, the entry after the hole is corrupted too,
+   and the hole grows to include it. Otherwise nothing would ever join.
+4. If no peer has the entries, the repair retries with a backoff of up to half a minute. It never
+   gives up and never deletes anything, because a peer with the only copy may come back.
+5. A snapshot is fetched instead of entries if the one that the log starts from is lost, or if applying
+   waits for entries that no peer has, perhaps because all have compacted them. It skips the hole.
+6. A skipped hole disappears when this log is compacted past it. Compaction goes only up to the older of
+   two snapshots, so the leader of an idle group appends entries to cause them (`serve.py`).
+7. The Raft core reads the configuration and the last entry only when it starts. If the repair restores
+   one of them, the core must be replaced (`coordinator.py`).
 """
 
 from collections.abc import Callable
@@ -92,30 +99,32 @@ class RepairFetcher:
         self._draw = draw
         self.deadline: Micros = NEVER
         self.rejected = 0
-        """Responses that did not join the log."""
+        """The number of responses whose entries did not join the log."""
         self.renews_core = False
         """Whether the repair restored something that the core reads only when it starts."""
-        self._is_open = False
+        self._has_begun = False
+        """Whether `tick` has noticed the holes, and has not yet reported the end of the repair."""
         self._is_damaged = False
-        """Whether damage was logged. If not, only history from before a snapshot is missing."""
-        self._number = 0
-        self._asked_at = 0
+        """Whether data was lost. If not, the log only lacks history from before a peer's snapshot."""
+        self._request_number = 0
+        """The number of the latest request, which its response repeats."""
+        self._sent_at = 0
         self._awaited_peer: ReplicaId | None = None
         self._lacking: set[ReplicaId] = set()
-        """Peers that cannot supply the next chunk."""
-        self._peer: ReplicaId | None = None
+        """The peers that have failed to supply the next chunk."""
+        self._last_supplier: ReplicaId | None = None
         """The peer that supplied the last chunk, and is asked first."""
         self._pauses = _BACKOFF_MICROS.pauses()
-        self._agreed: dict[bytes, set[ReplicaId]] = {}
-        """Peers whose entries did not join, by the last chain value of those entries."""
+        self._dissenters: dict[bytes, set[ReplicaId]] = {}
+        """The peers whose entries did not join, by the last chain value of those entries (rule 3)."""
         self._stuck: set[Index] = set()
         """The last indexes of the holes that no peer could fill in this round."""
         self._hole: Hole | None = None
         self._chunks: list[Patch] = []
-        """Verified chunks, contiguous and in descending order of index."""
+        """The verified chunks for the next patch. They are contiguous, and the highest comes first."""
         self._chunks_bytes = 0
         self._repaired_bytes = 0
-        """Since the repair began."""
+        """The bytes of all patches since the repair began."""
         self._is_writing = False
         self._snapshot: SnapshotWriter | None = None
         self._snapshot_meta: SnapshotMeta | None = None
@@ -129,32 +138,35 @@ class RepairFetcher:
     def tick(self, now: Micros) -> bool:
         """Notice new damage and timed-out requests. Returns whether anything remains to be repaired."""
         if not self.is_open:
-            if self._is_open:
+            if self._has_begun:
                 self._finished()
             return False
         self._advance_if_due(now)
         return self.is_open
 
     def _advance_if_due(self, now: Micros) -> None:
-        if not self._is_open:
-            self._is_open = True
+        if not self._has_begun:
+            self._has_begun = True
             self.deadline = now
             self._is_damaged = not self._lacks_only_history
-            self._log_start()
+            self._report_start()
         elif self._group.log.damage and not self._is_damaged:
             self._is_damaged = True
-            self._log_start()
+            self._report_start()
         if self._is_writing:
-            self.deadline = NEVER  # The end of the write sets the next.
+            # The hole shrinks only when the write ends, so a request now would fetch the same entries
+            # again. `_write_ended` sets the next deadline.
+            self.deadline = NEVER
         if now < self.deadline:
             return
         if self._awaited_peer is not None:
-            if may_be_in_flight(self._group, self._awaited_peer, now - self._asked_at):
+            if may_be_in_flight(self._group, self._awaited_peer, now - self._sent_at):
                 self.deadline = Micros(now + REPAIR_PAUSE_MICROS_MIN)
                 return
             self._lacking.add(self._awaited_peer)
             self._awaited_peer = None
         else:
+            # No request has timed out, so a pause or a write has ended, and a new round begins.
             self._lacking.clear()
             self._stuck.clear()
         self._advance(now)
@@ -165,13 +177,16 @@ class RepairFetcher:
         log = self._group.log
         if log.damage or self._progress.needs_snapshot:
             return False
-        # Only a snapshot that was installed lifts the log's bound above that of the snapshots.
-        bound = log.compaction.bound
-        return log.holes[-1].last <= bound > log.snapshots.bound
+        # The log may normally be compacted up to an index that its own snapshots set. If it may be
+        # compacted further, that is because it continues from a peer's snapshot at that index.
+        compactable_through = log.compaction.bound
+        continues_from_peer = compactable_through > log.snapshots.bound
+        return continues_from_peer and log.holes[-1].last <= compactable_through
 
-    def _log_start(self) -> None:
-        group, log = self._group, self._group.log
-        entries = [tuple(hole) for hole in log.holes]
+    def _report_start(self) -> None:
+        group = self._group
+        log = group.log
+        entries = [(hole.first, hole.last) for hole in log.holes]
         if not self._is_damaged:
             _log.info(
                 "fetching history from before the first snapshot",
@@ -190,11 +205,12 @@ class RepairFetcher:
         )
 
     def _finished(self) -> None:
-        self._is_open = False
+        self._has_begun = False
         self.deadline = NEVER
         self._drop_chunks()
-        self._hole, self._awaited_peer = None, None
-        self._agreed.clear()
+        self._hole = None
+        self._awaited_peer = None
+        self._dissenters.clear()
         self._repaired_bytes = 0
         self._pauses = _BACKOFF_MICROS.pauses()
         group = self._group
@@ -222,34 +238,47 @@ class RepairFetcher:
                 self._progress.holes_are_stuck()
                 self._wait(now)
             return
-        last = Index(self._chunks[-1].first - 1) if self._chunks else hole.last
         peer = self._next_peer()
         if peer is not None:
-            group = self._group
             self._begin_request(peer, now)
-            self._send(EntriesRequest(group.replica, peer, self._number, hole.first, last))
+            self._send(
+                EntriesRequest(
+                    sender=self._group.replica,
+                    to=peer,
+                    number=self._request_number,
+                    first=hole.first,
+                    last=self._last_missing(hole),
+                )
+            )
         elif self._chunks:
+            # No peer has more of this hole, but what has arrived is worth storing.
             self._lacking.clear()
-            self._write()
+            self._write_patch()
         else:
             self._stuck.add(hole.last)
             self._hole = None
             self._lacking.clear()
             self._advance(now)
 
+    def _last_missing(self, hole: Hole) -> Index:
+        """The hole's last entry that no collected chunk has."""
+        return Index(self._chunks[-1].first - 1) if self._chunks else hole.last
+
     @property
     def _blocks_apply(self) -> bool:
         """Whether applying waits for a lost entry that no local snapshot covers."""
-        log, needed = self._group.log, self._group.raft.unreadable
-        return needed > log.snapshot.index and any(
-            hole.first <= needed <= hole.last for hole in log.holes
-        )
+        log = self._group.log
+        # This is the index of the entry that the core could not read in order to apply it, or 0.
+        awaited = self._group.raft.unreadable
+        if awaited <= log.snapshot.index:
+            return False
+        return any(hole.first <= awaited <= hole.last for hole in log.holes)
 
     def _next_hole(self) -> Hole | None:
         """The hole being repaired, or else the last one that is not stuck."""
         holes = self._group.log.holes
         if self._hole is not None and self._hole not in holes:
-            # It was truncated, or grew.
+            # The hole has grown, or the log has dropped part of it, so the chunks may no longer join.
             self._hole = None
         if self._hole is None:
             self._drop_chunks()
@@ -258,7 +287,8 @@ class RepairFetcher:
         return self._hole
 
     def _drop_chunks(self) -> None:
-        self._chunks, self._chunks_bytes = [], 0
+        self._chunks = []
+        self._chunks_bytes = 0
 
     def _next_peer(self) -> ReplicaId | None:
         group = self._group
@@ -267,19 +297,19 @@ class RepairFetcher:
             for replica in sorted(group.nodes)
             if replica != group.replica and replica not in self._lacking
         ]
-        if self._peer in peers:
-            return self._peer
+        if self._last_supplier in peers:
+            return self._last_supplier
         return peers[self._draw(len(peers))] if peers else None
 
     def _begin_request(self, peer: ReplicaId, now: Micros) -> None:
-        self._number += 1
+        self._request_number += 1
         self._awaited_peer = peer
-        self._asked_at = now
+        self._sent_at = now
         self.deadline = Micros(now + REPAIR_TIMEOUT_MICROS)
 
     def _wait(self, now: Micros) -> None:
         """Back off. A peer may come back, or finish its own repair."""
-        self._peer = None
+        self._last_supplier = None
         pause = next(self._pauses)
         self.deadline = Micros(now + pause + self._draw(pause))
 
@@ -288,7 +318,8 @@ class RepairFetcher:
     def step(self, message: EntriesResponse | SnapshotResponse) -> None:
         """Process a peer's response."""
         now = self._clock.monotonic()
-        if message.number == self._number and message.sender == self._awaited_peer and self.is_open:
+        is_awaited = message.number == self._request_number and message.sender == self._awaited_peer
+        if is_awaited and self.is_open:
             self._awaited_peer = None
             if isinstance(message, EntriesResponse):
                 self._take_entries(message, now)
@@ -303,41 +334,44 @@ class RepairFetcher:
         chunk = self._verified(message, hole)
         if chunk is None:
             self._lacking.add(message.sender)
-            self._peer = None
+            self._last_supplier = None
             self._advance(now)
             return
-        self._peer = message.sender
+        self._last_supplier = message.sender
         self._lacking.clear()
         self._pauses = _BACKOFF_MICROS.pauses()
         self._chunks.append(chunk)
         self._chunks_bytes += sum(entry.size for entry in chunk.entries)
-        enough = min(max(self._repaired_bytes // PATCH_SHARE, PATCH_BYTES_MIN), PATCH_BYTES_MAX)
-        if chunk.first == hole.first or self._chunks_bytes >= enough:
-            self._write()
+        # Patches grow with the repair: a short one is saved early, and a long one leaves few files.
+        patch_bytes = self._repaired_bytes // PATCH_SHARE
+        patch_bytes = min(max(patch_bytes, PATCH_BYTES_MIN), PATCH_BYTES_MAX)
+        if chunk.first == hole.first or self._chunks_bytes >= patch_bytes:
+            self._write_patch()
         else:
             self._advance(now)
 
     def _verified(self, message: EntriesResponse, hole: Hole) -> Patch | None:
         """The received entries as a patch, or None if they do not join the log."""
-        entries, previous = message.entries, message.previous_chain
+        entries = message.entries
         patches = self._group.log.patches
-        last = Index(self._chunks[-1].first - 1) if self._chunks else hole.last
+        last = self._last_missing(hole)
         if not entries or entries[0].index < hole.first or entries[-1].index != last:
             return None
-        if not previous:
-            # The sender lacks the chain value before its first entry. If this log lacks it too,
-            # that entry cannot be verified and serves only to supply the next chain value.
-            previous = patches.chain_before(entries[0].index) or b""
-            if not previous:
-                previous, entries = entries[0].chain, entries[1:]
-        if not entries or not _is_chain(entries, previous):
+        previous_chain: bytes | None = message.previous_chain
+        if not previous_chain:
+            # The sender lacks the chain value before its first entry, but this log may have it.
+            previous_chain = patches.chain_before(entries[0].index)
+        if not previous_chain:
+            # The first entry cannot be verified, and serves only to supply the next chain value.
+            previous_chain = entries[0].chain
+            entries = entries[1:]
+        if not entries or not _is_chain(entries, previous_chain):
             return None
         chain = entries[-1].chain
-        joins = (
-            chain == self._chunks[-1].previous_chain
-            if self._chunks
-            else patches.joins_after(last, chain)
-        )
+        if self._chunks:
+            joins = chain == self._chunks[-1].previous_chain
+        else:
+            joins = patches.joins_after(last, chain)
         if not joins:
             self.rejected += 1
             _log.warning(
@@ -350,35 +384,35 @@ class RepairFetcher:
             if not self._chunks:
                 self._check_next_entry(last, chain, message.sender)
             return None
-        return Patch(previous, entries)
+        return Patch(previous_chain, entries)
 
     def _check_next_entry(self, last: Index, chain: bytes, sender: ReplicaId) -> None:
-        """Mark the entry after the hole as corrupt once a majority of the replicas contradicts it."""
+        """Mark the entry after the hole as lost once a majority of the replicas contradicts it (rule 3)."""
         group = self._group
-        senders = self._agreed.setdefault(chain, set())
+        senders = self._dissenters.setdefault(chain, set())
         senders.add(sender)
         if len(senders) > len(group.nodes) // 2 and last < group.log.last_index:
             group.log.patches.refute(Index(last + 1))
-            self._agreed.clear()
+            self._dissenters.clear()
 
-    def _write(self) -> None:
-        chunks, self._hole = self._chunks, None
+    def _write_patch(self) -> None:
+        chunks = self._chunks
+        self._hole = None
         self._repaired_bytes += self._chunks_bytes
         self._drop_chunks()
         entries = tuple(entry for chunk in reversed(chunks) for entry in chunk.entries)
         log = self._group.log
         self._is_writing = True
-        self.renews_core = (
-            self.renews_core
-            or entries[-1].index == log.last_index
-            or any(entry.kind == MEMBERSHIP for entry in entries)
-        )
-        log.patches.write(Patch(chunks[-1].previous_chain, entries), self._written)
+        has_last_entry = entries[-1].index == log.last_index
+        if has_last_entry or any(entry.kind == MEMBERSHIP for entry in entries):
+            self.renews_core = True  # Rule 7.
+        log.patches.write(Patch(chunks[-1].previous_chain, entries), self._write_ended)
 
-    def _written(self, is_used: bool) -> None:
+    def _write_ended(self, has_helped: bool) -> None:
+        """Continue at once if the patch or snapshot is now in use, and otherwise back off."""
         self._is_writing = False
         now = self._clock.monotonic()
-        if is_used:
+        if has_helped:
             self.deadline = now
         else:
             self._wait(now)
@@ -393,37 +427,42 @@ class RepairFetcher:
             self._drop_snapshot()
             self._wait(now)
             return
-        if peer != self._peer:
+        if peer != self._last_supplier:
+            # All chunks must come from one peer, because another's snapshot may have other bytes.
             self._drop_snapshot()
         meta = self._snapshot_meta
-        group = self._group
         self._begin_request(peer, now)
-        index = meta.index if meta is not None else Index(0)
         self._send(
-            SnapshotRequest(group.replica, peer, self._number, index, self._snapshot_position)
+            SnapshotRequest(
+                sender=self._group.replica,
+                to=peer,
+                number=self._request_number,
+                index=Index(0) if meta is None else meta.index,  # 0 asks for the peer's newest.
+                position=self._snapshot_position,
+            )
         )
 
     def _drop_snapshot(self) -> None:
         if self._snapshot is not None:
             self._snapshot.abandon()
-        self._snapshot = self._snapshot_meta = None
+        self._snapshot = None
+        self._snapshot_meta = None
         self._snapshot_position = 0
 
     def _take_snapshot(self, message: SnapshotResponse, now: Micros) -> None:
         if self._snapshot_meta is None:
             self._begin_snapshot(message)
-        meta, writer = self._snapshot_meta, self._snapshot
-        if (
-            meta is None
-            or writer is None
-            or ((message.index, message.position) != (meta.index, self._snapshot_position))
-        ):
+        meta = self._snapshot_meta
+        writer = self._snapshot
+        is_same_snapshot = meta is not None and message.index == meta.index
+        is_next_chunk = is_same_snapshot and message.position == self._snapshot_position
+        if writer is None or not is_next_chunk:
             self._lacking.add(message.sender)
-            self._peer = None
+            self._last_supplier = None
             self._drop_snapshot()
             self._advance(now)
             return
-        self._peer = message.sender
+        self._last_supplier = message.sender
         writer.write_raw(message.data)
         self._snapshot_position += len(message.data)
         if message.done:
@@ -433,12 +472,18 @@ class RepairFetcher:
             self._advance(now)
 
     def _begin_snapshot(self, message: SnapshotResponse) -> None:
-        """Accept the snapshot only if its index and chain value are in this log."""
-        group, log = self._group, self._group.log
+        """Begin to store a peer's snapshot, if its index and chain value are in this log.
+
+        The entries after it are applied from this log, so a snapshot of another history, or from beyond
+        the log's end, would leave the state machine with a state that the log does not lead to.
+        """
+        group = self._group
+        log = group.log
         if not message.index or message.index > log.last_index:
             return
         if message.index <= group.applied_index and not self._progress.needs_snapshot:
             return  # It would not skip the hole.
+        # The index of this log's own snapshot is committed, so every replica has the same history there.
         if log.snapshot.index != message.index and log.chain(message.index) != message.chain:
             return
         try:
@@ -446,18 +491,24 @@ class RepairFetcher:
         except Corrupted:
             return
         self._snapshot_meta = SnapshotMeta(
-            message.index, message.term, message.chain, message.log_time, membership
+            index=message.index,
+            term=message.term,
+            chain=message.chain,
+            log_time=message.log_time,
+            membership=membership,
         )
         self._snapshot = log.begin_snapshot(self._snapshot_meta, self._snapshot_written)
 
     def _snapshot_written(self) -> None:
         assert self._snapshot is not None
-        is_enough = self._snapshot.problem is None and not self._group.log.needs_snapshot
-        self._snapshot = self._snapshot_meta = None
+        # A valid snapshot may still be older than the entry from which this log continues.
+        is_usable = self._snapshot.problem is None and not self._group.log.needs_snapshot
+        self._snapshot = None
+        self._snapshot_meta = None
         self._snapshot_position = 0
-        if is_enough:
+        if is_usable:
             self._progress.snapshot_fetched()
-        self._written(is_enough)
+        self._write_ended(is_usable)
 
 
 def may_be_in_flight(group: ReplicaView, peer: ReplicaId, waited: int) -> bool:
@@ -465,12 +516,14 @@ def may_be_in_flight(group: ReplicaView, peer: ReplicaId, waited: int) -> bool:
     if (node := group.nodes.get(peer)) is None:
         return False
     link = group.delays.link(node)
+    # A link's rate is measured only while the peer's heartbeats are stuck behind other data.
     is_backlogged = link.rate > 0 or link.unanswered > SLOW_MICROS
     is_early = waited < group.delays.stretch(REPAIR_TIMEOUT_MICROS, [node])
     return link.is_up and (is_backlogged or is_early)
 
 
 def _is_chain(entries: tuple[Entry, ...], previous: bytes) -> bool:
+    """Whether the entries are consecutive, and each follows from the chain value before it."""
     index = entries[0].index
     for entry in entries:
         if entry.index != index or not verify(entry, previous):

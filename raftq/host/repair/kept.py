@@ -1,17 +1,26 @@
-"""Makes an incomplete replica's kept files complete. `serve.py` is the responding side.
+"""Fetches the batches that a replica's kept files lack from its peers. `serve.py` is the responding side.
 
-Once the log has no holes, a pass asks each peer in turn for the gaps below the log, and then compares the
-remaining gaps with the state machine. A peer may have dropped a message that is settled further on in the log,
-so a pass that still lacks one is repeated, for ever.
+Kept files hold old batches whose log entries were deleted. A replica that may lack some is *incomplete*,
+and cannot lead. The repair works in *passes*. A pass asks each peer in turn for the gaps in the offsets
+below the log, stores what it gets, and then decides whether the remaining gaps are acceptable.
 
-Messages that only a mirror holds cannot be required, because a hold can be set below messages that are gone.
-They are given up when all voters have responded, or a majority after a timeout. Messages that only audits need
-are given up when one peer has responded. Until then the replica could not be elected, so waiting costs nothing.
+Rules:
+
+1. A pass begins only when the log is whole and replayed. Until then it is not known where the log
+   starts, and the state machine still asks for messages that were settled later.
+2. A message that the state machine needs is never given up, because that would lose it. Passes repeat
+   until a peer supplies it, or until this replica has applied the entry that settles it. The peers
+   may be ahead, and have dropped it for that reason.
+3. A settled message that is held for a mirror (a copy of the queue in another cluster) is given up once
+   all voters have responded, or a majority after 30 seconds. It cannot be required: a mirror may have
+   set its hold on offsets that no replica had any more, and the repair would then never end.
+4. Other settled messages, which only audits want, are given up once one other voter has responded.
+   Without that, a replica that was cut off would call itself complete, and as leader truncate messages
+   that its peers still have. The wait is free, since a replica that reaches no voter wins no election.
 """
 
 from collections.abc import Callable, Generator, Iterator
-from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.backoff import Backoff
 from raftq.errors import RaftqError
@@ -19,7 +28,7 @@ from raftq.host.history import History
 from raftq.host.repair.fetch import may_be_in_flight
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Micros, Offset, ReplicaId
-from raftq.limits import REPAIR_PAUSE_MICROS_MAX, REPAIR_PAUSE_MICROS_MIN, SECOND
+from raftq.limits import REPAIR_PAUSE_MICROS_MIN, SECOND
 from raftq.machine import Retaining
 from raftq.observability.logs import logger
 from raftq.storage.kept.format import Key
@@ -28,17 +37,34 @@ from raftq.wire.repair_messages import RANGES_MAX, BatchesRequest, BatchesRespon
 
 _log = logger("raftq.host")
 
-_BACKOFF_MICROS: Final = Backoff(first=REPAIR_PAUSE_MICROS_MIN, limit=REPAIR_PAUSE_MICROS_MAX // 6)
-_HELD_MICROS: Final = 30 * SECOND
+_BACKOFF_MICROS: Final = Backoff(first=REPAIR_PAUSE_MICROS_MIN, limit=5 * SECOND)
+"""The pauses between passes."""
+_MIRROR_WAIT_MICROS: Final = 30 * SECOND
+"""The timeout of rule 3, counted from the start of the repair."""
 _STEP_MICROS: Final = 1_000
 _POLL_MICROS: Final = 50_000
 _STEP_PARTITIONS: Final = 100
 
-_Ranges = list[tuple[int, int]]
+
+class _Gaps(NamedTuple):
+    """Some ranges of offsets [start, stop) in one partition for which this replica has no batch."""
+
+    key: Key
+    ranges: list[tuple[int, int]]
+
+
+class _Received(NamedTuple):
+    """The batches of one response."""
+
+    key: Key
+    batches: list[StoredBatch]
 
 
 class KeptFetcher:
-    """Fetches one replica's missing kept batches."""
+    """Fetches one replica's missing kept batches.
+
+    The repair is a generator, which `tick` advances by one short step. What it yields has no meaning.
+    """
 
     def __init__(self, group: ReplicaView, send: Callable[[RepairMessage], None]) -> None:
         self._group = group
@@ -48,168 +74,237 @@ class KeptFetcher:
         self._now = Micros(0)
         self.deadline = NEVER
         self._request: BatchesRequest | None = None
+        """The latest request."""
         self._response: BatchesResponse | None = None
-        self._failed: set[ReplicaId] = set()
-        """The peers that did not respond fully in this pass."""
+        self._unexhausted: set[ReplicaId] = set()
+        """The peers that may have more than this pass has stored from them."""
         self._unreachable: set[ReplicaId] = set()
-        """Those of them that left a request unanswered."""
+        """The peers that left a request of this pass without a valid response."""
         self.lacks = ""
-        """The first needed message that the last pass did not find."""
+        """Tells an operator why the last pass did not complete the repair."""
 
     def tick(self, now: Micros) -> None:
         store = self._group.log.kept
         if self._steps is None and self._machine is not None and not store.is_complete:
-            self._steps, self.deadline = self._repair(self._machine), now
-        if self._steps is not None and now >= self.deadline:
-            self._now, self.deadline = now, Micros(now + _STEP_MICROS)
-            if next(self._steps, None) is None:
-                self._steps, self.deadline = None, NEVER
+            self._steps = self._repair(self._machine)
+            self.deadline = now
+        if self._steps is None or now < self.deadline:
+            return
+        self._now = now
+        self.deadline = Micros(now + _STEP_MICROS)
+        if next(self._steps, None) is None:
+            self._steps = None
+            self.deadline = NEVER
 
     def step(self, response: BatchesResponse) -> None:
+        """Take the response to the latest request. A late one would be about other ranges."""
         request = self._request
-        if request is not None and (response.sender, response.number) == (
-            request.to,
-            request.number,
-        ):
-            self._response, self.deadline = response, Micros(0)
+        if request is None or response.sender != request.to or response.number != request.number:
+            return
+        self._response = response
+        self.deadline = Micros(0)
 
     def _sleep(self, micros: int) -> Iterator[int]:
         self.deadline = Micros(self._now + micros)
         yield 0
 
     def _repair(self, machine: Retaining) -> Iterator[int]:
-        group, log = self._group, self._group.log
+        group = self._group
+        log = group.log
         if log.damage:
             _log.error("fetching kept messages", group=group.group, found=log.damage[-1])
-        began, pauses = self._now, _BACKOFF_MICROS.pauses()
+        began_at = self._now
+        pauses = _BACKOFF_MICROS.pauses()
         while not log.kept.is_complete:
             if not self._is_log_ready(machine):
                 yield from self._sleep(_POLL_MICROS)
                 continue
-            yield from self._pass(machine, began)
+            yield from self._pass(machine, began_at)
             if not log.kept.is_complete:
                 yield from self._sleep(next(pauses))
         self.lacks = ""
         _log.info("kept messages are complete", group=group.group, replica=group.replica)
 
     def _is_log_ready(self, machine: Retaining) -> bool:
+        """Whether rule 1 allows a pass."""
         log = self._group.log
-        will_extend = log.compaction.can_begin_before(machine.released[0])
-        return not (log.holes or log.needs_snapshot or will_extend) and log.below.is_replayed()
+        truncation_point, _ = machine.released
+        # A log that starts at a peer's snapshot is about to be extended back to the truncation point.
+        # The batches in between will then arrive as entries (`fetch.py`), not as kept batches.
+        will_grow_backwards = log.compaction.can_begin_before(truncation_point)
+        if log.holes or log.needs_snapshot or will_grow_backwards:
+            return False
+        return log.below.is_replayed()
 
-    def _pass(self, machine: Retaining, began: Micros) -> Iterator[int]:
-        group, store = self._group, self._group.log.kept
-        passed = store.begin_check()
+    def _pass(self, machine: Retaining, began_at: Micros) -> Iterator[int]:
+        group = self._group
+        store = group.log.kept
+        # The check begins first, so that any loss during the pass voids `declare_complete`.
+        declare_complete = store.begin_check()
         yield from store.reread_damage()
-        self._failed.clear()
-        self._unreachable.clear()
-        # Followers first, to spare the leader.
-        for peer in sorted(group.nodes, key=lambda each: (each == group.raft.leader, each)):
-            if peer != group.replica:
-                try:
-                    yield from self._store(self._fetch(peer, machine))
-                except OSError as error:
-                    self._failed.add(peer)
-                    _log.warning("cannot write kept files", group=group.group, error=str(error))
-        held = ""
-        for key, gaps in self._gaps(machine):
-            for start, stop in gaps:
-                name = f"of queue {key[0]}, partition {key[1]}"
-                if (
-                    offset := machine.first_needed(*key[:2], Offset(start), Offset(stop))
-                ) is not None:
-                    self.lacks = f"no reachable replica has offset {offset} {name}"
-                    return
-                if machine.settled(*key[:2], Offset(start), Offset(stop)) != [(start, stop)]:
-                    held = held or f"offsets {start} to {stop - 1} {name}"
+        yield from self._fetch_from_all_peers(machine)
+        held_for_mirror = ""
+        for key, ranges in self._gaps(machine):
+            place = f"of queue {key.queue}, partition {key.partition}"
+            for start, stop in ranges:
+                needed = machine.first_needed(key.queue, key.partition, Offset(start), Offset(stop))
+                if needed is not None:
+                    self.lacks = f"no reachable replica has offset {needed} {place}"
+                    return  # Rule 2.
+                # What is not needed, but may still be read again, is held for a mirror.
+                unread = machine.settled(key.queue, key.partition, Offset(start), Offset(stop))
+                if unread != [(start, stop)] and not held_for_mirror:
+                    held_for_mirror = f"offsets {start} to {stop - 1} {place}"
             yield 1
+        if self._must_wait_for_voters(held_for_mirror, began_at):
+            return
+        if held_for_mirror:
+            _log.warning(
+                "settled messages that a mirror may need are gone",
+                group=group.group,
+                first=held_for_mirror,
+            )
+        declare_complete()
+
+    def _must_wait_for_voters(self, held_for_mirror: str, began_at: Micros) -> bool:
+        """Whether rule 3 or 4 forbids giving up the settled messages yet. It notes why in `lacks`."""
+        group = self._group
         # After a forced recovery, `nodes` lists replicas that are no longer members, or not yet.
         voters = set(filter(group.raft.membership.is_voter, group.nodes))
-        replaced = {each for each in voters if group.nodes[each] == group.nodes.get(group.replica)}
-        if held and (silent := self._failed & (voters - replaced)):
-            self.lacks = f"waiting for the other replicas, which may have {held}"
-            if 2 * len(silent) >= len(voters) or self._now - began < _HELD_MICROS:
-                return
-        if (others := voters - replaced) and others <= self._unreachable:
+        # A voter on this node is this replica, or the one that it replaces, which will never respond.
+        own_node = group.nodes.get(group.replica)
+        other_voters = {voter for voter in voters if group.nodes[voter] != own_node}
+        awaited = self._unexhausted & other_voters
+        if held_for_mirror and awaited:
+            self.lacks = f"waiting for the other replicas, which may have {held_for_mirror}"
+            majority_responded = 2 * len(awaited) < len(voters)
+            has_timed_out = self._now - began_at >= _MIRROR_WAIT_MICROS
+            if not (majority_responded and has_timed_out):
+                return True
+        if other_voters and other_voters.issubset(self._unreachable):
             self.lacks = "waiting for another replica, which may have settled messages"
-            return
-        if held:
-            _log.warning(
-                "settled messages that a mirror may need are gone", group=group.group, first=held
-            )
-        passed()
+            return True
+        return False
 
-    def _gaps(self, machine: Retaining) -> Iterator[tuple[Key, _Ranges]]:
-        """One step's work at a time, which may have found none."""
+    def _gaps(self, machine: Retaining) -> Iterator[_Gaps]:
+        """Search all partitions for gaps. Each result is one step's work, and may have no ranges."""
         for visited, kept in enumerate(machine.kept(), 1):
             key = Key(kept.queue, kept.partition, kept.arrival)
-            for gaps in self._group.log.below.gaps(kept, kept.end):
-                yield key, gaps
-            if not visited % _STEP_PARTITIONS:
-                yield key, []
+            for ranges in self._group.log.below.gaps(kept, kept.end):
+                yield _Gaps(key, ranges)
+            if visited % _STEP_PARTITIONS == 0:
+                yield _Gaps(key, [])
 
-    def _store(self, fetched: Iterator[tuple[Key, list[StoredBatch]] | int]) -> Iterator[int]:
-        """Write the batches, in files of about half a segment."""
-        store, has_more = self._group.log.kept, True
-        while has_more:
-            has_more = False
+    # --- Fetching -------------------------------------------------------------------------------
+
+    def _fetch_from_all_peers(self, machine: Retaining) -> Iterator[int]:
+        group = self._group
+        self._unexhausted.clear()
+        self._unreachable.clear()
+        # Followers are asked first, which leaves the leader little to send.
+        leader = group.raft.leader
+        for peer in sorted(group.nodes, key=lambda replica: (replica == leader, replica)):
+            if peer == group.replica:
+                continue
+            try:
+                yield from self._store(self._fetch(peer, machine))
+            except OSError as error:
+                # The fault is local, but the peer's batches are not stored and must not be given up.
+                self._unexhausted.add(peer)
+                _log.warning("cannot write kept files", group=group.group, error=str(error))
+
+    def _store(self, fetched: Iterator[_Received | None]) -> Iterator[int]:
+        """Write the batches in files of about half a segment, so that an error wastes at most that much."""
+        store = self._group.log.kept
+        while True:
+            is_file_full = False
             with store.writing() as writer:
-                for found in fetched:
-                    yield from [found] if isinstance(found, int) else writer.add(*found)
-                    if has_more := 2 * writer.added_bytes >= store.sizes.segment_bytes_max:
+                # For the next file, this loop resumes where it stopped.
+                for received in fetched:
+                    if received is None:
+                        yield 1
+                    else:
+                        yield from writer.add(received.key, received.batches)
+                    is_file_full = 2 * writer.added_bytes >= store.sizes.segment_bytes_max
+                    if is_file_full:
                         break
                 if writer.added_bytes:
                     yield from store.commit(writer)
+            if not is_file_full:
+                return
 
-    def _fetch(
-        self, peer: ReplicaId, machine: Retaining
-    ) -> Iterator[tuple[Key, list[StoredBatch]] | int]:
-        """What a peer has of the gaps. A number ends a step."""
+    def _fetch(self, peer: ReplicaId, machine: Retaining) -> Iterator[_Received | None]:
+        """Yield the batches that a peer has for the gaps, and None wherever a step should end."""
         history = History(self._group, machine)
-        for key, missing in self._gaps(machine):
-            # The age of a missing batch is unknown, so bodies for audits are fetched by offset.
-            kept = machine.kept_of(*key[:2])
-            has_history = kept and kept.audit_micros and not self._group.log.is_pressed
-            gaps = (
-                missing
-                if has_history
-                else [part for gap in missing for part in history.live(key, *gap)]
-            )
-            while gaps:
-                response = yield from self._ask(peer, key, gaps)
-                if response is None or not response.is_whole:
-                    self._failed.add(peer)
+        for gaps in self._gaps(machine):
+            wanted = self._wanted_ranges(gaps, machine, history)
+            while wanted:
+                response = yield from self._request_batches(peer, gaps.key, wanted)
                 if response is None:
+                    self._unexhausted.add(peer)
                     self._unreachable.add(peer)
                     return
-                yield key, list(map(StoredBatch._make, response.batches))
-                gaps = [
+                if not response.is_whole:
+                    # The peer has holes in its log, or batches that it has not applied yet.
+                    self._unexhausted.add(peer)
+                yield _Received(gaps.key, list(map(StoredBatch._make, response.batches)))
+                # The peer has sent all that it has below `response.stop`.
+                wanted = [
                     (max(start, response.stop), stop)
-                    for start, stop in gaps
+                    for start, stop in wanted
                     if stop > response.stop
                 ]
-            yield 1
+            yield None
 
-    def _ask(
-        self, peer: ReplicaId, key: Key, gaps: _Ranges
-    ) -> Generator[int, None, BatchesResponse | None]:
-        group, asked_at = self._group, self._now
-        number = self._request.number + 1 if self._request else 0
-        ranges = tuple(islice(gaps, RANGES_MAX))
-        self._request = BatchesRequest(group.replica, peer, number, *key, ranges)
-        self._send(self._request)
-        while self._response is None or self._response.number != number:
-            if not may_be_in_flight(group, peer, self._now - asked_at):
+    def _wanted_ranges(
+        self, gaps: _Gaps, machine: Retaining, history: History
+    ) -> list[tuple[int, int]]:
+        """The parts of the gaps that are worth requesting."""
+        kept = machine.kept_of(gaps.key.queue, gaps.key.partition)
+        has_audit_retention = kept is not None and kept.audit_micros != 0
+        is_disk_low = self._group.log.is_pressed
+        if has_audit_retention and not is_disk_low:
+            # Audits want the settled batches that are young enough. The age of a missing batch is
+            # unknown here, so this asks for all, and a later merge drops those that are too old.
+            return gaps.ranges
+        return [live for start, stop in gaps.ranges for live in history.live(gaps.key, start, stop)]
+
+    def _request_batches(
+        self, peer: ReplicaId, key: Key, ranges: list[tuple[int, int]]
+    ) -> Generator[None, None, BatchesResponse | None]:
+        """Send one request and wait. Return the response, or None if no valid one comes."""
+        group = self._group
+        sent_at = self._now
+        request = BatchesRequest(
+            sender=group.replica,
+            to=peer,
+            number=0 if self._request is None else self._request.number + 1,
+            queue=key.queue,
+            partition=key.partition,
+            arrival=key.arrival,
+            ranges=tuple(ranges[:RANGES_MAX]),
+        )
+        self._request = request
+        self._send(request)
+        while self._response is None or self._response.number != request.number:
+            if not may_be_in_flight(group, peer, self._now - sent_at):
                 return None
-            yield from self._sleep(_POLL_MICROS)
-        response, self._response = self._response, None
-        return response if _is_valid(response, self._request) else None
+            self.deadline = Micros(self._now + _POLL_MICROS)
+            yield
+        response = self._response
+        self._response = None
+        return response if _is_valid(response, request) else None
 
 
 def _is_valid(response: BatchesResponse, request: BatchesRequest) -> bool:
+    # No hash chain covers these batches, so only their checksums keep corruption from spreading.
     try:
-        for base_offset, count, _, _, data in response.batches:
-            check_batch(data, base_offset, count)
+        for batch in map(StoredBatch._make, response.batches):
+            check_batch(batch.data, batch.base_offset, batch.count)
     except RaftqError:
         return False
-    return response[3:6] == request[3:6] and response.stop > request.ranges[0][0]
+    requested = Key(request.queue, request.partition, request.arrival)
+    received = Key(response.queue, response.partition, response.arrival)
+    # After a response that ends where the request began, the same request would be sent for ever.
+    first_requested, _ = request.ranges[0]
+    return received == requested and response.stop > first_requested

@@ -1,6 +1,10 @@
-"""Schedules the scrub, which rereads a replica's files once a day, in throttled slices.
+"""Schedules the scrub, which rereads and verifies all files of a replica once a day.
 
-The first pass starts within about an hour, at a different time for each group.
+Old data is rarely read. Without the scrub, it could be corrupted on one replica after another, and
+nobody would notice until no good copy was left. The log records what a pass finds, which starts a repair.
+
+A pass runs in throttled steps, so that it does not take the disk from clients. The first one starts
+within about an hour, at a different time for each group, so that a node's groups do not all read at once.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,8 +18,9 @@ _log = logger("raftq.host")
 
 FIRST_PASS_MICROS = 60 * SECOND
 FIRST_PASS_SPREAD = 3_600 * SECOND
-_STEP = 617 * SECOND
-"""The offset between consecutive groups' first passes. In seconds, it is coprime to the spread."""
+_GROUP_STAGGER_MICROS = 617 * SECOND
+"""Separates consecutive groups' first passes. In seconds it is coprime to the spread, so they fill it evenly."""
+_STEP_PAUSE_MICROS_MIN = 1_000
 
 
 class Scrubber:
@@ -25,15 +30,17 @@ class Scrubber:
         self._group = group
         self._snapshot_soon = snapshot_soon
         self._pass: Iterator[int] | None = None
-        self._known: tuple[str, ...] = ()
-        self.deadline = Micros(now + FIRST_PASS_MICROS + group.group * _STEP % FIRST_PASS_SPREAD)
+        """The pass in progress. Each step yields the bytes that it has read."""
+        self._damage_before_pass: tuple[str, ...] = ()
+        stagger = group.group * _GROUP_STAGGER_MICROS % FIRST_PASS_SPREAD
+        self.deadline = Micros(now + FIRST_PASS_MICROS + stagger)
         self.passes = 0
         self.scrubbed_bytes = 0
 
     def begin(self, now: Micros) -> None:
         """Begin a pass now, unless one is under way."""
         if self._pass is None:
-            self._known = self._group.log.damage
+            self._damage_before_pass = self._group.log.damage
             self._pass = self._group.log.scrub()
         self.deadline = now
 
@@ -49,15 +56,18 @@ class Scrubber:
         else:
             self.scrubbed_bytes += size
             pause = size * SECOND // SCRUB_BYTES_PER_SECOND
-            self.deadline = Micros(now + max(pause, 1_000))
+            self.deadline = Micros(now + max(pause, _STEP_PAUSE_MICROS_MIN))
 
     def _finished(self, now: Micros) -> None:
         self._pass = None
         self.passes += 1
         self.deadline = Micros(now + SCRUB_EVERY_MICROS)
         group = self._group
-        found = [reason for reason in group.log.damage if reason not in self._known]
-        if found:
-            _log.error("scrub found damage", group=group.group, found=found)
+        new_damage = [
+            reason for reason in group.log.damage if reason not in self._damage_before_pass
+        ]
+        if new_damage:
+            _log.error("scrub found damage", group=group.group, found=new_damage)
         if group.log.lost_snapshot:
+            # The newest snapshot is corrupted. The state machine in memory can supply another.
             self._snapshot_soon()

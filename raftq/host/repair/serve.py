@@ -1,11 +1,20 @@
 """Serves entries, batches and snapshots to peers that lack them. `fetch.py` and `kept.py` are the requesting side.
 
-Requests are served whatever this replica's state, because the requester verifies the data. A response
-is bounded in size and waits for the node's catch-up budget. Only each peer's newest request of a kind is kept,
-since a peer has one in flight at a time.
+Rules:
+
+1. Any replica serves requests, even a follower or a damaged one. Otherwise two replicas with different
+   damage could not repair each other. That is safe because the requester verifies what it gets.
+2. Batches are served only once they are applied. The requester cannot check them against its hash chain,
+   as it does entries, so it would store an uncommitted batch that a later leader replaces.
+3. A response is bounded in size and waits for the node's catch-up budget, the bandwidth that it may
+   spend on lagging replicas. So a repair does not starve the replication of new entries.
+4. Only a peer's newest request of each kind is kept. It has one in flight at a time, and would drop
+   the response to an older one.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
 
 from raftq.errors import Corrupted
 from raftq.host.catch_up import CatchUpShare
@@ -13,6 +22,7 @@ from raftq.host.proposals.acks import Propose
 from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros, ReplicaId
 from raftq.limits import REPAIR_RESPONSE_BYTES, SECOND, SNAPSHOT_CHUNK_BYTES
+from raftq.raft.entry import Entry
 from raftq.raft.membership import encode
 from raftq.storage.group_log import StoredBatch, suffix
 from raftq.storage.kept.format import Key
@@ -27,6 +37,9 @@ from raftq.wire.repair_messages import (
     SnapshotRequest,
     SnapshotResponse,
 )
+
+_BATCHES_RESPONSE_BYTES: Final = 2 * STEP_BYTES
+"""A response takes no more batches once it has this many bytes."""
 
 
 class RepairServer:
@@ -44,6 +57,7 @@ class RepairServer:
         self._send = send
         self._share = share
         self._requests: dict[tuple[ReplicaId, type], RepairRequest] = {}
+        """The waiting requests by their sender and kind, in the order in which they are served."""
 
     @property
     def deadline(self) -> Micros:
@@ -57,7 +71,8 @@ class RepairServer:
         if not self._share.wake(now):
             return
         while self._requests and self._share.may_spend():
-            request = self._requests.pop(next(iter(self._requests)))
+            oldest = next(iter(self._requests))
+            request = self._requests.pop(oldest)
             if isinstance(request, EntriesRequest):
                 size = self._send_entries(request)
             elif isinstance(request, BatchesRequest):
@@ -66,16 +81,25 @@ class RepairServer:
                 size = self._send_snapshot(request)
             self._share.spent(size)
 
-    def _send_entries(self, message: EntriesRequest) -> int:
+    def _send_entries(self, request: EntriesRequest) -> int:
+        """Send the last requested entries that fit, or none, and return their size."""
         group = self._group
-        found = suffix(group.log, message.first, message.last, REPAIR_RESPONSE_BYTES)
-        chain, entries = found if found is not None else (b"", ())
+        previous_chain = b""
+        entries: tuple[Entry, ...] = ()
+        stored = suffix(group.log, request.first, request.last, REPAIR_RESPONSE_BYTES)
+        if stored is not None:
+            previous_chain, entries = stored
         self._send(
             EntriesResponse(
-                group.replica, message.sender, message.number, message.last, chain, entries
+                sender=group.replica,
+                to=request.sender,
+                number=request.number,
+                last=request.last,
+                previous_chain=previous_chain,
+                entries=entries,
             )
         )
-        if message.last < group.log.first_index:
+        if request.last < group.log.first_index:
             self._advance_idle_log()
         return sum(entry.size for entry in entries)
 
@@ -85,53 +109,77 @@ class RepairServer:
         That peer gets past them by taking a snapshot, which it does at its next applied entry.
         In an idle group none would come, and it would stay damaged.
         """
-        group, raft = self._group, self._group.raft
-        if group.leading and raft.log_time() - raft.log.last_log_time >= SECOND:
+        group = self._group
+        if not group.leading:
+            return
+        idle_micros = group.raft.log_time() - group.raft.log.last_log_time
+        if idle_micros >= SECOND:
             self._propose(group.machine.tick_command(), lambda _reply, _position: None)
 
     def _send_batches(self, request: BatchesRequest) -> int:
-        """Only applied ones, since no chain would reject those that are truncated later."""
-        group, log = self._group, self._group.log
+        """Send the first requested batches that this replica has, and return their size."""
+        group = self._group
         key = Key(request.queue, request.partition, request.arrival)
-        found: list[StoredBatch] = []
-        at = size = 0
-        is_whole = not log.holes
+        batches: list[StoredBatch] = []
+        size = 0
+        searched_to = 0
+        # If this is false, the requester knows that asking again later may get it more.
+        is_whole = not group.log.holes
         for start, stop in request.ranges:
-            while size < 2 * STEP_BYTES and (at := max(at, start)) < stop:
-                read = log.verified_batches(key, at, stop, STEP_BYTES)
-                is_whole &= not read or read[-1].index <= group.applied_index
-                read = [each for each in read if each.index <= group.applied_index]
-                found += read
-                size += sum([len(each.data) for each in read])
-                at = read[-1].base_offset + read[-1].count if read else stop
-        head = group.replica, request.sender, request.number
-        self._send(BatchesResponse(*head, *key, at, tuple(found), is_whole))
+            if size >= _BATCHES_RESPONSE_BYTES:
+                break
+            searched_to = max(searched_to, start)
+            while searched_to < stop and size < _BATCHES_RESPONSE_BYTES:
+                stored = group.log.verified_batches(key, searched_to, stop, STEP_BYTES)
+                if stored and stored[-1].index > group.applied_index:
+                    is_whole = False
+                applied = [batch for batch in stored if batch.index <= group.applied_index]
+                batches += applied
+                size += sum([len(batch.data) for batch in applied])
+                searched_to = applied[-1].base_offset + applied[-1].count if applied else stop
+        self._send(
+            BatchesResponse(
+                sender=group.replica,
+                to=request.sender,
+                number=request.number,
+                queue=key.queue,
+                partition=key.partition,
+                arrival=key.arrival,
+                stop=searched_to,
+                batches=tuple(batches),
+                is_whole=is_whole,
+            )
+        )
         return size
 
-    def _send_snapshot(self, message: SnapshotRequest) -> int:
+    def _send_snapshot(self, request: SnapshotRequest) -> int:
+        """Send a chunk of the newest snapshot, and return its size.
+
+        Index 0 in a request asks for whichever is newest. In a response, it means that the snapshot is
+        unreadable or has been replaced since the first chunk, so that the requester starts again.
+        """
         group = self._group
         meta = group.log.snapshot
-        data, done = b"", False
-        if not message.index or message.index == meta.index:
-            try:
+        data = b""
+        done = False
+        if request.index in {0, meta.index}:
+            with suppress(LookupError, Corrupted, OSError):
                 data, done = group.log.snapshots.read_bytes(
-                    meta.index, message.position, SNAPSHOT_CHUNK_BYTES
+                    meta.index, request.position, SNAPSHOT_CHUNK_BYTES
                 )
-            except (LookupError, Corrupted, OSError):
-                data = b""
         self._send(
             SnapshotResponse(
-                group.replica,
-                message.sender,
-                message.number,
-                meta.index if data else Index(0),
-                meta.term,
-                meta.log_time,
-                meta.chain,
-                message.position,
-                encode(meta.membership),
-                data,
-                done,
+                sender=group.replica,
+                to=request.sender,
+                number=request.number,
+                index=meta.index if data else Index(0),
+                term=meta.term,
+                log_time=meta.log_time,
+                chain=meta.chain,
+                position=request.position,
+                membership=encode(meta.membership),
+                data=data,
+                done=done,
             )
         )
         return len(data)
