@@ -1,10 +1,21 @@
 """Log archives: each group's committed log, copied to a directory or S3.
 
+A group's log is divided into *intervals*: a snapshot, and the entries after it. What the archive holds is
+defined by a chain of *records*, each with the SHA-256 of the one before it and of the files that it adds.
+Decision 0037 gives the reasons.
+
+Invariants:
+
+1. A file is written before the record that names it, so a kill at any point leaves a valid archive.
+2. Neither is ever replaced, so the digest of a record vouches for all that was archived up to then.
+3. A file is deleted only because a record says so, never because no record names it. Otherwise a lost
+   record, or a volume that is mounted late, would destroy history.
+
     format      the records, the intervals, and the names of their files
     contents    what a sequence of records adds up to
     repository  writes the files of intervals, and reads and verifies them
     damage      what is wrong with a record
-    version_1   reads an archive that has a head in place of records
+    version_1   reads an archive of format 1, which has no chain
     chain       an archive as it was read, and whether its store has changed since
     reader      reads the records, and reports where they are damaged
     source      an archive as the source for `queue_at` and `history`
@@ -12,16 +23,12 @@
     pruning     which intervals `--keep-for` deletes
     strays      the files that no record names
     merging     joins the steps of drafts for a record
-    journal     appends records
+    journal     appends records and drafts
     metadata    follows the metadata group, for the groups, the catalog and whether there are users
     writer      extends the archive of one group
     retries     which failures end a run with `--follow`
     rounds      copies all groups, and commits
-    archiver    `raftq archive`: the connection, the lock and the lease
+    archiver    `raftq archive`: the connection, the lock and the log lease
     stats       its progress
     metrics     its Prometheus metrics
-
-An archive is a chain of records, each with the SHA-256 of the one before it and of the files that it adds.
-A file is written before its record, so a kill at any point leaves a valid archive. Neither is ever replaced.
-A file is deleted only because a record says so, never because no record names it.
 """

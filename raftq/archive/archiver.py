@@ -1,4 +1,17 @@
-"""Copies the committed logs of all groups to a log archive, once or continuously."""
+"""Copies the committed logs of all groups to a log archive, once or continuously.
+
+A run connects, opens the archive under a lock, takes a *log lease* so that the nodes do not compact what is
+not archived yet, and then copies in rounds (`rounds.py`). With `follow`, a failure starts all that over.
+
+Rules:
+
+1. The archive is read before the lock is written, so a cluster that may not continue it leaves no trace.
+2. The lock is written only once, and the holder's commits show that it still runs. The lock is thus only
+   advisory: the journal's conditional writes stop an archiver that has lost it without noticing.
+3. The log lease is renewed while the store is down, and outlasts a run with `follow`. Otherwise an outage
+   or a restart would leave a gap.
+4. Once a run has opened an archive, it never begins a new one. An empty store is then a missing mount.
+"""
 
 import asyncio
 import math
@@ -6,7 +19,7 @@ import re
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -27,12 +40,7 @@ from raftq.backup.store import Store, delete_or_replace
 from raftq.env import Clock
 from raftq.env.offload import offload
 from raftq.env.process import is_alive
-from raftq.errors import (
-    Busy,
-    Corrupted,
-    InvalidArgument,
-    RaftqError,
-)
+from raftq.errors import Busy, Corrupted, InvalidArgument, RaftqError
 from raftq.limits import SECOND
 from raftq.past.cluster import Cluster, Identity
 from raftq.past.lease import LogLease
@@ -42,6 +50,14 @@ ROUND_SECONDS: Final = 5
 LEASE_SECONDS: Final = 600
 """Nodes keep what is not archived for this long after the archiver stops."""
 LOCK_SECONDS: Final = 120
+"""A lock is held while it, or its holder's newest commit, is younger than this."""
+
+
+class Process(NamedTuple):
+    """Names an archiver's lock, so that the next run on the same machine can tell whether it was killed."""
+
+    pid_namespace: str
+    pid: int
 
 
 def check_keep_for(seconds: float | None) -> None:
@@ -58,8 +74,8 @@ class Archiver:
         store: The archive.
         options: The user's choices.
         clock: For the lock, the records and the lag.
-        process: This process's namespace and id, by which a lock is known to be that of a killed run.
-        warn: Told of gaps, of damage, of unknown files, and of failures that are retried.
+        process: This process.
+        warn: Is told of gaps, of damage, of unknown files, and of failures that are retried.
     """
 
     def __init__(
@@ -69,7 +85,7 @@ class Archiver:
         options: Options,
         *,
         clock: Clock,
-        process: tuple[str, int],
+        process: Process,
         warn: Callable[[str], None],
     ) -> None:
         check_keep_for(options.keep_for)
@@ -84,81 +100,99 @@ class Archiver:
         self._warn = warn
         self._retries = Retries()
         self._last_journal: Journal | None = None
+        """The journal of the previous attempt, which shows what the store should hold."""
         self._last_lease: Callable[[Cluster], LogLease] | None = None
+        """Makes the previous attempt's log lease again, on a new connection."""
         self._reported: set[str] = set()
+        """The findings that were warned of, so that a retry does not repeat them."""
 
     async def run(self) -> None:
-        """With `follow`, it retries all that can pass. Raises: RaftqError, OSError."""
+        """Archive once or, with `follow`, until `stopping` is set. Raises: RaftqError, OSError."""
         while True:
             try:
-                return await self._connected()
+                return await self._attempt()
             except FinalRefusal as refusal:
                 raise refusal.error from None
             except (RaftqError, OSError) as error:
                 now = self._clock.monotonic()
-                if not (self._options.follow and self._retries.allows(error, now)):
+                may_retry = self._options.follow and self._retries.allows(error, now)
+                if not may_retry:
                     raise
                 self._warn(f"{error}; trying again")
             await asyncio.sleep(ROUND_SECONDS)
 
-    async def _connected(self) -> None:
-        repository, options = ArchiveRepository(self._store), self._options
+    async def _attempt(self) -> None:
+        repository = ArchiveRepository(self._store)
         async with self._connect() as cluster, AsyncExitStack() as stack:
             with refusals_are_final():
                 identity = await cluster.identity()
             self._retries.has_reached_cluster = True
-            if self._last_lease:  # The store may be down for longer than a lease lasts.
+            if self._last_lease is not None:
+                # This comes before any use of the store, which may be down for longer than a log lease lasts.
                 await self._last_lease(cluster).renew()
             journal = await self._open(repository, identity, stack)
-            contents = journal.contents
-            new_lease = partial(
-                Cluster.lease,
-                holder="archive",
-                hold_others=True,
-                seconds=LEASE_SECONDS,
-                key=xxh3_64_intdigest(b"%d" % contents.origin.created_at) >> 1,
-                release=not options.follow,
-            )
-            ends = {group: log.current.end.index for group, log in contents.logs.items()}
-            lease = await stack.enter_async_context(new_lease(cluster, after=ends))
-            self._last_lease = partial(new_lease, after=lease.after)
+            lease = await self._take_log_lease(cluster, journal.contents, stack)
             rounds = Rounds(
                 cluster,
                 repository,
                 journal,
-                options,
+                self._options,
                 lease=lease,
                 clock=self._clock,
                 stats=self.stats,
                 warn=self._warn,
             )
-            is_new = not contents.logs
-            while True:
-                is_final = not options.follow or self.stopping.is_set()
-                errors = await rounds.run(is_final=is_final)
-                self._retries.refused_since = None
-                if is_new:
-                    self._report_late_start(journal.contents)
-                    is_new = False
-                for group, error in errors.items():
-                    if is_final:
-                        text = f"group {group} was not archived to its end: {error}"
-                        raise type(error)(text) from error
-                    self._warn(f"group {group}: {error}; trying again")
+            await self._run_rounds(rounds, journal)
+
+    async def _take_log_lease(
+        self, cluster: Cluster, contents: Contents, stack: AsyncExitStack
+    ) -> LogLease:
+        """Make the nodes keep every entry that is not archived. It is renewed until `stack` ends."""
+        # Every run on this archive has the same 63-bit key, so it takes over its predecessor's log lease.
+        key = xxh3_64_intdigest(b"%d" % contents.origin.created_at) >> 1
+        new_lease = partial(
+            Cluster.lease,
+            holder="archive",
+            hold_others=True,
+            seconds=LEASE_SECONDS,
+            key=key,
+            release=not self._options.follow,
+        )
+        ends = {group: log.current.end.index for group, log in contents.logs.items()}
+        lease = await stack.enter_async_context(new_lease(cluster, after=ends))
+        # The rounds advance `lease.after` in place, so a retry renews from the last commit.
+        self._last_lease = partial(new_lease, after=lease.after)
+        return lease
+
+    async def _run_rounds(self, rounds: Rounds, journal: Journal) -> None:
+        is_new_archive = not journal.contents.logs
+        while True:
+            is_final = not self._options.follow or self.stopping.is_set()
+            errors = await rounds.run(is_final=is_final)
+            self._retries.refused_since = None
+            if is_new_archive:
+                self._report_late_start(journal.contents)
+                is_new_archive = False
+            for group, error in errors.items():
                 if is_final:
-                    return
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(ROUND_SECONDS):
-                        await self.stopping.wait()
+                    text = f"group {group} was not archived to its end: {error}"
+                    raise type(error)(text) from error
+                self._warn(f"group {group}: {error}; trying again")
+            if is_final:
+                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ROUND_SECONDS):
+                    await self.stopping.wait()
 
     async def _open(
         self, repository: ArchiveRepository, identity: Identity, stack: AsyncExitStack
     ) -> Journal:
-        """Takes the lock until `stack` ends. A cluster that is refused has written nothing."""
+        """Read the archive, and hold its lock until `stack` ends."""
         chain, origin = await offload(self._read, repository, identity)
-        lock = await offload(self._free_lock, chain.contents())
+        lock = await offload(self._available_lock, chain.contents())
         stack.push_async_callback(offload, lock.release)
         await offload(lock.renew)
+        # Another archiver may have committed and ended between the read and the lock.
         if not await offload(is_unchanged, repository, chain.tip, chain.recorded.number + 1):
             chain, origin = await offload(self._read, repository, identity)
         journal = Journal(
@@ -173,11 +207,14 @@ class Archiver:
         sizes = await offload(lambda: dict(self._store.walk()))
         self._report_findings(chain, journal, sizes)
         await journal.resume(sizes)
-        if firsts := await offload(later_prunes, self._store, journal.contents, sizes):
-            # This is a copy that was made during a prune, and the notice that explains it is not a record.
-            journal.add(Pruned(journal.contents.firsts | firsts))
+        unrecorded_prune = await offload(later_prunes, self._store, journal.contents, sizes)
+        if unrecorded_prune:
+            # The archive is a copy that was made during a prune, and lacks that prune's record. Only the
+            # prune notice explains the missing files, and it will be replaced, so a record must say it too.
+            journal.add(Pruned(journal.contents.firsts | unrecorded_prune))
         if origin != chain.recorded.origin:
-            # From here on, a kill leaves an archive and not just files, and a retry needs no consent.
+            # A new origin is recorded before any file is written. A kill then leaves an archive and not just
+            # files, and a retry does not need `--accept-relocation` again.
             await journal.commit()
         self._last_journal = journal
         self._retries.has_opened_archive = True
@@ -188,14 +225,21 @@ class Archiver:
         if chain.tip is None and Repository(self._store).backups():
             raise InvalidArgument(f"{self._store} has backups; give the log archive its own DEST")
         with refusals_are_final():
-            return chain, self._origin(repository, chain, identity)
+            return chain, self._next_origin(repository, chain, identity)
 
-    def _origin(self, repository: ArchiveRepository, chain: Chain, identity: Identity) -> Origin:
-        """For the new records. Raises: InvalidArgument, AuthenticationFailed, Corrupted, Busy."""
-        store, options = self._store, self._options
+    def _next_origin(
+        self, repository: ArchiveRepository, chain: Chain, identity: Identity
+    ) -> Origin:
+        """Decide the origin of this run's records, and give the repository its key.
+
+        Raises: InvalidArgument, AuthenticationFailed, Corrupted, Busy.
+        """
+        store = self._store
+        options = self._options
         origin = chain.contents().origin
         if origin.clusters:
-            # The consent counts only at the start. Later, the URL may lead to a cluster that is a drill.
+            # The user's consent counts only at the start. After a reconnect, the URL may lead to another
+            # relocated copy, such as one for a recovery drill, which must not take the archive over.
             accepts = options.accept_relocation and not self._retries.has_opened_archive
             origin = ownership.continued_origin(
                 origin, identity, str(store), accepts_relocation=accepts
@@ -212,53 +256,75 @@ class Archiver:
             )
         else:
             origin = ownership.new_origin(identity, self._clock.wall())
-        if origin.salt and (options.passphrase or options.with_users):
+        # An encrypted archive can be continued without its passphrase only if the users are left out.
+        is_encrypted = bool(origin.salt)
+        if is_encrypted and (options.passphrase or options.with_users):
             repository.unlock(origin, [options.passphrase] if options.passphrase else [])
         elif options.passphrase:
             origin = repository.protect(origin, options.passphrase)
         return origin
 
-    def _free_lock(self, contents: Contents) -> Lock:
-        """The lock is written once. Its holder's commits show that it still runs. Raises: Busy."""
-        store = self._store
-        space, pid = self._process
-        held = {f"locks/{name}" for name, size in store.sizes("locks").items() if size}
-        for name in sorted(held):
-            found = re.fullmatch(rf"locks/archive-{space}-(\d+)", name)
-            if found and int(found[1]) != pid and not is_alive(int(found[1])):
-                delete_or_replace(store, name, b"")
-                held.remove(name)
+    def _available_lock(self, contents: Contents) -> Lock:
+        """Return this run's lock, not written yet. Raises: Busy if another archiver is running."""
+        held = self._delete_locks_of_killed_runs()
         lock = Lock(
-            store,
-            f"locks/archive-{space}-{pid}",
+            self._store,
+            f"locks/archive-{self._process.pid_namespace}-{self._process.pid}",
             excludes="archive-",
             command="archive",
             now=self._clock.wall,
             warn=self._warn,
             micros=LOCK_SECONDS * SECOND,
         )
-        is_recent = abs(self._clock.wall() - contents.written_at) < LOCK_SECONDS * SECOND
+        is_last_commit_recent = (
+            abs(self._clock.wall() - contents.written_at) < LOCK_SECONDS * SECOND
+        )
+        is_last_writer_locked = contents.writer in held and contents.writer != lock.name
         try:
-            if is_recent and contents.writer in held - {lock.name}:
+            if is_last_commit_recent and is_last_writer_locked:
                 raise lock.conflict(contents.writer)
-            lock.check_others()  # Before it is written, or the running one would see a conflict.
+            # Looking before writing keeps an archiver that is just starting from seeing a conflict too.
+            lock.check_others()
         except Busy:
-            self._last_lease = None  # The other archiver advances it now.
+            # The other archiver advances the log lease now. Renewing it from here would move it back.
+            self._last_lease = None
             raise
         return lock
 
+    def _delete_locks_of_killed_runs(self) -> set[str]:
+        """Returns the names of the other locks. An empty file is a lock that was freed."""
+        held = {f"locks/{name}" for name, size in self._store.sizes("locks").items() if size}
+        for name in sorted(held):
+            # A process id says something only within the same namespace.
+            match = re.fullmatch(rf"locks/archive-{self._process.pid_namespace}-(?P<pid>\d+)", name)
+            if match is None:
+                continue
+            pid = int(match["pid"])
+            if pid != self._process.pid and not is_alive(pid):
+                delete_or_replace(self._store, name, b"")
+                held.remove(name)
+        return held
+
     def _report_findings(self, chain: Chain, journal: Journal, sizes: dict[str, int]) -> None:
-        store, last = self._store, self._last_journal
-        if last and not last.contents.origin.is_same_archive(journal.contents.origin):
-            self._warn(f"{store} now holds another archive of this cluster; continuing that one")
-        elif last and journal.position < last.position:
-            self._warn(f"{store} has lost its newest records; continuing from those that it has")
+        store = self._store
+        if (last := self._last_journal) is not None:
+            if not last.contents.origin.is_same_archive(journal.contents.origin):
+                self._warn(
+                    f"{store} now holds another archive of this cluster; continuing that one"
+                )
+            elif journal.position.is_before(last.position):
+                self._warn(
+                    f"{store} has lost its newest records; continuing from those that it has"
+                )
         lines = [
-            f"{store} is damaged: {each.text}; `raftq audit` tells more" for each in chain.damage
+            f"{store} is damaged: {damage.text}; `raftq audit` tells more"
+            for damage in chain.damage
         ]
-        if chain.head_problem and chain.recorded.number:
+        # A new archive has no head either, which is not worth a warning.
+        if chain.head_problem and chain.recorded.number > 0:
             lines.append(f"{chain.head_problem}; it is rebuilt from the records")
-        if strays := find_strays(sizes, journal.contents):
+        strays = find_strays(sizes, journal.contents)
+        if strays:
             lines.append(f"{store}: {describe_strays(strays)}; they are left alone")
         for line in lines:
             if line not in self._reported:
@@ -266,10 +332,12 @@ class Archiver:
                 self._warn(line)
 
     def _report_late_start(self, contents: Contents) -> None:
-        """An empty mount point looks like a new destination, so a new archive says what it lacks."""
-        late = [log.since for log in contents.logs.values() if log.intervals[0].start.index]
-        if late and self._options.keep_for is None:
+        """Say which history a new archive lacks, because an empty mount point looks like a new destination."""
+        late_starts = [
+            log.since for log in contents.logs.values() if log.intervals[0].start.index > 0
+        ]
+        if late_starts and self._options.keep_for is None:
             self._warn(
-                f"{self._store} is a new archive, and has no history from before {utc(max(late))}. "
+                f"{self._store} is a new archive, and has no history from before {utc(max(late_starts))}. "
                 "If you expected an archive there, check its mount"
             )

@@ -1,4 +1,12 @@
-"""An archive as it was read, and the checks of whether its store has changed since."""
+"""An archive as it was read, and the checks of whether its store has changed since.
+
+The archive is a chain of write-once *records*. *Drafts* hold the steps since the newest record, until the
+next one replaces them. The *head* is a cached sum of the records.
+
+A store can change under its user: a volume is mounted or rolled back, or an archiver commits or prunes.
+A writer calls `is_unchanged` so as not to write into another archive. A reader calls `later_prunes` so as
+not to report a pruned file as lost.
+"""
 
 from collections.abc import Container
 from contextlib import suppress
@@ -10,18 +18,14 @@ from raftq.archive import version_1
 from raftq.archive.contents import Contents, GroupLog
 from raftq.archive.damage import Damage
 from raftq.archive.format import NEWEST_PRUNE, PruneNotice, Record, record_name
-from raftq.archive.repository import (
-    ArchiveRepository,
-    read_file,
-    read_or_none,
-)
+from raftq.archive.repository import ArchiveRepository, read_file, read_or_none
 from raftq.backup.store import Store
 from raftq.errors import Corrupted
 from raftq.ids import GroupId
 
 
 class Tip(NamedTuple):
-    """The file that the next record or draft builds on."""
+    """The newest record or draft, which the next one builds on. It is the head if there is neither."""
 
     name: str
     digest: str
@@ -32,39 +36,45 @@ class Chain:
     """An archive as it was read."""
 
     recorded: Contents = field(default_factory=Contents)
-    """Without the drafts."""
+    """What the records add up to, without the drafts."""
     drafts: list[Record] = field(default_factory=list)
     tip: Tip | None = None
     """None if the store has no archive."""
     damage: list[Damage] = field(default_factory=list)
     head_number: int = 0
-    """The record that the head stands for; 0 if it must be rebuilt."""
+    """The number of the record that the head stands for, or 0 if the head must be rebuilt."""
     head_problem: str = ""
+    """What is wrong with the head. That is no damage, because the records can replace it."""
     is_version_1: bool = False
     needs_restatement: bool = False
-    """Whether a record is damaged, and no later one restates everything."""
+    """Whether a record is damaged, and no later one has rebuilt the whole archive from nothing."""
     lacks_steps: bool = False
-    """Whether `recorded` lacks the steps of a damaged record."""
+    """Whether `recorded` lacks the steps of a damaged record. It does not if the head supplied them."""
     anchor: Contents | None = None
-    """The contents as of the digest that was asked for, if the chain leads on from there."""
+    """The contents as of the digest that the reader was given, if the chain is unbroken from there on."""
 
     def contents(self) -> Contents:
-        """A copy, with the drafts."""
-        found = self.recorded.copy()
-        for each in self.drafts:
-            found.include(each)
-        return found
+        """What the records and the drafts add up to, as a copy that the caller may change."""
+        contents = self.recorded.copy()
+        for draft in self.drafts:
+            contents.include(draft)
+        return contents
 
     def doubt_about(self, log: GroupLog) -> Damage | None:
-        """A damaged record that may have held a log's newest entries. A later entry would show their loss."""
-        newest = self.damage[-1] if self.lacks_steps else None
-        if newest and (newest.until is None or newest.until > log.current.end.log_time):
+        """The damaged record that may have named entries after the log's last known one, if there is one.
+
+        A loss in the middle of a log shows as a hole, but a loss at its end looks like an idle group.
+        """
+        if not self.lacks_steps:
+            return None
+        newest = self.damage[-1]
+        if newest.until is None or newest.until > log.current.end.log_time:
             return newest
         return None
 
 
 def is_unchanged(repository: ArchiveRepository, tip: Tip | None, next_record: int) -> bool:
-    """Whether the store still ends where it did. If not, it is another volume, or has another archiver."""
+    """Whether the store still ends at `tip`. If not, it is another volume, or has another archiver."""
     store = repository.store
     if tip is None:
         return not repository.exists()
@@ -75,26 +85,32 @@ def is_unchanged(repository: ArchiveRepository, tip: Tip | None, next_record: in
 
 
 def later_prunes(store: Store, contents: Contents, present: Container[str]) -> dict[GroupId, int]:
-    """The prune that explains why files of `contents` are not `present`, as in `Pruned`.
+    """Find a later prune that explains why files of `contents` are not among the `present` names.
 
-    A reader or a copy can take the records before a prune, and reach the files after it.
+    A reader, or a tool that copies the archive, can take the records before a prune and reach the files
+    after it. Returns, for each group that this has happened to, the number of the oldest interval to keep.
+    Intervals after the last one that lacks a file are kept, even if that prune covers them.
     """
-    explained = {}
-    for group, first in _newest_prune(store, contents).items():
-        for interval in contents.logs[group].intervals if group in contents.logs else ():
+    firsts = {}
+    for group, first_kept in _firsts_after_newest_prune(store, contents).items():
+        if group not in contents.logs:
+            continue
+        for interval in contents.logs[group].intervals:
             is_whole = all(file.name in present for file in interval.stored_files)
-            if interval.number < first and not is_whole:
-                explained[group] = interval.number + 1
-    return explained
+            if interval.number < first_kept and not is_whole:
+                firsts[group] = interval.number + 1
+    return firsts
 
 
-def _newest_prune(store: Store, contents: Contents) -> dict[GroupId, int]:
-    """Only one that was recorded after `contents` counts."""
+def _firsts_after_newest_prune(store: Store, contents: Contents) -> dict[GroupId, int]:
     with suppress(Corrupted):
         notice = formats.decode(NEWEST_PRUNE, read_file(store, NEWEST_PRUNE), PruneNotice)
-        if notice.origin.is_same_archive(contents.origin) and notice.number > contents.number:
+        # An older prune would be in the records that were read. If it is not, the notice excuses nothing.
+        is_later = notice.number > contents.number
+        if is_later and notice.origin.is_same_archive(contents.origin):
             return notice.firsts
     if contents.number == 0:
+        # An archive of format 1 has no records and no notice. Its head says what is pruned.
         with suppress(Corrupted):
             return version_1.pruned_now(store)
     return {}

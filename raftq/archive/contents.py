@@ -1,8 +1,20 @@
-"""What a sequence of records adds up to.
+"""What a sequence of an archive's records adds up to: each group's intervals, and the catalog of queues.
 
-A step can only append to a group's intervals, or prune the oldest. So a later record cannot change what an
-earlier one has archived, and a chain that contains a digest contains all that the digest stood for.
-The one exception is a record that restates everything, which no earlier digest leads on to.
+An *interval* is a snapshot and the entries after it. A *record* is a list of steps, with the SHA-256 of the
+record before it. A *draft* has the same form, and holds steps only until the next record replaces it.
+
+Rules:
+
+1. A step can only append to a group's intervals, or prune the oldest. So someone who has kept a record's
+   digest, and finds that record still in the chain, knows that later ones have not changed what it archived.
+2. The exception is a *restatement*: a record that rebuilds everything from nothing, after an earlier one was
+   damaged. It could say anything, so the reader accepts no digest from before it.
+3. A group's `until` and `first` only rise. A later record cannot take back a time that was covered, and
+   so move entries out of the span that an audit reads.
+4. A refused step does not stop the others. One bad record must not hide the rest of the archive from an
+   audit, or keep the archiver from continuing it.
+
+The head file stores `Contents` as JSON, so the names of the fields here are part of the format.
 """
 
 from collections.abc import Iterator, Mapping
@@ -37,9 +49,9 @@ class GroupLog(Struct):
     first: int = 1
     """The intervals with lower numbers are pruned."""
     until: Micros = Micros(0)
-    """The log time up to which no entry follows the last interval."""
+    """The log time up to which the group is archived. It is later than the last entry if the group was idle."""
     pruned_until: Micros = Micros(0)
-    """The log time of the newest pruned entry. A forged next interval can claim to begin earlier."""
+    """The log time of the newest pruned entry."""
 
     @property
     def current(self) -> Interval:
@@ -47,32 +59,41 @@ class GroupLog(Struct):
 
     @property
     def since(self) -> Micros:
+        """The log time from which the group is archived."""
+        # The oldest interval's own claim is not enough. A forger could prune recent entries, and backdate
+        # the next interval so that the prune seems to end before the audited span.
         return max(self.intervals[0].since, self.pruned_until)
 
 
 class Contents(Struct):
-    """The archive as of the record `number`, whose SHA-256 is `digest`. The head is a copy of this."""
+    """The archive as of the record `number`, whose SHA-256 is `digest`."""
 
     number: int = 0
     digest: str = ""
     origin: Origin = Origin()
     written_at: int = 0
     writer: str = ""
+    """The name of the lock of the archiver that wrote last."""
     listing: Listing = field(default_factory=Listing)
+    """Which groups the archiver was copying (`followed`), and when it last listed the cluster's groups."""
     logs: dict[GroupId, GroupLog] = {}
     groups: dict[int, Group] = {}
     queues: dict[QueueId, KnownQueue] = {}
-    """Also those that were deleted."""
+    """The cluster's queues, including deleted ones."""
     pruned_files: list[str] = []
-    """Those of the newest prune, which a kill may have left."""
+    """The files that the newest prune dropped. The next run deletes any that a kill has left."""
     replaced_drafts: list[str] = []
-    """Those of the newest record, which a kill may have left."""
+    """The drafts that the newest record replaced. The next run deletes any that a kill has left."""
     restated_at: int = 0
-    """The number of the newest record that restates everything."""
+    """The number of the newest restatement, or 0."""
 
     @property
     def pending(self) -> dict[GroupId, Micros]:
-        """The groups of which nothing is archived yet, each with a time at which it did not exist, or 0."""
+        """The followed groups of which nothing is archived yet.
+
+        Each maps to the last time at which it was seen not to exist, so that it has no earlier entries.
+        That is 0 if there is no such time, as for the groups that are older than the archive.
+        """
         return {
             group: self.listing.absent_at.get(group, Micros(0))
             for group in self.listing.followed
@@ -82,21 +103,25 @@ class Contents(Struct):
     @property
     def until(self) -> int:
         """The log time up to which all groups are archived, or 0."""
-        ends = [self.logs[each].until for each in self.listing.followed if each in self.logs]
+        ends = [self.logs[group].until for group in self.listing.followed if group in self.logs]
+        # An unknown group may have been created at any time after the listing.
         return min([self.listing.listed_at, *ends, *self.pending.values()])
 
     @property
     def names(self) -> dict[int, str]:
-        return {number: each.queue.name for number, each in self.queues.items()}
+        """The name of each queue, by its id."""
+        return {queue_id: cataloged.queue.name for queue_id, cataloged in self.queues.items()}
 
     @property
     def firsts(self) -> dict[GroupId, int]:
-        """As in `Pruned`."""
+        """The number of the oldest interval that stays, for each group that was ever pruned."""
         return {group: log.first for group, log in self.logs.items() if log.first > 1}
 
     def restatement(self) -> list[Step]:
         """The steps that lead from nothing to these contents."""
-        catalog = Cataloged(self.groups, dict(self.queues))
+        catalog = Cataloged(groups=self.groups, queues=dict(self.queues))
+        # The prune drops nothing, but explains why the older intervals are absent. It must follow the
+        # intervals, because a prune ignores a group that has none.
         return [*map(Began, self.intervals()), Pruned(self.firsts), catalog]
 
     def intervals(self) -> Iterator[Interval]:
@@ -105,41 +130,53 @@ class Contents(Struct):
 
     def is_gone(self, group: GroupId) -> bool:
         """Whether the cluster no longer has this group. Only a restore or a forced recovery removes one."""
+        # The metadata group always exists, but `--no-users` does not follow it.
         return group != METADATA_GROUP and group not in self.listing.followed
 
     def file_names(self) -> set[str]:
-        return {file.name for each in self.intervals() for file in each.stored_files}
+        return {file.name for interval in self.intervals() for file in interval.stored_files}
 
     def copy(self) -> Self:
+        """Steps change only `logs` and `queues` in place. They replace other fields, so those are shared."""
         logs = {group: replace(log, intervals=[*log.intervals]) for group, log in self.logs.items()}
         return replace(self, logs=logs, queues=dict(self.queues))
 
-    def link(self, record: Record, digest: str) -> list[Corrupted]:
-        """As `include`, for the next record of the chain."""
-        self.number, self.digest = record.number, digest
+    def advance_to(self, record: Record, digest: str) -> list[Corrupted]:
+        """Make `record` the newest of the chain, and include it. Returns the errors of refused steps."""
+        self.number = record.number
+        self.digest = digest
         if record.restates:
-            self.logs, self.queues, self.restated_at = {}, {}, record.number
-        counts = range(1, record.drafts + 1)
-        self.replaced_drafts = [draft_name(record.number, record.previous, n) for n in counts]
+            self.logs = {}
+            self.queues = {}
+            self.restated_at = record.number
+        self.replaced_drafts = [
+            draft_name(record.number, record.previous, count)
+            for count in range(1, record.drafts + 1)
+        ]
         return self.include(record)
 
     def include(self, record: Record) -> list[Corrupted]:
-        """Apply a record or a draft. Returns the errors of the steps that were refused."""
+        """Take over a draft's or record's steps and times, but leave `number` and `digest` as they are.
+
+        Returns the errors of the steps that were refused.
+        """
         refused = []
         for step in record.steps:
             try:
                 self.apply(step)
             except Corrupted as error:
                 refused.append(error)
-        self.origin, self.listing = record.origin, record.listing
-        self.written_at, self.writer = record.written_at, record.writer
+        self.origin = record.origin
+        self.listing = record.listing
+        self.written_at = record.written_at
+        self.writer = record.writer
         for group, until in record.untils.items():
             if group in self.logs:
                 self.logs[group].until = max(self.logs[group].until, until)
         return refused
 
     def apply(self, step: Step) -> None:
-        """Raises: Corrupted if it would change an earlier interval."""
+        """Apply one step. Raises: Corrupted if it would change what is archived already."""
         match step:
             case Began():
                 self._begin(step.interval)
@@ -156,7 +193,7 @@ class Contents(Struct):
                 self.prune(step.firsts)
 
     def _begin(self, interval: Interval) -> None:
-        log = self.logs.setdefault(interval.group, GroupLog([]))
+        log = self.logs.setdefault(interval.group, GroupLog(intervals=[]))
         if log.intervals and interval.number <= log.current.number:
             raise Corrupted(f"it begins interval {interval.number} of group {interval.group} again")
         log.intervals.append(interval)
@@ -164,44 +201,67 @@ class Contents(Struct):
 
     def _add(self, step: Added) -> None:
         log = self.logs.get(step.group)
-        if log is None or step.number > log.current.number:  # The record that began it is lost.
-            start = step.start
-            self._begin(Interval(step.group, step.number, start, start, None, lacks_record=True))
+        if log is None or step.number > log.current.number:
+            # The record that began the interval is lost, and with it the name of the snapshot. The interval
+            # cannot be replayed, but its files stay known, and an audit reports the loss.
+            incomplete = Interval(
+                group=step.group,
+                number=step.number,
+                start=step.start,
+                end=step.start,
+                snapshot=None,
+                lacks_record=True,
+            )
+            self._begin(incomplete)
         log = self.logs[step.group]
         current = log.current
         if step.number < current.number or step.end.index <= current.end.index:
             raise Corrupted(f"it rewrites interval {step.number} of group {step.group}")
+        # If the step does not start at the interval's end, a record that added the entries between is lost.
+        skips_entries = step.start != current.end
         log.intervals[-1] = replace(
             current,
             end=step.end,
             term=step.term,
             chunks=(*current.chunks, *step.files),
-            first_time=current.first_time or step.first_time,
-            lacks_record=current.lacks_record or step.start != current.end,
+            first_time=current.first_time if current.first_time != 0 else step.first_time,
+            lacks_record=current.lacks_record or skips_entries,
         )
         log.until = max(log.until, step.end.log_time)
 
     def _seal(self, step: Sealed) -> None:
+        """Give a finished interval its file of offsets, by which the search for a message can skip it.
+
+        Only the newest interval can be sealed, and only once, or a later record could swap that file and hide
+        messages from the search. Any other such step is ignored: without the file, a search is only slower.
+        """
         log = self.logs.get(step.group)
-        if log and log.current.number == step.number and log.current.offsets_file is None:
+        if log is None:
+            return
+        if log.current.number == step.number and log.current.offsets_file is None:
             log.intervals[-1] = replace(log.current, offsets_file=step.offsets_file)
 
     def prune(self, firsts: Mapping[GroupId, int]) -> None:
-        """Drop the intervals below these numbers."""
+        """Drop each group's intervals below its number in `firsts`."""
         dropped: list[Interval] = []
         for group, first in firsts.items():
             if group in self.logs:
                 dropped += _drop_below(self.logs[group], first)
-        self.pruned_files = [file.name for each in dropped for file in each.stored_files]
+        self.pruned_files = [file.name for interval in dropped for file in interval.stored_files]
 
 
 def _drop_below(log: GroupLog, first: int) -> list[Interval]:
-    last = log.current
-    if first > last.number:  # A placeholder keeps the position at which the log ended.
-        first = last.number + 1
-        log.intervals.append(Interval(last.group, first, last.end, last.end, None))
+    """Remove and return the intervals below this number."""
+    newest = log.current
+    if first > newest.number:
+        # An empty placeholder keeps the index and the interval number from which copying could resume.
+        first = newest.number + 1
+        placeholder = Interval(
+            group=newest.group, number=first, start=newest.end, end=newest.end, snapshot=None
+        )
+        log.intervals.append(placeholder)
     log.first = max(log.first, first)
-    dropped = [each for each in log.intervals if each.number < log.first]
+    dropped = [interval for interval in log.intervals if interval.number < log.first]
     log.intervals = log.intervals[len(dropped) :]
-    log.pruned_until = max([log.pruned_until, *(each.end.log_time for each in dropped)])
+    log.pruned_until = max([log.pruned_until, *(interval.end.log_time for interval in dropped)])
     return dropped

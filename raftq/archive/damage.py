@@ -7,12 +7,14 @@ from raftq.errors import Corrupted
 
 
 class Damage(NamedTuple):
-    """A record that is missing or altered. It described nothing after the time `until`, if that is known."""
+    """A record that is missing or altered, so that it is unknown which entries it named."""
 
     text: str
     is_missing: bool = False
+    """A missing record makes an audit incomplete, and an altered one makes it fail."""
     until: int | None = None
+    """The record named nothing after this time, so an audit of a later span can pass. None if unknown."""
 
     @classmethod
     def of(cls, error: Corrupted, *, until: int | None = None) -> Self:
-        return cls(str(error), is_missing(error), until)
+        return cls(text=str(error), is_missing=is_missing(error), until=until)

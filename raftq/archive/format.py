@@ -1,7 +1,20 @@
 """The records of a log archive and the names of its files; see docs/STORAGE_FORMAT.md.
 
-Folders are named so that a copy in the order of file names takes the head first, then the records, then
-the files that they name, and last the newest prune. Whatever it takes early is then explained later.
+An archive divides each group's log into *intervals*: a snapshot, and the entries after it. A chain of
+write-once *records* describes them. Each record has the SHA-256 of the one before it, and a list of *steps*.
+
+    archive/draft-N-...  a *draft*: steps that are stored until record N replaces them
+    archive/head         the *head*: a cached sum of the records, so that a start need not read them all
+    chain/N              record N
+    log-G/...            the snapshots, entries and offsets of group G
+    pruned/head          the *prune notice*: which intervals have been deleted
+
+The order of these names matters to a tool that copies a live archive in alphabetical order. It takes the
+head and the drafts before the records, so they cannot be ahead of the copied chain. It takes the records
+before the files, which were written first. It takes the prune notice last, so that explains any file that
+was deleted during the copy.
+
+The structs are stored as JSON, so the names of their fields are part of the format.
 """
 
 import re
@@ -24,12 +37,14 @@ HEAD: Final = "archive/head"
 CHAIN_FOLDER: Final = "chain"
 NEWEST_PRUNE: Final = "pruned/head"
 IN_DRAFT: Final = "a draft"
-RECORD_NAME: Final = re.compile(r"chain/(\d{12})")
-DRAFT_NAME: Final = re.compile(r"archive/draft-(\d{12})-\w*-\d{4}")
+"""The name of a piece of a log that has no file of its own yet. Messages show it in place of a file's."""
+RECORD_NAME: Final = re.compile(r"chain/(?P<number>\d{12})")
+DRAFT_NAME: Final = re.compile(r"archive/draft-(?P<number>\d{12})-\w*-\d{4}")
 """Captures the number of the record that will replace the draft."""
 
 _MAGIC: Final = b"raftq-archive"
-_FIRST_LINE: Final = re.compile(_MAGIC + rb" (\d{1,9}) (\w+)")
+_FIRST_LINE: Final = re.compile(_MAGIC + rb" (?P<version>\d{1,9}) (?P<checksum>\w+)")
+_SLICE_LENGTH_BYTES: Final = 4
 Decoded = TypeVar("Decoded")
 FileKind = Literal["entries", "snapshot", "offsets"]
 
@@ -57,20 +72,22 @@ class Break(Struct, frozen=True):
 
 
 class Interval(Struct, frozen=True, omit_defaults=True):
-    """A group's state at `start`, and its entries from there to `end`."""
+    """A group's state at `start`, and its entries from there to `end`. It can be replayed by itself."""
 
     group: GroupId
     number: int
     start: Start
     end: Start
     snapshot: File | None
-    """None at the beginning of the log."""
+    """The state at `start`. The beginning of a log needs none."""
     after: Break | None = None
+    """Set if the interval does not continue the one before it."""
     chunks: tuple[File, ...] = ()
+    """The files of entries, in order."""
     first_time: Micros = Micros(0)
     """The log time of its first entry."""
     term: int = 0
-    """Of the entry at `end`; 0 is unknown."""
+    """The term of the entry at `end`, or 0 if it is unknown."""
     offsets_file: File | None = None
     """Holds its `Offsets`, once it is sealed."""
     lacks_record: bool = False
@@ -78,13 +95,14 @@ class Interval(Struct, frozen=True, omit_defaults=True):
 
     @property
     def files(self) -> tuple[File, ...]:
-        """Those that a replay reads."""
+        """The files that a replay reads."""
         return (self.snapshot, *self.chunks) if self.snapshot else self.chunks
 
     @property
     def stored_files(self) -> list[File]:
-        """Those that have a name in the store."""
-        return [each for each in (*self.files, self.offsets_file) if each and each.name != IN_DRAFT]
+        """All its files in the store, which leaves out the pieces that only a draft holds."""
+        files = (*self.files, self.offsets_file)
+        return [file for file in files if file is not None and file.name != IN_DRAFT]
 
     @property
     def is_replayable(self) -> bool:
@@ -94,12 +112,13 @@ class Interval(Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_placeholder(self) -> bool:
-        """It only marks where a log ended whose intervals are all pruned."""
+        """Whether it has no files, and only marks where a log ended whose intervals are all pruned."""
         return self.start.index > 0 and not self.files and self.start == self.end
 
     @property
     def since(self) -> Micros:
-        return self.start.log_time or self.first_time
+        """The log time at which it begins. The beginning of a log has none, so its first entry counts."""
+        return self.start.log_time if self.start.log_time != 0 else self.first_time
 
     @property
     def entries(self) -> int:
@@ -107,11 +126,11 @@ class Interval(Struct, frozen=True, omit_defaults=True):
 
     @property
     def entry_bytes(self) -> int:
-        return sum(each.size for each in self.chunks)
+        return sum(file.size for file in self.chunks)
 
 
 class OffsetRange(NamedTuple):
-    """From the lowest offset of a partition's batches to the end of the highest."""
+    """The half-open range of a partition's offsets in an interval. It is stored as an array, in this order."""
 
     queue: int
     partition: int
@@ -123,13 +142,16 @@ class Offsets(Struct, frozen=True):
     """Lets the search for a message skip an interval."""
 
     offsets: tuple[OffsetRange, ...] | None = None
-    """None is unknown."""
+    """None if they are unknown, so that the interval must be searched."""
 
     def may_hold(self, queue: int, partition: int, offset: int) -> bool:
-        return self.offsets is None or any(
-            each.queue == queue and each.partition == partition and each.start <= offset < each.stop
-            for each in self.offsets
-        )
+        if self.offsets is None:
+            return True
+        for held in self.offsets:
+            is_same_partition = held.queue == queue and held.partition == partition
+            if is_same_partition and held.start <= offset < held.stop:
+                return True
+        return False
 
 
 class Origin(Struct, frozen=True, omit_defaults=True):
@@ -140,15 +162,22 @@ class Origin(Struct, frozen=True, omit_defaults=True):
     owner: str = ""
     """The id of the cluster that was last archived."""
     founders: tuple[tuple[str, int], ...] = ()
-    """The initial members, from which the metadata group's state starts."""
+    """The name and incarnation of each initial member, from which the metadata group's state starts."""
     created_at: int = 0
+    """When the archive was begun. It tells two archives of one cluster apart."""
     salt: bytes = b""
+    """The salt for deriving a key from the passphrase. It is empty if nothing is encrypted."""
     key_check: bytes = b""
-    """With a passphrase: an empty text, encrypted."""
+    """An empty text, encrypted, by which a wrong passphrase is recognized."""
     was_version_1: bool = False
 
+    @property
+    def original_cluster(self) -> str | None:
+        return self.clusters[0] if self.clusters else None
+
     def is_same_archive(self, other: "Origin") -> bool:
-        return self.created_at == other.created_at and self.clusters[:1] == other.clusters[:1]
+        is_same_cluster = self.original_cluster == other.original_cluster
+        return is_same_cluster and self.created_at == other.created_at
 
 
 class Listing(Struct, frozen=True, omit_defaults=True):
@@ -158,17 +187,17 @@ class Listing(Struct, frozen=True, omit_defaults=True):
     followed: tuple[GroupId, ...] = ()
     """The groups that are being copied. A forced recovery or --no-users can end that for one."""
     absent_at: dict[GroupId, Micros] = {}
-    """For groups that were not archived yet: a time at which they did not exist, or 0."""
+    """For each group that is not archived yet, a time at which it did not exist, or 0 if none is known."""
 
 
 class Began(Struct, frozen=True, tag="began"):
-    """A group's next interval."""
+    """A group has a new interval."""
 
     interval: Interval
 
 
 class Added(Struct, frozen=True, tag="added"):
-    """The entries after `start`, up to `end`, in a group's newest interval."""
+    """A group's newest interval, `number`, has gained the entries after `start`, up to `end`."""
 
     group: GroupId
     number: int
@@ -180,7 +209,7 @@ class Added(Struct, frozen=True, tag="added"):
 
 
 class Sealed(Struct, frozen=True, tag="sealed"):
-    """A group's newest interval is complete."""
+    """A group's newest interval gets no more entries, so the ranges of its offsets are known."""
 
     group: GroupId
     number: int
@@ -196,23 +225,24 @@ class Cataloged(Struct, frozen=True, omit_defaults=True, tag="cataloged"):
 
 
 class Pruned(Struct, frozen=True, tag="pruned"):
-    """The number of the oldest interval that stays, for every group that was ever pruned."""
+    """The oldest intervals of some groups are dropped, and their files may be deleted."""
 
     firsts: dict[GroupId, int]
+    """The number of the oldest interval that stays, for every group that was ever pruned."""
 
 
 Step = Began | Added | Sealed | Cataloged | Pruned
 
 
 class Record(Struct, frozen=True, omit_defaults=True):
-    """One link of the chain, or a *draft*: a part of the next link, which is stored until that is written."""
+    """One link of the chain, or a draft. A draft has the `number` of the record that will replace it."""
 
     number: int
     previous: str
-    """The SHA-256 of the record or draft before it."""
+    """The SHA-256 of the record before it or, in a draft, of the record or draft before it."""
     origin: Origin
     written_at: int
-    """By the archiver's clock."""
+    """The time on the archiver's wall clock."""
     writer: str
     """The name of that archiver's lock."""
     listing: Listing
@@ -222,7 +252,10 @@ class Record(Struct, frozen=True, omit_defaults=True):
     drafts: int = 0
     """How many drafts it replaces."""
     restates: bool = False
-    """Its steps begin from nothing, because an earlier record is lost. Later digests then rest on it alone."""
+    """Whether its steps rebuild the whole archive from nothing, because an earlier record is damaged.
+
+    The digests of later records then do not depend on the broken part of the chain.
+    """
 
 
 class PruneNotice(Struct, frozen=True):
@@ -238,7 +271,10 @@ def folder(group: int) -> str:
 
 
 def file_name(group: int, number: int, kind: FileKind, digest: str) -> str:
-    """`digest` must not have 32 digits: the archiver of format 1 deletes such files unless it knows them."""
+    """The name of a file of interval `number`.
+
+    `digest` must not have 32 digits. An archiver of format 1 would take the file for a leftover, and delete it.
+    """
     return f"{folder(group)}/{number:08}-{digest}.{kind}"
 
 
@@ -256,6 +292,7 @@ def digest_of(data: bytes) -> str:
 
 
 def encode(value: object, *, is_compressed: bool = False) -> bytes:
+    """The line `raftq-archive VERSION CHECKSUM`, followed by the value as JSON."""
     payload = msgspec.json.encode(value)
     if is_compressed:
         payload = zlib.compress(payload, level=1)
@@ -263,12 +300,13 @@ def encode(value: object, *, is_compressed: bool = False) -> bytes:
 
 
 def version_of(name: str, data: bytes) -> int:
-    """Verifies the checksum. Raises: Corrupted, UnsupportedVersion."""
+    """Verify a file's checksum, and return its format version. Raises: Corrupted, UnsupportedVersion."""
     line, _, payload = data.partition(b"\n")
-    found = _FIRST_LINE.fullmatch(line)
-    if not found or found[2] != _checksum(int(found[1]), payload):
+    header = _FIRST_LINE.fullmatch(line)
+    # The checksum covers the version, so that a flipped digit is damage and not a request to upgrade.
+    if header is None or header["checksum"] != _checksum(int(header["version"]), payload):
         raise Corrupted(f"{name} does not match its checksum")
-    version = int(found[1])
+    version = int(header["version"])
     if version > VERSION:
         raise UnsupportedVersion(f"{name} has format {version}; upgrade raftq to read it")
     return version
@@ -279,7 +317,8 @@ def decode(name: str, data: bytes, kind: type[Decoded]) -> Decoded:
     version_of(name, data)
     _, _, payload = data.partition(b"\n")
     try:
-        if not payload.startswith(b"{"):
+        is_compressed = not payload.startswith(b"{")
+        if is_compressed:
             payload = zlib.decompress(payload)
         return msgspec.json.decode(payload, type=kind)
     except (zlib.error, msgspec.DecodeError) as error:
@@ -291,12 +330,16 @@ def _checksum(version: int, payload: bytes) -> bytes:
 
 
 def join_slices(slices: Iterable[bytes]) -> bytes:
-    return b"".join(len(each).to_bytes(4, "little") + each for each in slices if each)
+    """Join the slices of a snapshot, each preceded by its length."""
+    return b"".join(
+        len(data).to_bytes(_SLICE_LENGTH_BYTES, "little") + data for data in slices if data
+    )
 
 
 def split_slices(data: bytes) -> Iterator[bytes]:
-    end = 0
-    while end < len(data):
-        start = end + 4
-        end = start + int.from_bytes(data[end:start], "little")
-        yield data[start:end]
+    position = 0
+    while position < len(data):
+        start = position + _SLICE_LENGTH_BYTES
+        length = int.from_bytes(data[position:start], "little")
+        position = start + length
+        yield data[start:position]

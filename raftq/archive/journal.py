@@ -1,12 +1,32 @@
-"""Appends records to an archive.
+"""Commits an archiver's work to the archive, as records and drafts.
 
-Records are never deleted and every audit reads them all, so one for each round would be too many. Between
-records, a commit is a *draft*. A draft also holds small pieces of the logs, which the next record stores as
-one file for each interval. So an entry is uploaded at most twice, and a trickle leaves few files.
+A *step* is one change, such as "group 3 has these new entries". Every few seconds, a commit stores the new
+steps in one file. A *record* is a permanent link of the archive's hash chain. Every audit reads all records,
+so they are kept few, and most commits write a *draft* instead:
+
+    record 7 <- draft <- draft <- draft
+        ^
+    record 8     has the steps of those drafts, which are then deleted
+
+A draft also holds small pieces of the logs *inline*, which the next record stores as one file for each
+interval. So an entry is uploaded at most twice, and a slow queue does not leave a file for every commit.
+
+The *tip* is the newest record or draft. The *head* is a replaceable file with the sum of the records, which
+spares a start from reading them all.
+
+Rules:
+
+1. The tip is read back before every change. If it is not there, the volume was swapped or rolled back, and a
+   write or a deletion would damage some other archive.
+2. Records and drafts are created only if their name is free, so two archivers cannot both extend the chain.
+3. A record links to the previous record, never to a draft, or deleting the drafts would break the chain.
+4. Files are deleted only after a record has pruned them. With the prune in a mere draft, the chain would
+   still name files that are gone.
+5. A store that refuses to delete or replace files, for lack of permission say, must not stop the copying.
 """
 
 import asyncio
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -26,35 +46,59 @@ from raftq.limits import KIB, MIB, SECOND
 REFUSALS: Final = (AccessDenied, InvalidArgument, PermissionError)
 """What a store raises if it may not delete or replace a file."""
 _CHECK_LASTS_MICROS: Final = SECOND
-"""The files of one round share a check of the store. At worst, they land in a volume that ignores them."""
+"""Uploads within this time share one check of the tip, which costs two reads.
+
+If the volume is swapped meanwhile, it only gains files that none of its records name.
+"""
 _HEAD_BYTES_PER_RECORD: Final = 32 * KIB
-"""The head grows with the archive, so a large one is rewritten only after many records."""
+"""The head is rewritten only if it costs at most this much for each record since its last version.
+
+It grows with the archive, so at a fixed rate the bytes uploaded for it would grow quadratically.
+"""
 
 
 class Pace(NamedTuple):
     """How often the journal writes."""
 
     idle_micros: int = 60 * SECOND
-    """Without new steps, a draft only shows that the archive is still complete."""
+    """After this long without steps, an empty draft shows that the archiver runs and nothing is missing."""
     record_micros: int = 600 * SECOND
-    """The average time between records, once `spare_records` have been written."""
+    """The average time between records, once the `spare_records` are used up."""
     spare_records: int = 60
+    """How many records a run may write ahead of that pace, so that a short run's digest does not lag."""
     drafts_max: int = 120
+    """This many drafts force a record, because a reader must fetch them one after another."""
     inline_bytes_max: int = 32 * MIB
-    """In all drafts together, which a reader holds in memory."""
+    """More inline bytes than this, in all drafts together, force a record. A reader holds them in memory."""
     records_per_head: int = 50
+    """After this many records, the head is due to be rewritten."""
 
 
 class Committed(NamedTuple):
-    """The steps that a commit has stored, the last entry of each group, and `Contents.until`."""
+    """What a commit has made durable."""
 
     steps: list[Step]
     ends: dict[GroupId, Index]
+    """The index of each group's last archived entry."""
     until: int
+    """The log time up to which all groups are archived."""
+
+
+class Position(NamedTuple):
+    """How far an archive is committed. It moves back only if the store loses files."""
+
+    records: int
+    drafts: int
+    """How many drafts follow the newest record."""
+
+    def is_before(self, other: "Position") -> bool:
+        if self.records != other.records:
+            return self.records < other.records
+        return self.drafts < other.drafts
 
 
 class Journal:
-    """`contents` includes the steps that are not committed yet.
+    """The writing end of an archive. Several groups' tasks add steps to it and commit at the same time.
 
     Methods raise what the store raises, and Busy if the store no longer holds what was last written.
 
@@ -64,8 +108,8 @@ class Journal:
         origin: For the new records.
         writer: The name of this archiver's lock.
         pace: How often to write.
-        clock: For that, and for the records' times.
-        warn: Told of files that cannot be deleted or replaced.
+        clock: For the pace, and for the records' times.
+        warn: Is told if the head cannot be replaced.
     """
 
     def __init__(
@@ -80,6 +124,7 @@ class Journal:
         warn: Callable[[str], None],
     ) -> None:
         self.contents = chain.contents()
+        """What the archive holds, including the steps that are not committed yet."""
         self.contents.origin = origin
         self.undeleted: list[str] = []
         """The files of the newest prune that are still there."""
@@ -90,25 +135,29 @@ class Journal:
         self._clock = clock
         self._warn = warn
         self._recorded = chain.recorded.copy()
+        """What the records alone add up to."""
         self._tip = chain.tip
         self._needs_restatement = chain.needs_restatement
-        self._drafts = 0 if chain.is_version_1 else len(chain.drafts)
-        """How many are stored. That of an archive of format 1 was only made up by its reader."""
-        self._drafted = [step for each in chain.drafts for step in each.steps]
+        # The reader presents an archive of format 1 as one draft, which is no file in the store.
+        self._stored_drafts = 0 if chain.is_version_1 else len(chain.drafts)
+        self._drafted_steps = [step for draft in chain.drafts for step in draft.steps]
         self._uncommitted: list[Step] = []
-        self._committing = asyncio.Lock()
-        self._opened_at = self._written_at = clock.monotonic()
+        self._tip_lock = asyncio.Lock()
+        """Held to move or check the tip. A check during a commit would take the new file for a rival's."""
+        self._opened_at = clock.monotonic()
+        self._written_at = self._opened_at
         self._checked_at: int | None = None
         self._records_written = 0
-        self._head_number = chain.head_number
-        self._is_head_bad = chain.head_number == 0
+        self._head_attempted_at = chain.head_number
+        """The number of the record for which the head was last written, or refused."""
+        self._must_rebuild_head = chain.head_number == 0
+        """Whether the stored head is missing, damaged or of format 1."""
         self._head_bytes = 0
         self._may_delete_drafts = True
 
     @property
-    def position(self) -> tuple[int, int]:
-        """The numbers of records and of drafts. It only rises."""
-        return self._recorded.number, self._drafts
+    def position(self) -> Position:
+        return Position(records=self._recorded.number, drafts=self._stored_drafts)
 
     @property
     def may_record(self) -> bool:
@@ -118,12 +167,14 @@ class Journal:
         return self._records_written < allowed
 
     async def resume(self, sizes: dict[str, int]) -> None:
-        """Finish what a killed run has begun. `sizes` lists the store."""
+        """Take up the deletions that a killed run has left. `sizes` has every file in the store."""
         self._head_bytes = sizes.get(formats.HEAD, 0)
-        self.undeleted = [each for each in self._recorded.pruned_files if each in sizes]
-        await offload(self._delete_drafts, sizes)
+        self.undeleted = [name for name in self._recorded.pruned_files if name in sizes]
+        left_drafts = [name for name in self._recorded.replaced_drafts if name in sizes]
+        await offload(self._delete_drafts, left_drafts)
         if self.contents.origin.was_version_1 and version_1.BARRIER not in sizes:
-            await offload(self._check)
+            # An archiver of format 1 deletes files that it does not know, so it must never run here again.
+            await offload(self._check_tip)
             await offload(version_1.bar_old_archivers, self._store)
 
     def add(self, step: Step) -> None:
@@ -131,50 +182,57 @@ class Journal:
         self._uncommitted.append(step)
 
     async def put(self, group: GroupId, number: int, kind: FileKind, data: bytes) -> File:
-        """Store a file, for a step that names it."""
-        async with self._committing:
+        """Store a file of interval `number`. It becomes part of the archive once a committed step names it."""
+        async with self._tip_lock:
             now = self._clock.monotonic()
             if self._checked_at is None or now - self._checked_at >= _CHECK_LASTS_MICROS:
-                await offload(self._check)
+                await offload(self._check_tip)
                 self._checked_at = now
+        # The upload does not move the tip, so groups can upload in parallel.
         return await offload(self._repository.put, group, number, kind, data)
 
     async def commit(self, *, is_final: bool = False) -> Committed:
-        """Store the steps that were added. A final commit leaves no drafts."""
-        async with self._committing:
-            steps, until = list(self._uncommitted), self.contents.until
-            ends = {group: log.current.end.index for group, log in self.contents.logs.items()}
+        """Store the steps that were added. A final commit writes a record, so that a digest covers them all."""
+        async with self._tip_lock:
+            # Other groups go on adding steps during the write. Those stay for the next commit, and must not
+            # be reported as durable, or the nodes could compact entries that a kill then loses.
+            committed = Committed(
+                steps=list(self._uncommitted),
+                ends={group: log.current.end.index for group, log in self.contents.logs.items()},
+                until=self.contents.until,
+            )
+            steps = committed.steps
             if is_final or self._needs_record(steps):
-                await offload(self._write_record, self._next(steps))
+                await offload(self._write_record, self._next_record(steps))
                 del self._uncommitted[: len(steps)]
-                self._release_inline_pieces()
-                await offload(self._tidy, is_final)
+                self._free_inline_pieces()
+                await offload(self._tidy_after_record, is_final)
             elif steps or self._clock.monotonic() - self._written_at >= self._pace.idle_micros:
-                await offload(self._write_draft, self._next(steps))
+                await offload(self._write_draft, self._next_record(steps))
                 del self._uncommitted[: len(steps)]
-            return Committed(steps, ends, until)
+            return committed
 
     async def delete_pruned(self) -> None:
-        """Delete `undeleted`."""
-        async with self._committing:
+        """Delete the files in `undeleted`."""
+        async with self._tip_lock:
             await offload(self._delete_pruned)
 
     def _needs_record(self, steps: Sequence[Step]) -> bool:
-        # A run begins with a record, because a damaged draft may have the name of the next one.
-        if self._records_written == 0 or any(isinstance(each, Pruned) for each in steps):
+        if self._records_written == 0:
+            # A damaged draft from an earlier run may occupy the next draft's name. A record starts new names.
             return True
-        unrecorded = [*self._drafted, *steps]
-        files = (file for each in unrecorded if isinstance(each, Added) for file in each.files)
-        inline_bytes = sum(len(each.inline) for each in files)
-        is_full = (
-            self._drafts >= self._pace.drafts_max or inline_bytes > self._pace.inline_bytes_max
-        )
-        if is_full:
+        if _has_prune(steps):
             return True
-        # A draft without steps is enough to show that an idle archive is still complete.
+        unrecorded = [*self._drafted_steps, *steps]
+        additions = (step for step in unrecorded if isinstance(step, Added))
+        inline_bytes = sum(len(file.inline) for step in additions for file in step.files)
+        has_many_drafts = self._stored_drafts >= self._pace.drafts_max
+        if has_many_drafts or inline_bytes > self._pace.inline_bytes_max:
+            return True
+        # An idle archive needs no record: an empty draft shows that it is still complete.
         return bool(unrecorded) and self.may_record
 
-    def _next(self, steps: Sequence[Step]) -> Record:
+    def _next_record(self, steps: Sequence[Step]) -> Record:
         contents = self.contents
         return Record(
             number=self._recorded.number + 1,
@@ -187,11 +245,12 @@ class Journal:
             steps=tuple(steps),
         )
 
-    def _release_inline_pieces(self) -> None:
+    def _free_inline_pieces(self) -> None:
         """Rebuild `contents` on the new record, in which files have replaced the pieces that were in memory."""
         contents = self._recorded.copy()
         for step in self._uncommitted:
             contents.apply(step)
+        # The listing and the times are not steps, and may have advanced during the write.
         contents.listing = self.contents.listing
         for group, log in contents.logs.items():
             log.until = self.contents.logs[group].until
@@ -199,94 +258,111 @@ class Journal:
 
     def _write_draft(self, draft: Record) -> None:
         assert self._tip is not None, "a run begins with a record"
-        name = formats.draft_name(draft.number, self._recorded.digest, self._drafts + 1)
+        name = formats.draft_name(draft.number, self._recorded.digest, self._stored_drafts + 1)
         draft = replace(draft, previous=self._tip.digest)
         self._append(name, formats.encode(draft, is_compressed=True))
-        self._drafts += 1
-        self._drafted += draft.steps
+        self._stored_drafts += 1
+        self._drafted_steps += draft.steps
 
     def _write_record(self, record: Record) -> None:
-        self._check()
-        steps = merge_steps(self._repository, [*self._drafted, *record.steps])
-        restates = self._needs_restatement
-        earlier = self._recorded.restatement() if restates else []
-        record = replace(record, steps=(*earlier, *steps), drafts=self._drafts, restates=restates)
+        # Merging uploads files, so it needs a check of its own. It can take long, so `_append` checks again.
+        self._check_tip()
+        steps = merge_steps(self._repository, [*self._drafted_steps, *record.steps])
+        # If an earlier record is damaged, this one repeats all that is still known, so that later digests
+        # do not depend on the broken part of the chain.
+        restated_steps = self._recorded.restatement() if self._needs_restatement else []
+        record = replace(
+            record,
+            steps=(*restated_steps, *steps),
+            drafts=self._stored_drafts,
+            restates=self._needs_restatement,
+        )
         digest = self._append(formats.record_name(record.number), formats.encode(record))
-        self._recorded.link(record, digest)
-        self._drafts, self._drafted = 0, []
+        self._recorded.advance_to(record, digest)
+        self._stored_drafts = 0
+        self._drafted_steps = []
         self._needs_restatement = False
         self._records_written += 1
-        if any(isinstance(each, Pruned) for each in steps):
+        if _has_prune(steps):
             self.undeleted = list(self._recorded.pruned_files)
 
     def _append(self, name: str, data: bytes) -> str:
-        """Returns the file's digest."""
-        self._check()
+        """Create the file that becomes the tip, and return its digest."""
+        self._check_tip()
         try:
             self._store.create(name, data)
         except FileExistsError:
             raise Busy(f"another archiver has written {self._store}/{name}") from None
-        self._tip = Tip(name, formats.digest_of(data))
+        self._tip = Tip(name=name, digest=formats.digest_of(data))
         self._written_at = self._clock.monotonic()
         return self._tip.digest
 
-    def _check(self) -> None:
-        """Precedes every change, so that nothing is written to or deleted from another volume or archive."""
+    def _check_tip(self) -> None:
         if not is_unchanged(self._repository, self._tip, self._recorded.number + 1):
             raise Busy(
                 f"{self._store} no longer ends where this archiver left it: it was replaced or "
                 "rolled back, or another archiver writes to it"
             )
 
-    def _tidy(self, is_final: bool) -> None:
-        """Runs right after a record is written."""
+    def _tidy_after_record(self, is_final: bool) -> None:
         self._delete_drafts(self._recorded.replaced_drafts)
-        records_since_head = self._recorded.number - self._head_number
-        is_due = is_final or records_since_head >= self._pace.records_per_head
-        is_cheap = self._head_bytes <= records_since_head * _HEAD_BYTES_PER_RECORD
         is_first_record = self._records_written == 1
-        if (self._is_head_bad and is_first_record) or (is_due and is_cheap):
+        rebuilds_now = self._must_rebuild_head and is_first_record
+        records_since_head = self._recorded.number - self._head_attempted_at
+        is_due = is_final or records_since_head >= self._pace.records_per_head
+        is_within_budget = self._head_bytes <= records_since_head * _HEAD_BYTES_PER_RECORD
+        if rebuilds_now or (is_due and is_within_budget):
             self._write_head()
 
     def _write_head(self) -> None:
         data = formats.encode(self._recorded, is_compressed=True)
-        self._check()
+        self._check_tip()
         try:
-            if self._is_head_bad:
-                self._write_companions_of_head()
+            if self._must_rebuild_head:
+                self._write_one_time_files()
             self._store.write(formats.HEAD, data)
-            self._is_head_bad = False
+            self._must_rebuild_head = False
         except REFUSALS as error:
             self._warn(f"{formats.HEAD} was not replaced, so a start reads more records: {error}")
-        self._head_number, self._head_bytes = self._recorded.number, len(data)
+        # A refusal counts too, or every later record would try again and warn again.
+        self._head_attempted_at = self._recorded.number
+        self._head_bytes = len(data)
 
-    def _write_companions_of_head(self) -> None:
+    def _write_one_time_files(self) -> None:
+        """Write what a new or upgraded archive needs once. The head follows, so a kill here repeats this."""
         if self._recorded.origin.was_version_1:
             version_1.retire_catalog(self._store)
-        # A copy that lists its files first takes the notice of a prune only if that file exists by then.
+        # Many copying tools list all files first, and fetch them later. If the first prune came in between,
+        # such a copy would lack both the pruned files and the notice. So the notice exists from the start.
         self._write_prune_notice()
 
-    def _delete_drafts(self, present: Container[str]) -> None:
-        names = [each for each in self._recorded.replaced_drafts if each in present]
-        if not (names and self._may_delete_drafts):
+    def _delete_drafts(self, names: Sequence[str]) -> None:
+        if not names or not self._may_delete_drafts:
             return
-        self._check()
+        self._check_tip()
         try:
             # The newest goes first, so that a reader or a copy never finds a draft after a missing one.
             for name in reversed(names):
                 self._store.delete(name)
         except REFUSALS:
+            # Credentials that may not delete are supported. Readers ignore the drafts that stay behind.
             self._may_delete_drafts = False
 
     def _delete_pruned(self) -> None:
         if not self.undeleted:
             return
-        self._check()
+        self._check_tip()
+        # The notice comes first. A reader that took the records before the prune, and then misses a file,
+        # needs it to tell the prune from a loss.
         self._write_prune_notice()
         self._store.delete_all(self.undeleted)
         self.undeleted = []
 
     def _write_prune_notice(self) -> None:
         recorded = self._recorded
-        notice = PruneNotice(recorded.origin, recorded.number, recorded.firsts)
+        notice = PruneNotice(origin=recorded.origin, number=recorded.number, firsts=recorded.firsts)
         self._store.write(formats.NEWEST_PRUNE, formats.encode(notice))
+
+
+def _has_prune(steps: Sequence[Step]) -> bool:
+    return any(isinstance(step, Pruned) for step in steps)

@@ -1,7 +1,13 @@
-"""Joins the steps of drafts for the record that replaces them."""
+"""Joins the steps of drafts for the record that replaces them.
+
+Between two permanent records, an archiver commits every few seconds to temporary drafts, which hold small
+pieces of the logs *inline*. The drafts are deleted after the record, so those pieces must become files
+first. Joining them keeps the files few, and the record small.
+"""
 
 from collections.abc import Iterator, Sequence
 from itertools import groupby
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -9,33 +15,45 @@ from raftq.archive.format import Added, File, Step
 from raftq.archive.repository import ArchiveRepository
 
 
+class _IntervalId(NamedTuple):
+    group: int
+    number: int
+
+
 def merge_steps(repository: ArchiveRepository, steps: Sequence[Step]) -> list[Step]:
-    """Each interval keeps one `Added` step, in the place of its first. This stores the inline pieces."""
-    additions: dict[tuple[int, int], list[Added]] = {}
+    """Replace each interval's `Added` steps with one, and store their inline pieces as files."""
+    additions: dict[_IntervalId, list[Added]] = {}
     for step in steps:
         if isinstance(step, Added):
-            additions.setdefault((step.group, step.number), []).append(step)
+            interval = _IntervalId(group=step.group, number=step.number)
+            additions.setdefault(interval, []).append(step)
     merged: list[Step] = []
     for step in steps:
         if not isinstance(step, Added):
             merged.append(step)
-        elif of_interval := additions.pop((step.group, step.number), None):
-            merged.append(_joined(repository, of_interval))
+            continue
+        # The joined step takes the place of the first, so it stays after the step that began its interval
+        # and before the one that seals it.
+        interval = _IntervalId(group=step.group, number=step.number)
+        if interval in additions:
+            merged.append(_joined(repository, additions.pop(interval)))
     return merged
 
 
 def _joined(repository: ArchiveRepository, additions: Sequence[Added]) -> Added:
-    first, last = additions[0], additions[-1]
+    first = additions[0]
+    last = additions[-1]
     files = tuple(_stored_files(repository, additions))
     return replace(first, end=last.end, term=last.term, files=files)
 
 
 def _stored_files(repository: ArchiveRepository, additions: Sequence[Added]) -> Iterator[File]:
-    """Consecutive inline pieces become one file."""
-    group, number = additions[0].group, additions[0].number
-    files = (file for each in additions for file in each.files)
-    for is_inline, run in groupby(files, key=lambda file: bool(file.inline)):
+    """Yield the files in the order of their entries. Consecutive inline pieces become one new file."""
+    first = additions[0]
+    files = (file for step in additions for file in step.files)
+    for is_inline, consecutive in groupby(files, key=lambda file: bool(file.inline)):
         if is_inline:
-            yield repository.put(group, number, "entries", b"".join(each.inline for each in run))
+            data = b"".join(piece.inline for piece in consecutive)
+            yield repository.put(first.group, first.number, "entries", data)
         else:
-            yield from run
+            yield from consecutive

@@ -1,4 +1,12 @@
-"""Replays a running cluster's metadata group, and adds its queues to an archive's catalog."""
+"""Replays a running cluster's metadata group, and adds its queues to an archive's catalog.
+
+The archiver learns from the replay which groups to copy, and whether there are users whose credentials
+need protection. The *catalog* lists the queues without any credentials, so that history can be read by a
+queue's name even if the metadata group's log is encrypted or left out.
+
+A cluster forgets deleted queues and old partition moves. The catalog keeps them as long as the archive may
+have their entries, which could not be found otherwise.
+"""
 
 from collections.abc import Mapping
 from contextlib import aclosing
@@ -16,12 +24,13 @@ from raftq.past.replay import Replay
 
 
 def metadata_machine(origin: Origin) -> MetadataMachine:
+    """The metadata group's state before its first entry."""
     founders = [(name, NodeIncarnation(incarnation)) for name, incarnation in origin.founders]
     return MetadataMachine(ClusterId(int(origin.clusters[0], 16)), founders)
 
 
 class MetadataFollower:
-    """`queues` keeps the deleted queues and the moves that the cluster forgets."""
+    """Keeps a replay of the metadata group up to date. `queues` starts as the archive's catalog."""
 
     def __init__(
         self, log: RecordedLog, origin: Origin, queues: Mapping[QueueId, history.KnownQueue]
@@ -32,62 +41,79 @@ class MetadataFollower:
         self._log = log
         self._origin = origin
         self._changed: set[QueueId] = set()
+        """The queues that were added, changed or forgotten since `take_changes` was last called."""
         self._replay: Replay[MetadataMachine] | None = None
         self._position = BEGINNING
-        self._rows: history.Rows = {}
-        self._version = -1
+        self._history: history.Rows = {}
+        self._merged_version: int | None = None
+        """The version of the metadata that `groups` and `queues` reflect."""
 
     async def refresh(self) -> ReplayableRange:
-        """Replay to the end of the range that is returned. Raises: RaftqError."""
+        """Replay to the log's present end, and return the range that ends there. Raises: RaftqError."""
         extent = await self._log.extent()
         try:
             machine = await self._advance(extent)
-        except (MomentOutOfRange, Corrupted):  # The log was truncated, or recovered by force.
-            self._replay, extent = None, await self._log.extent()
+        except (MomentOutOfRange, Corrupted):
+            # The next entries were compacted, or a forced recovery has replaced them. The replay starts over.
+            extent = await self._log.extent()
+            self._replay = None
             machine = await self._advance(extent)
         self.has_users = machine.is_secured or bool(machine.directory.accounts)
-        if self._version != machine.version:
-            self._version = machine.version
+        if self._merged_version != machine.version:
+            self._merged_version = machine.version
             self._merge(machine)
         return extent
 
     async def _advance(self, extent: ReplayableRange) -> MetadataMachine:
-        if self._replay is None or extent.last < self._position.index:
-            self._replay = await begin(self._log, metadata_machine(self._origin), extent.starts[0])
-            self._position, self._version = extent.starts[0], -1
-            self._rows = self._replay.machine.collect_history()
+        has_log_shrunk = extent.last < self._position.index
+        if self._replay is None or has_log_shrunk:
+            oldest = extent.starts[0]
+            self._replay = await begin(self._log, metadata_machine(self._origin), oldest)
+            self._position = oldest
+            self._merged_version = None
+            self._history = self._replay.machine.collect_history()
         async with aclosing(self._log.entries(self._position, extent.last)) as entries:
             async for entry in entries:
                 self._replay.apply(entry)
-                self._position = Start(entry.index, entry.log_time, entry.chain)
+                self._position = Start(
+                    index=entry.index, log_time=entry.log_time, chain=entry.chain
+                )
         return self._replay.machine
 
     def _merge(self, machine: MetadataMachine) -> None:
         for row in machine.queue_history.values():
-            history.merge(self._rows, row)
-        for number, (queue, row) in history.known_queues(machine.queues(), self._rows).items():
-            before = self.queues.get(number)
-            moves = tuple(sorted({*(before.history.moves if before else ()), *row.moves}))
-            self.queues[number] = history.KnownQueue(queue, replace(row, moves=moves))
-            if before is None or not _is_equal(before, self.queues[number]):
-                self._changed.add(number)
-        self.groups = {each.group: each for each in machine.groups()}
+            history.merge(self._history, row)
+        for queue_id, current in history.known_queues(machine.queues(), self._history).items():
+            cataloged = self.queues.get(queue_id)
+            moves = set(cataloged.history.moves) if cataloged else set()
+            moves.update(current.history.moves)
+            with_all_moves = replace(current.history, moves=tuple(sorted(moves)))
+            merged = history.KnownQueue(queue=current.queue, history=with_all_moves)
+            self.queues[queue_id] = merged
+            if cataloged is None or not _is_equal(cataloged, merged):
+                self._changed.add(queue_id)
+        self.groups = {row.group: row for row in machine.groups()}
 
     def forget(self, before: Micros) -> None:
         """Drop the queues that were deleted before this time."""
-        old = [n for n, each in self.queues.items() if 0 < each.history.deleted_at < before]
-        for number in old:
-            del self.queues[number]
-            self._rows.pop(number, None)
-            self._changed.add(number)
+        for queue_id, cataloged in list(self.queues.items()):
+            is_deleted = cataloged.history.deleted_at > 0
+            if is_deleted and cataloged.history.deleted_at < before:
+                del self.queues[queue_id]
+                self._history.pop(queue_id, None)
+                self._changed.add(queue_id)
 
     def take_changes(self, groups: dict[int, Group]) -> Cataloged:
-        """The queues that have changed since the last call, with these groups."""
-        changed, self._changed = sorted(self._changed), set()
-        queues = {number: self.queues[number] for number in changed if number in self.queues}
-        return Cataloged(groups, queues, tuple(each for each in changed if each not in queues))
+        """Return a step with these groups, and with the queues that have changed since the last call."""
+        changed = sorted(self._changed)
+        self._changed = set()
+        queues = {
+            queue_id: self.queues[queue_id] for queue_id in changed if queue_id in self.queues
+        }
+        forgotten = tuple(queue_id for queue_id in changed if queue_id not in self.queues)
+        return Cataloged(groups=groups, queues=queues, forgotten=forgotten)
 
 
 def _is_equal(one: history.KnownQueue, other: history.KnownQueue) -> bool:
-    """A stored queue has been through JSON, which changes the types of some options."""
+    """Compare as JSON too. Storing changes the types of some options, so each run would catalog them anew."""
     return one == other or msgspec.json.encode(one) == msgspec.json.encode(other)

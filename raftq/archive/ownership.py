@@ -1,4 +1,10 @@
-"""Decides which cluster may continue an archive."""
+"""Decides which cluster may continue an archive.
+
+A cluster gets a new id in two ways. A *forced recovery* ends the old cluster, so its successor continues the
+archive without asking. A *relocation* starts a copy at other addresses, and the original may still run, as
+in a recovery drill. If both wrote to one archive, each would mark the other's entries as lost. So the archive
+has one *owner*, and passes to or from a relocated copy only with the user's consent.
+"""
 
 from msgspec.structs import replace
 
@@ -8,8 +14,8 @@ from raftq.past.cluster import Identity
 
 
 def new_origin(identity: Identity, now: int) -> Origin:
-    first = _text(identity.first_cluster)
-    origin = Origin(clusters=(first,), founders=identity.first_members(), created_at=now)
+    original = _hexadecimal(identity.first_cluster)
+    origin = Origin(clusters=(original,), founders=identity.first_members(), created_at=now)
     return _owned_by(origin, identity)
 
 
@@ -17,9 +23,9 @@ def continued_origin(
     origin: Origin, identity: Identity, destination: str, *, accepts_relocation: bool
 ) -> Origin:
     """The origin of the records that this cluster adds. Raises: InvalidArgument if it may add none."""
-    cluster = _text(identity.cluster)
+    cluster = _hexadecimal(identity.cluster)
     refusal = f"{destination} is the log archive of cluster {origin.owner}, not of {cluster}"
-    if origin.clusters[0] != _text(identity.first_cluster):
+    if origin.original_cluster != _hexadecimal(identity.first_cluster):
         raise InvalidArgument(f"{refusal}; give each cluster its own DEST")
     if origin.owner not in _ids_since_relocation(identity) and not accepts_relocation:
         raise InvalidArgument(
@@ -30,18 +36,20 @@ def continued_origin(
 
 
 def _ids_since_relocation(identity: Identity) -> list[str]:
-    """A forced recovery ends the cluster that it starts from. After a relocation, that may still run."""
+    """The cluster's id, and those of the predecessors that it has replaced by forced recoveries alone."""
     ids = [*identity.former, identity.cluster]
     if identity.relocation and identity.relocation.cluster in ids:
-        ids = ids[ids.index(identity.relocation.cluster) :]
-    return [_text(each) for each in ids]
+        relocated_at = ids.index(identity.relocation.cluster)
+        ids = ids[relocated_at:]
+    return [_hexadecimal(cluster) for cluster in ids]
 
 
 def _owned_by(origin: Origin, identity: Identity) -> Origin:
-    owner = _text(identity.cluster)
-    known = (*origin.clusters, *map(_text, identity.earlier_clusters), owner)
-    return replace(origin, clusters=tuple(dict.fromkeys(known)), owner=owner)
+    owner = _hexadecimal(identity.cluster)
+    all_ids = (*origin.clusters, *map(_hexadecimal, identity.earlier_clusters), owner)
+    # Duplicates are dropped in order, because the first id identifies the archive.
+    return replace(origin, clusters=tuple(dict.fromkeys(all_ids)), owner=owner)
 
 
-def _text(cluster: int) -> str:
+def _hexadecimal(cluster: int) -> str:
     return f"{cluster:032x}"

@@ -1,20 +1,29 @@
-"""Decides which intervals `--keep-for` deletes."""
+"""Decides which intervals `--keep-for` deletes.
+
+An interval is a snapshot and the entries after it. It is deleted whole, once its last entry is too old, and
+only from the old end of a group's log, so that what stays has no holes.
+
+A group's newest interval stays, because the archiver appends to it and computes the next snapshot from it.
+If that one is too old, the archiver first *closes* it by beginning another. The exception is a group that
+is no longer copied: no other interval will follow there, so the newest would stay for ever.
+"""
 
 from itertools import takewhile
 from typing import NamedTuple
 
-from raftq.archive.contents import Contents
+from raftq.archive.contents import Contents, GroupLog
 from raftq.archive.format import Interval, Pruned
 
 
 class Preview(NamedTuple):
-    """What a prune would delete, out of what the archive has. `until` is the time of the newest entry in it."""
+    """What a prune would delete, out of all that the archive has."""
 
     intervals: int
     bytes: int
     all_intervals: int
     all_bytes: int
     until: int
+    """The log time of the newest entry that would be deleted, or 0."""
 
     @property
     def is_most(self) -> bool:
@@ -22,40 +31,49 @@ class Preview(NamedTuple):
 
 
 def is_worth_closing(current: Interval, before: int) -> bool:
-    """Whether a group's newest interval is too old. It can be pruned only once another has begun."""
-    return bool(current.chunks or current.after) and current.end.log_time < before
+    """Whether a group's newest interval ends before this log time, and has something to prune."""
+    # Closing an empty interval would only replace it with an equal one, in every round. But one with a
+    # break is closed, so that the gap or fork ages out of the archive.
+    has_content = bool(current.chunks) or current.after is not None
+    return has_content and current.end.log_time < before
 
 
 def next_prune(contents: Contents, before: int) -> Pruned | None:
-    """Drops the closed intervals whose entries are all older than this log time. None if there are none."""
+    """The step that drops the closed intervals that end before this log time, or None if there are none."""
     firsts = {}
     for group, log in contents.logs.items():
-        is_closed = _is_abandoned(contents, log.current)
-        if old := _old(log.intervals if is_closed else log.intervals[:-1], before):
-            kept = log.intervals[len(old) :]
+        expired = _expired(log, before, may_drop_newest=_is_abandoned(contents, log.current))
+        if expired:
+            kept = log.intervals[len(expired) :]
             firsts[group] = kept[0].number if kept else log.current.number + 1
     return Pruned(contents.firsts | firsts) if firsts else None
 
 
 def preview(contents: Contents, before: int) -> Preview:
     """What an archiver would prune of these contents, including intervals that it would close first."""
-    old: list[Interval] = []
+    expired: list[Interval] = []
     for log in contents.logs.values():
         is_closed = _is_abandoned(contents, log.current) or is_worth_closing(log.current, before)
-        old += _old(log.intervals if is_closed else log.intervals[:-1], before)
-    every = list(contents.intervals())
-    until = max((each.end.log_time for each in old), default=0)
-    return Preview(len(old), _size(old), len(every), _size(every), until)
+        expired += _expired(log, before, may_drop_newest=is_closed)
+    all_intervals = list(contents.intervals())
+    return Preview(
+        intervals=len(expired),
+        bytes=_size(expired),
+        all_intervals=len(all_intervals),
+        all_bytes=_size(all_intervals),
+        until=max((interval.end.log_time for interval in expired), default=0),
+    )
 
 
 def _is_abandoned(contents: Contents, current: Interval) -> bool:
-    """No interval will follow in a group that is no longer copied, so its last must be pruned too."""
+    """Whether the group is no longer copied. A placeholder is what stays after its last prune."""
     return current.group not in contents.listing.followed and not current.is_placeholder
 
 
-def _old(intervals: list[Interval], before: int) -> list[Interval]:
-    return list(takewhile(lambda each: each.end.log_time < before, intervals))
+def _expired(log: GroupLog, before: int, *, may_drop_newest: bool) -> list[Interval]:
+    candidates = log.intervals if may_drop_newest else log.intervals[:-1]
+    return list(takewhile(lambda interval: interval.end.log_time < before, candidates))
 
 
 def _size(intervals: list[Interval]) -> int:
-    return sum(file.size for each in intervals for file in each.files)
+    return sum(file.size for interval in intervals for file in interval.files)

@@ -1,7 +1,18 @@
 """Reads the records of an archive, and reports where they are damaged.
 
-Files are read in the order of their names: the head, the list of drafts, then the chain. A running archiver
-can then only make the later steps see more, so nothing that was written meanwhile looks lost.
+*Records* are numbered files, each with the SHA-256 of the one before it. *Drafts* hold the steps since the
+newest record, and are deleted once the next record has replaced them. The *head* is a cached sum of the
+records up to one of them. A *restatement* is a record that rebuilds the archive from nothing, after damage.
+The *anchor* is what the archive held at the record whose digest the user has kept from an earlier audit.
+
+Rules:
+
+1. The head is read first, then the drafts are listed, and then the records. A running archiver only adds to
+   the chain, so it is then never shorter than the head or a draft implies, unless records are really lost.
+2. Damage is noted, and reading goes on, so that one bad file does not hide the rest of the archive.
+3. A chain cannot show that its own end is missing. Only the head, a draft or the user's digest can.
+4. A lost record keeps its number. If the archiver reused it, the loss would leave no trace.
+5. Damage or a restatement discards the anchor, because the records beyond it could have changed anything.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -30,16 +41,20 @@ _THREADS: Final = 16
 
 
 def read_chain(repository: ArchiveRepository, *, holds_last_files: bool = True) -> Chain:
-    """Start from the head, if it fits the chain. Raises: UnsupportedVersion, and what the store raises.
+    """Start from the head if it fits the chain, and read only the later records.
 
-    `holds_last_files` is as in `version_1.read`.
+    `holds_last_files` matters only for format 1; see `version_1.read`.
+
+    Raises: UnsupportedVersion, and what the store raises.
     """
-    return _Reader(repository, None, uses_head=True).read(holds_last_files=holds_last_files)
+    reader = _Reader(repository, anchor_digest=None, uses_head=True)
+    return reader.read(holds_last_files=holds_last_files)
 
 
 def verify_chain(repository: ArchiveRepository, anchor_digest: str | None = None) -> Chain:
-    """As `read_chain`, but it reads every record, and takes from the head only how many there must be."""
-    return _Reader(repository, anchor_digest, uses_head=False).read(holds_last_files=True)
+    """Read every record, as an audit must. The head only tells how many there must be at least."""
+    reader = _Reader(repository, anchor_digest=anchor_digest, uses_head=False)
+    return reader.read(holds_last_files=True)
 
 
 class _Stored(NamedTuple):
@@ -47,35 +62,40 @@ class _Stored(NamedTuple):
 
     name: str
     digest: str
-    """Empty if the file is missing."""
-    record: Record | None
-    error: Corrupted | None
+    """The SHA-256 of the file, even of a damaged one. It is empty if the file is missing."""
+    record: Record | None = None
+    error: Corrupted | None = None
 
 
 def _read_record(store: Store, name: str) -> _Stored:
     try:
         data = read_file(store, name)
-        return _Stored(name, formats.digest_of(data), formats.decode(name, data, Record), None)
+        record = formats.decode(name, data, Record)
     except Corrupted as error:
+        # A damaged file can be the archive's newest, which the archiver must recognize before each write.
         damaged = None if is_missing(error) else read_or_none(store, name)
-        return _Stored(name, "" if damaged is None else formats.digest_of(damaged), None, error)
+        digest = "" if damaged is None else formats.digest_of(damaged)
+        return _Stored(name, digest, error=error)
+    return _Stored(name, formats.digest_of(data), record=record)
 
 
 def _holes(numbers: Sequence[int]) -> Iterator[range]:
+    """The ranges of record numbers, from 1 on, that these ascending numbers skip."""
     for below, above in pairwise([0, *numbers]):
         if above > below + 1:
             yield range(below + 1, above)
 
 
 def _missing(numbers: range) -> Damage:
-    first, last = record_name(numbers[0]), record_name(numbers[-1])
+    first = record_name(numbers[0])
+    last = record_name(numbers[-1])
     text = f"{first} is missing" if first == last else f"{first} to {last} are missing"
     return Damage(text, is_missing=True)
 
 
 class _Reader:
     def __init__(
-        self, repository: ArchiveRepository, anchor_digest: str | None, *, uses_head: bool
+        self, repository: ArchiveRepository, *, anchor_digest: str | None, uses_head: bool
     ) -> None:
         self._repository = repository
         self._store = repository.store
@@ -83,33 +103,32 @@ class _Reader:
         self._uses_head = uses_head
         self._chain = Chain()
         self._head: Contents | None = None
-        self._undated = 0
-        """How many reports at the end of `damage` wait for the time of a later record."""
+        """The head, while it is still to be compared with the records."""
+        self._undated_damage = 0
+        """How many items at the end of the chain's `damage` have no `until` yet."""
 
     def read(self, *, holds_last_files: bool) -> Chain:
         self._read_head()
-        names = {f"archive/{each}" for each in self._store.names("archive")}
+        listed = {f"archive/{name}" for name in self._store.names("archive")}
         numbers = self._list_records()
         if not numbers and self._head is None:
-            if HEAD in names or VERSION_1_CATALOG in names:
+            if HEAD in listed or VERSION_1_CATALOG in listed:
                 self._read_version_1(holds_last_files=holds_last_files)
             return self._chain
         self._drop_foreign_head(numbers)
         if self._uses_head:
             self._start_from_head(numbers)
-        self._follow(numbers)
+        self._read_new_records(numbers)
         self._check_end_against_head()
-        self._check_end_against_drafts(names)
-        while True:
-            were_replaced = self._read_drafts(names)
-            if not were_replaced:
-                return self._chain
-            self._follow(self._list_records())
+        self._check_end_against_drafts(listed)
+        while not self._try_read_drafts(listed):
+            self._read_new_records(self._list_records())
+        return self._chain
 
     def _read_head(self) -> None:
         try:
             data = read_file(self._store, HEAD)
-            self._chain.tip = Tip(HEAD, formats.digest_of(data))
+            self._chain.tip = Tip(name=HEAD, digest=formats.digest_of(data))
             if formats.version_of(HEAD, data) == formats.VERSION:
                 self._head = formats.decode(HEAD, data, Contents)
             else:
@@ -119,7 +138,9 @@ class _Reader:
 
     def _read_version_1(self, *, holds_last_files: bool) -> None:
         chain = self._chain
-        chain.is_version_1, chain.head_problem = True, ""
+        chain.is_version_1 = True
+        # In format 1 the head is no cache, so a problem with it is damage, and is reported below.
+        chain.head_problem = ""
         try:
             draft = version_1.read(self._store, chain.damage, holds_last_files=holds_last_files)
             chain.drafts.append(draft)
@@ -127,80 +148,96 @@ class _Reader:
             chain.damage.append(Damage.of(error))
 
     def _list_records(self) -> list[int]:
-        """A listing can miss a file that appears while it is made, so only a read shows that one is missing."""
-        numbers = self._repository.record_numbers()
+        """The numbers of the stored records, ascending."""
+        listed = self._repository.record_numbers()
+        # A listing can miss a file that appears while it is made, so only a read shows that one is missing.
         unlisted = []
-        for hole in _holes(numbers):
+        for hole in _holes(listed):
             for number in hole:
                 if read_or_none(self._store, record_name(number)) is None:
                     break
                 unlisted.append(number)
-        return sorted(numbers + unlisted)
+        return sorted(listed + unlisted)
 
     def _drop_foreign_head(self, numbers: Sequence[int]) -> None:
-        if self._head and numbers:
-            first = _read_record(self._store, record_name(numbers[0])).record
-            if first and not first.origin.is_same_archive(self._head.origin):
-                self._head, self._chain.head_problem = None, f"{HEAD} belongs to another archive"
+        if self._head is None or not numbers:
+            return
+        oldest = _read_record(self._store, record_name(numbers[0])).record
+        if oldest is not None and not oldest.origin.is_same_archive(self._head.origin):
+            self._head = None
+            self._chain.head_problem = f"{HEAD} belongs to another archive"
 
     def _start_from_head(self, numbers: Sequence[int]) -> None:
-        """Where records are lost, the head is all that still knows their files, so it counts then too."""
-        head, chain = self._head, self._chain
+        """Take the contents from the head, unless it is ahead of the chain or its record contradicts it.
+
+        It is used even if records before it are lost, because it is then all that still knows their files.
+        """
+        head = self._head
+        chain = self._chain
         if head is None or not numbers or head.number > numbers[-1]:
             return
-        own = _read_record(self._store, record_name(head.number))
-        if own.record and own.digest != head.digest:
+        record_of_head = _read_record(self._store, record_name(head.number))
+        if record_of_head.record is not None and record_of_head.digest != head.digest:
             return
         for hole in _holes(numbers):
-            is_superseded = hole[-1] < head.restated_at
-            if hole.start <= head.number and not is_superseded:
+            # An earlier run has dealt with a hole before its restatement. A hole after the head is
+            # reported when the later records are read.
+            is_restated = hole[-1] < head.restated_at
+            if hole.start <= head.number and not is_restated:
                 self._report(_missing(hole))
-        if own.record:
-            chain.tip = Tip(own.name, own.digest)
-        elif own.error and not is_missing(own.error):
-            self._report(Damage.of(own.error))
-        chain.recorded, chain.head_number = head, head.number
-        self._head = None  # There is nothing left to compare it with.
+        if record_of_head.record is not None:
+            chain.tip = Tip(name=record_of_head.name, digest=record_of_head.digest)
+        elif record_of_head.error is not None and not is_missing(record_of_head.error):
+            self._report(Damage.of(record_of_head.error))
+        chain.recorded = head
+        chain.head_number = head.number
+        self._head = None
 
-    def _follow(self, numbers: Sequence[int]) -> None:
-        recorded = self._chain.recorded
-        later = [each for each in numbers if each > recorded.number]
-        names = [record_name(each) for each in later]
-        records = map_on_threads(partial(_read_record, self._store), names, _THREADS)
-        for number, stored in zip(later, records, strict=True):
+    def _read_new_records(self, numbers: Sequence[int]) -> None:
+        """Read those of these records that the chain does not include yet."""
+        new_numbers = [number for number in numbers if number > self._chain.recorded.number]
+        names = [record_name(number) for number in new_numbers]
+        files = map_on_threads(partial(_read_record, self._store), names, _THREADS)
+        for number, stored in zip(new_numbers, files, strict=True):
             self._expect_through(number - 1)
             if stored.digest:
-                self._chain.tip = Tip(stored.name, stored.digest)
-            if stored.record and self._belongs(stored.record, number):
+                self._chain.tip = Tip(name=stored.name, digest=stored.digest)
+            if stored.record is not None and self._belongs(stored.record, number):
                 self._link(stored.record, stored)
-            else:
-                self._report(
-                    Damage.of(stored.error or Corrupted(f"{stored.name} belongs elsewhere"))
-                )
-                self._skip_through(number)
+                continue
+            error = stored.error
+            if error is None:
+                error = Corrupted(f"{stored.name} belongs elsewhere")
+            self._report(Damage.of(error))
+            self._skip_through(number)
 
     def _belongs(self, record: Record, number: int) -> bool:
-        known = self._chain.recorded.origin
-        is_first = not known.clusters
-        return record.number == number and (is_first or record.origin.is_same_archive(known))
+        """Whether a record is stored under its own number, and in its own archive."""
+        origin = self._chain.recorded.origin
+        is_first = not origin.clusters
+        return record.number == number and (is_first or record.origin.is_same_archive(origin))
 
     def _link(self, record: Record, stored: _Stored) -> None:
-        chain, recorded = self._chain, self._chain.recorded
-        # The hash of a damaged record is unknown, to this reader or to the archiver that went on after it.
-        is_unknown = not recorded.digest or (record.restates and not record.previous)
-        if not is_unknown and record.previous != recorded.digest:
-            before = record_name(record.number - 1)
-            self._report(Damage(f"{before} is not the record before {stored.name}"))
+        chain = self._chain
+        recorded = chain.recorded
+        # The digest of a damaged record is unknown: to this reader, or to the archiver that restated after
+        # it. In the second case the record may have been put back since, which must not count as a mismatch.
+        was_previous_unknown = record.restates and not record.previous
+        can_compare = bool(recorded.digest) and not was_previous_unknown
+        if can_compare and record.previous != recorded.digest:
+            previous_name = record_name(record.number - 1)
+            self._report(Damage(f"{previous_name} is not the record before {stored.name}"))
         if record.restates:
-            chain.needs_restatement = chain.lacks_steps = False
+            chain.needs_restatement = False
+            chain.lacks_steps = False
             chain.anchor = None
-        for error in recorded.link(record, stored.digest):
+        for error in recorded.advance_to(record, stored.digest):
             self._report(Damage(f"{stored.name} contradicts earlier records: {error}"))
         self._date_damage(max(record.written_at, record.listing.listed_at, *record.untils.values()))
-        # Behind a break in the chain, the digest does not show that earlier records are unchanged.
+        # After a break in the chain, a matching digest does not show that the earlier records are unchanged.
         if stored.digest == self._anchor_digest and not chain.needs_restatement:
             chain.anchor = recorded.copy()
-        if self._head and self._head.number == record.number:
+        if self._head is not None and self._head.number == record.number:
             self._compare_head(self._head, stored)
 
     def _compare_head(self, head: Contents, stored: _Stored) -> None:
@@ -208,79 +245,102 @@ class _Reader:
         if head.digest != stored.digest:
             self._report(Damage(f"{stored.name} is not the record that {HEAD} was made from"))
         elif head != chain.recorded and not chain.damage:
+            # With damage, the head is expected to know more than the records that are left.
             chain.head_problem = f"{HEAD} differs from the records, so delete it"
 
     def _check_end_against_head(self) -> None:
-        head, chain = self._head, self._chain
+        """Report the newest records as lost if the head was made from them."""
+        head = self._head
+        chain = self._chain
         if head is None or head.number <= chain.recorded.number:
             return
-        if chain.recorded.number and self._lacks_all_later_files(head):
+        if chain.recorded.number > 0 and self._lacks_all_later_files(head):
+            # Nothing is lost. A tool that copied the archive has listed its files, and then fetched a head
+            # that the archiver had replaced meanwhile.
             chain.head_problem = f"{HEAD} is newer than all other files"
             return
         self._expect_through(head.number)
         if self._uses_head:
-            chain.recorded, chain.lacks_steps = head, False
+            chain.recorded = head
+            chain.lacks_steps = False
 
     def _lacks_all_later_files(self, head: Contents) -> bool:
-        """So does a copy that has listed the files, and then taken a head that was replaced meanwhile."""
+        """Whether the head names files that the records do not, and the store has none of them."""
         later = head.file_names() - self._chain.recorded.file_names()
         folders = {name.partition("/")[0] for name in later}
-        present = {f"{each}/{name}" for each in folders for name in self._store.names(each)}
+        present = {f"{folder}/{name}" for folder in folders for name in self._store.names(folder)}
         return bool(later) and later.isdisjoint(present)
 
-    def _check_end_against_drafts(self, names: Collection[str]) -> None:
-        """A draft shows that the record before it was written."""
+    def _check_end_against_drafts(self, listed: Collection[str]) -> None:
+        """Report the newest records as lost if there is a draft that was written after them."""
         recorded = self._chain.recorded
-        matches = filter(None, map(DRAFT_NAME.fullmatch, names))
-        ahead = [match[0] for match in matches if int(match[1]) > recorded.number + 1]
-        draft = _read_record(self._store, max(ahead)).record if ahead else None
-        if draft and draft.origin.is_same_archive(recorded.origin):
+        ahead = []
+        for name in listed:
+            match = DRAFT_NAME.fullmatch(name)
+            if match is not None and int(match["number"]) > recorded.number + 1:
+                ahead.append(name)
+        if not ahead:
+            return
+        draft = _read_record(self._store, max(ahead)).record
+        if draft is not None and draft.origin.is_same_archive(recorded.origin):
             self._expect_through(draft.number - 1)
 
     def _expect_through(self, last: int) -> None:
-        if lost := range(self._chain.recorded.number + 1, last + 1):
+        """Report as missing the records up to this number that have not been read."""
+        lost = range(self._chain.recorded.number + 1, last + 1)
+        if lost:
             self._report(_missing(lost))
             self._skip_through(last)
 
     def _skip_through(self, number: int) -> None:
-        """A damaged record keeps its number. Reusing it would hide the loss."""
+        """Count the records up to this number as part of the chain, with unknown contents (rule 4)."""
         recorded = self._chain.recorded
-        recorded.number, recorded.digest = number, ""
+        recorded.number = number
+        recorded.digest = ""
         recorded.replaced_drafts = []
         self._chain.lacks_steps = True
 
     def _report(self, damage: Damage) -> None:
-        """The chain is broken here, so it does not lead on from any digest before."""
         self._chain.damage.append(damage)
-        self._chain.needs_restatement, self._chain.anchor = True, None
-        self._undated += 1
+        self._chain.needs_restatement = True
+        self._chain.anchor = None
+        self._undated_damage += 1
 
     def _date_damage(self, until: int) -> None:
+        """Bound the newest damage by the time of the readable record after it, so that later spans can pass."""
         damage = self._chain.damage
-        for position in range(len(damage) - self._undated, len(damage)):
+        for position in range(len(damage) - self._undated_damage, len(damage)):
             damage[position] = damage[position]._replace(until=until)
-        self._undated = 0
+        self._undated_damage = 0
 
-    def _read_drafts(self, listed: Collection[str]) -> bool:
-        """Returns True, and takes none, if the next record has replaced them meanwhile."""
-        chain, recorded = self._chain, self._chain.recorded
-        number = recorded.number + 1
+    def _try_read_drafts(self, listed: Collection[str]) -> bool:
+        """Read the drafts after the newest record. Returns False if a new record has replaced them meanwhile."""
+        chain = self._chain
+        recorded = chain.recorded
+        next_number = recorded.number + 1
         drafts: list[Record] = []
-        tip, previous = chain.tip, recorded.digest
+        tip = chain.tip
+        previous_digest = recorded.digest
         while True:
-            name = draft_name(number, recorded.digest, len(drafts) + 1)
+            name = draft_name(next_number, recorded.digest, len(drafts) + 1)
             stored = _read_record(self._store, name)
-            if stored.record is None or stored.record.previous != previous:
-                error = stored.error or Corrupted(f"{name} does not continue the file before it")
+            if stored.record is None or stored.record.previous != previous_digest:
                 break
             drafts.append(stored.record)
-            tip, previous = Tip(name, stored.digest), stored.digest
+            tip = Tip(name=name, digest=stored.digest)
+            previous_digest = stored.digest
+        # The loop normally ends at a name that does not exist yet. If that draft or a later one was listed,
+        # it is damaged, or the archiver has deleted it after writing the next record.
         prefix, _, _ = name.rpartition("-")
-        listed_of_record = [each for each in listed if each.startswith(f"{prefix}-")]
-        has_unread = max(listed_of_record, default="") >= name
-        if has_unread:
-            if read_or_none(self._store, record_name(number)) is not None:
-                return True
+        was_listed = any(other.startswith(f"{prefix}-") and other >= name for other in listed)
+        if was_listed:
+            if read_or_none(self._store, record_name(next_number)) is not None:
+                return False
+            error = stored.error
+            if error is None:
+                error = Corrupted(f"{name} does not continue the file before it")
+            # No digest covers a draft, so its damage leaves the anchor valid, and needs no restatement.
             chain.damage.append(Damage.of(error))
-        chain.drafts, chain.tip = drafts, tip
-        return False
+        chain.drafts = drafts
+        chain.tip = tip
+        return True

@@ -1,4 +1,16 @@
-"""Writes the files of a log archive's intervals, and reads and verifies them."""
+"""Writes the files of a log archive's intervals, and reads and verifies them.
+
+An interval is a group's snapshot and the entries after it. The archive's records name each of its files
+with a SHA-256, and none of its bytes are returned before they match that.
+
+Rules:
+
+1. A file is created, never replaced, so no later write can destroy what a record names.
+2. A missing file and an altered one both raise Corrupted, and `is_missing` tells them apart. For an audit,
+   the first is a gap and the second a failure.
+3. Only the metadata group's log is encrypted, because it holds the users' credentials. The SHA-256 is that
+   of the stored bytes, so it can be verified without the passphrase.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -21,7 +33,9 @@ from raftq.raft.entry import Entry, verify
 
 VERSION_1_CATALOG: Final = "archive/catalog"
 _CONTEXT: Final = b"raftq log archive"
+"""Authenticated with each ciphertext, so that one made for another purpose does not decrypt."""
 _NAME_DIGITS: Final = 16
+"""How many digits of its SHA-256 a file's name has."""
 
 
 def is_missing(error: Corrupted) -> bool:
@@ -30,7 +44,7 @@ def is_missing(error: Corrupted) -> bool:
 
 
 def read_file(store: Store, name: str, digest: str | None = None) -> bytes:
-    """The bytes, verified by their SHA-256, or else by the checksum in their first line.
+    """Read a file, and verify it by `digest` or, without one, by the checksum in its first line.
 
     Raises: Corrupted if the file is missing or altered, UnsupportedVersion, and what the store raises.
     """
@@ -41,7 +55,7 @@ def read_file(store: Store, name: str, digest: str | None = None) -> bytes:
 
 
 def read_or_none(store: Store, name: str) -> bytes | None:
-    """The bytes as they are, or None if the file is missing."""
+    """Read a file without verifying it. Returns None if it is missing."""
     try:
         return store.read(name)
     except FileNotFoundError:
@@ -58,29 +72,34 @@ def _verified(name: str, digest: str | None, data: bytes) -> bytes:
 
 @dataclass
 class ArchiveRepository:
-    """Methods block. Reads raise Corrupted, and all raise what the store raises. It is picklable."""
+    """The files of one archive. It is picklable, so that Spark's executors can read them.
+
+    Methods block. Reads raise Corrupted, and all methods raise what the store raises.
+    """
 
     store: Store
     key: bytes = field(default=b"", repr=False)
-    """Encrypts the files of the metadata group, which hold the credentials."""
+    """Encrypts the files of the metadata group. It is empty until `unlock` or `protect` is called."""
 
     def exists(self) -> bool:
-        """Also if it is damaged."""
+        """Whether the store has an archive, even a damaged one, which must not be taken for a new one."""
         names = {f"archive/{name}" for name in self.store.names("archive")}
         if formats.HEAD in names or VERSION_1_CATALOG in names:
             return True
         return bool(self.record_numbers())
 
     def record_numbers(self) -> list[int]:
-        """Those of the chain's files, ascending."""
+        """The numbers of the records that the store lists, ascending."""
         folder = formats.CHAIN_FOLDER
-        matches = (formats.RECORD_NAME.fullmatch(f"{folder}/{n}") for n in self.store.names(folder))
-        return [int(each[1]) for each in matches if each]
+        names = (f"{folder}/{name}" for name in self.store.names(folder))
+        matches = map(formats.RECORD_NAME.fullmatch, names)
+        return [int(match["number"]) for match in matches if match]
 
     def encrypts(self, group: GroupId) -> bool:
         return bool(self.key) and group == METADATA_GROUP
 
     def put(self, group: GroupId, number: int, kind: FileKind, data: bytes) -> File:
+        """Store a file of the group's interval `number`."""
         is_encrypted = self.encrypts(group) and kind != "offsets"
         if is_encrypted:
             data = credentials.encrypt(self.key, data, _CONTEXT)
@@ -88,19 +107,20 @@ class ArchiveRepository:
         name = formats.file_name(group, number, kind, digest[:_NAME_DIGITS])
         try:
             self.store.create(name, data)
-        except FileExistsError:  # A damaged leftover has the name, and must be left alone.
+        except FileExistsError:
+            # `create` accepts a file with the same bytes, so this one is damaged. It must be left alone.
             name = formats.file_name(group, number, kind, digest)
             self.store.create(name, data)
-        return File(name, len(data), digest, is_encrypted)
+        return File(name=name, size=len(data), digest=digest, is_encrypted=is_encrypted)
 
-    def stored(self, file: File) -> bytes:
-        """The verified bytes."""
+    def verified_bytes(self, file: File) -> bytes:
+        """The bytes as they are stored, which may be encrypted."""
         if file.inline:
             return _verified(file.name, file.digest, file.inline)
         return read_file(self.store, file.name, file.digest)
 
-    def _content(self, file: File) -> bytes:
-        data = self.stored(file)
+    def _plaintext(self, file: File) -> bytes:
+        data = self.verified_bytes(file)
         if not file.is_encrypted:
             return data
         plain = credentials.decrypt(self.key, data, _CONTEXT) if self.key else None
@@ -109,42 +129,50 @@ class ArchiveRepository:
         return plain
 
     def offsets(self, interval: Interval) -> Offsets:
+        """The offsets that were published in the interval. They are unknown until it is sealed."""
         file = interval.offsets_file
-        return formats.decode(file.name, self.stored(file), Offsets) if file else Offsets()
+        if file is None:
+            return Offsets()
+        return formats.decode(file.name, self.verified_bytes(file), Offsets)
 
     def snapshot(self, interval: Interval) -> Iterator[bytes]:
         check_recorded(interval)
         assert interval.snapshot is not None, "it is not the beginning of the log"
-        return formats.split_slices(self._content(interval.snapshot))
+        return formats.split_slices(self._plaintext(interval.snapshot))
 
     def entries(self, interval: Interval) -> Iterator[Entry]:
-        """In order, and verified by their hash chain."""
+        """Yield the entries in order, and verify that their hash chain leads from the start to the end.
+
+        Checksums show only that each file is intact. The chain also shows a file that a record has left out.
+        """
         check_recorded(interval)
-        index, chain = interval.start.index, interval.start.chain
+        last_index = interval.start.index
+        last_chain = interval.start.chain
         for file in interval.chunks:
-            for entry in parse_entries(self._content(file)):
-                if entry.index != index + 1 or not verify(entry, chain):
-                    raise Corrupted(f"entry {index + 1} in {file.name} breaks the chain")
+            for entry in parse_entries(self._plaintext(file)):
+                if entry.index != last_index + 1 or not verify(entry, last_chain):
+                    raise Corrupted(f"entry {last_index + 1} in {file.name} breaks the chain")
                 yield entry
-                index, chain = entry.index, entry.chain
-        if index != interval.end.index or chain != interval.end.chain:
+                last_index = entry.index
+                last_chain = entry.chain
+        if last_index != interval.end.index or last_chain != interval.end.chain:
             raise Corrupted(f"the entries do not lead to entry {interval.end.index}")
 
     def unlock(self, origin: Origin, passphrases: Sequence[str]) -> None:
         """Derive the key of an encrypted archive. Raises: AuthenticationFailed, NotInstalled."""
-        for each in passphrases:
-            key = credentials.derive_key(each, origin.salt)
+        for passphrase in passphrases:
+            key = credentials.derive_key(passphrase, origin.salt)
             if credentials.decrypt(key, origin.key_check, _CONTEXT) is not None:
                 self.key = key
                 return
+        if passphrases:
+            raise AuthenticationFailed(f"the passphrase of the log archive {self.store} is wrong")
         raise AuthenticationFailed(
-            f"the passphrase of the log archive {self.store} is wrong"
-            if passphrases
-            else f"the log archive {self.store} is encrypted; {credentials.ADVICE}"
+            f"the log archive {self.store} is encrypted; {credentials.ADVICE}"
         )
 
     def protect(self, origin: Origin, passphrase: str) -> Origin:
-        """Encrypt from now on. Raises: NotInstalled."""
+        """Encrypt from now on, and return the origin that `unlock` needs. Raises: NotInstalled."""
         salt = credentials.new_salt()
         self.key = credentials.derive_key(passphrase, salt)
         return replace(origin, salt=salt, key_check=credentials.encrypt(self.key, b"", _CONTEXT))
@@ -153,17 +181,23 @@ class ArchiveRepository:
 def check_recorded(interval: Interval) -> None:
     """Raises: Corrupted if the records do not name all that a replay of the interval needs."""
     if not interval.is_replayable:
+        # The cause makes `is_missing` true: the entries are absent, not altered.
         raise Corrupted(f"a record of interval {interval.number} is lost") from FileNotFoundError()
 
 
 def find_archive(paths: Sequence[str | Path]) -> ArchiveRepository | None:
-    """None if the paths are not a log archive. Raises: InvalidArgument, and what the store raises."""
+    """Open the log archive that the paths name, or return None if they name none.
+
+    Raises: InvalidArgument, and what the store raises.
+    """
     for path in paths:
-        if is_s3(path) or (path and "://" not in str(path)):
-            with suppress(NotADirectoryError):
-                found = ArchiveRepository(open_store(path))
-                if found.exists():
-                    if len(paths) > 1:
-                        raise InvalidArgument("a log archive is read by itself; give no other path")
-                    return found
+        is_local = bool(path) and "://" not in str(path)
+        if not (is_s3(path) or is_local):
+            continue
+        with suppress(NotADirectoryError):
+            repository = ArchiveRepository(open_store(path))
+            if repository.exists():
+                if len(paths) > 1:
+                    raise InvalidArgument("a log archive is read by itself; give no other path")
+                return repository
     return None

@@ -1,4 +1,15 @@
-"""Decides which failures end `raftq archive --follow`."""
+"""Decides which failures end `raftq archive --follow`.
+
+An archiver that has stopped leaves a gap once the nodes compact, so it retries nearly everything. It ends
+only where the operator must act:
+
+1. A library or a newer release is needed.
+2. The cluster, or the archiver itself, refuses: the login, the passphrase or the archive's owner is wrong.
+3. The run has not opened the archive yet. Most failures then come from a wrong URL, path or key, which the
+   user should see at once. Only timeouts and failed connections are retried, once the cluster has answered.
+4. The store has refused every attempt for five minutes. A refusal can be temporary, while a policy is
+   replaced. But a process cannot see new keys in its environment, so in the end it needs a restart.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,9 +29,9 @@ from raftq.errors import (
 from raftq.limits import SECOND
 
 REFUSED: Final = (AccessDenied, AuthenticationFailed, InvalidArgument)
-"""From a store, these can pass too, as while a policy or a key is replaced."""
+"""From the cluster these are final, and from a store they are retried for a while."""
 UNSUPPORTED: Final = (NotInstalled, UnsupportedVersion)
-_PATIENCE_MICROS: Final = 300 * SECOND
+_RETRY_REFUSALS_MICROS: Final = 300 * SECOND
 
 
 class FinalRefusal(Exception):
@@ -32,7 +43,7 @@ class FinalRefusal(Exception):
 
 @contextmanager
 def refusals_are_final() -> Iterator[None]:
-    """For decisions of the cluster or of the archiver itself, as opposed to the store's."""
+    """Wrap the decisions of the cluster or the archiver, whose errors have the same types as the store's."""
     try:
         yield
     except REFUSED as error:
@@ -41,7 +52,7 @@ def refusals_are_final() -> Iterator[None]:
 
 @dataclass
 class Retries:
-    """The archiver sets the fields as it gets further."""
+    """How far a run has come. The archiver sets the flags, and clears `refused_since` after each round."""
 
     has_reached_cluster: bool = False
     has_opened_archive: bool = False
@@ -51,12 +62,11 @@ class Retries:
     def allows(self, error: Exception, now: int) -> bool:
         if isinstance(error, UNSUPPORTED):
             return False
-        if not self.has_opened_archive:  # Most failures then come from a wrong URL, path or key.
+        if not self.has_opened_archive:
             return self.has_reached_cluster and isinstance(error, ConnectionFailed | Timeout)
         if not isinstance(error, REFUSED):
             self.refused_since = None
             return True
         if self.refused_since is None:
             self.refused_since = now
-        # A process cannot see new keys in its environment, so in the end it needs a restart.
-        return now - self.refused_since < _PATIENCE_MICROS
+        return now - self.refused_since < _RETRY_REFUSALS_MICROS

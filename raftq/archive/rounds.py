@@ -1,6 +1,16 @@
-"""Copies all groups in rounds, and commits."""
+"""One *round* of an archiver: it lists the cluster's groups, copies each to its present end, prunes, and commits.
 
-import math
+Rules:
+
+1. The metadata group is copied only as far as it was replayed at the start of the round. A later entry could
+   create the first user, whose credentials would be stored before the check that they are protected.
+2. The log lease, which keeps nodes from compacting, advances only over committed entries. Otherwise a kill
+   would lose entries that the nodes no longer have.
+3. One group's failure does not stop the others, unless it is a refusal that would hit them all.
+4. The journal remembers only the files of the newest prune. So there is no further prune until those are
+   deleted, or they would stay for ever.
+"""
+
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,10 +26,7 @@ from raftq.archive.stats import ArchiveStats
 from raftq.archive.writer import GroupWriter, Sizes, describe_break
 from raftq.backup.credentials import Protector
 from raftq.env import Clock
-from raftq.errors import (
-    MomentOutOfRange,
-    RaftqError,
-)
+from raftq.errors import MomentOutOfRange, RaftqError
 from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import SECOND
 from raftq.metadata.records import Group
@@ -31,6 +38,7 @@ from raftq.tasks import at_most
 
 _GROUPS_AT_ONCE: Final = 8
 _ATTEMPTS: Final = 3
+"""How often a round tries to copy a group whose entries are compacted during the copy."""
 _SIZES: Final = Sizes()
 _PACE: Final = Pace()
 
@@ -75,128 +83,166 @@ class Rounds:
         log = cluster.record(METADATA_GROUP)
         self._metadata = MetadataFollower(log, contents.origin, contents.queues)
         self._writers: dict[GroupId, GroupWriter] = {}
-        self._unleased: set[object] = set()
-        self._next_delete_at = self._next_prune_at = 0
+        self._nodes_without_lease: set[object] = set()
+        """The addresses of the nodes that have not granted the log lease, and were warned of."""
+        self._next_delete_at = 0
+        self._next_prune_at = 0
 
     async def run(self, *, is_final: bool) -> dict[GroupId, RaftqError]:
-        """Returns the errors of single groups, which do not stop the others."""
-        began, metadata = self._clock.monotonic(), self._metadata
-        # Group 0 is copied no further than this, so no credential is stored before the choice.
-        listed = await metadata.refresh()
+        """Run one round. Returns the errors of the groups that could not be copied to their end."""
+        began_at = self._clock.monotonic()
+        metadata = self._metadata
         options = self._options
+        metadata_extent = await metadata.refresh()
         protector = Protector(self._repository.store, options.passphrase, options.with_users)
         with refusals_are_final():
+            # This raises if the users' credentials would reach a shared store without a passphrase.
             protector.choose(has_users=metadata.has_users)
         groups = metadata.groups
-        followed = self._follow(groups, listed)
-        self._catalog(groups)
+        followed = self._update_listing(groups, metadata_extent)
+        self._update_catalog(groups)
+        errors = await self._copy_groups(followed, metadata_extent)
+        # The copied entries can belong to queues that were created meanwhile, which the catalog must name.
+        await metadata.refresh()
+        if options.keep_for is not None:
+            await self._prune(metadata_extent, is_final=is_final)
+        self._update_catalog(groups)
+        await self._commit(is_final=is_final)
+        if not errors:
+            self._stats.complete_at = began_at
+        if options.keep_for is not None:
+            await self._delete_pruned(is_final=is_final)
+        self._warn_of_nodes_without_lease()
+        return errors
+
+    def _update_listing(
+        self, groups: dict[int, Group], metadata_extent: ReplayableRange
+    ) -> list[GroupId]:
+        """Note in the journal which groups are copied from now on, and return them."""
+        contents = self._journal.contents
+        followed = [row.group for row in groups.values() if row.state == "active"]
+        if not self._options.with_users:
+            followed.remove(METADATA_GROUP)
+            # No commit advances the log lease of a group that is not copied, so it could never be compacted.
+            self._lease.after[METADATA_GROUP] = metadata_extent.last
+        # A group that is new in this listing did not exist at the time of the last one, so the archive is
+        # complete up to that time without it.
+        pending = contents.pending
+        absent_at = {
+            group: pending.get(group, contents.listing.listed_at)
+            for group in followed
+            if group not in contents.logs
+        }
+        if METADATA_GROUP in absent_at:
+            # It has always existed, even if earlier runs left it out.
+            absent_at[METADATA_GROUP] = Micros(0)
+        for group in sorted({*contents.listing.followed} - {*followed, METADATA_GROUP}):
+            self._warn(f"group {group} is no longer in the cluster, as after a restore")
+        contents.listing = Listing(
+            listed_at=metadata_extent.until, followed=tuple(followed), absent_at=absent_at
+        )
+        return followed
+
+    def _update_catalog(self, groups: dict[int, Group]) -> None:
+        """Add the changed queues to the journal.
+
+        `groups` must be those of this round's listing. A newer group is not copied yet, and an audit that
+        found it in the catalog would report it as missing.
+        """
+        step = self._metadata.take_changes(groups)
+        if step.queues or step.forgotten or groups != self._journal.contents.groups:
+            self._journal.add(step)
+
+    async def _copy_groups(
+        self, followed: list[GroupId], metadata_extent: ReplayableRange
+    ) -> dict[GroupId, RaftqError]:
         errors: dict[GroupId, RaftqError] = {}
 
         async def copy(group: GroupId) -> None:
             try:
-                await self._copy(group, listed)
+                await self._copy(group, metadata_extent)
             except RaftqError as error:
                 if isinstance(error, (*REFUSED, *UNSUPPORTED)):
                     raise
                 errors[group] = error
 
         await at_most(_GROUPS_AT_ONCE, map(copy, followed))
-        await metadata.refresh()  # For the queues that were created meanwhile.
-        if options.keep_for is not None:
-            await self._prune(listed, is_final=is_final)
-        self._catalog(groups)
-        await self._commit(is_final=is_final)
-        if not errors:
-            self._stats.complete_at = began
-        if options.keep_for is not None:
-            await self._delete_pruned(is_final=is_final)
-        for address, problem in self._lease.problems.items():
-            if address not in self._unleased:
-                self._warn(f"{address} may compact entries before they are archived: {problem}")
-        self._unleased = set(self._lease.problems)
         return errors
 
-    def _follow(self, groups: dict[int, Group], listed: ReplayableRange) -> list[GroupId]:
-        """Returns the groups to copy."""
-        contents = self._journal.contents
-        followed = [each.group for each in groups.values() if each.state == "active"]
-        if not self._options.with_users:
-            followed.remove(METADATA_GROUP)
-            self._lease.after[METADATA_GROUP] = listed.last
-        # A group that is new in this listing did not exist at the time of the last one.
-        pending, last_listed_at = contents.pending, contents.listing.listed_at
-        unarchived = (group for group in followed if group not in contents.logs)
-        absent_at = {group: pending.get(group, last_listed_at) for group in unarchived}
-        if METADATA_GROUP in absent_at:  # It has always existed, also if earlier runs left it out.
-            absent_at[METADATA_GROUP] = Micros(0)
-        for group in sorted({*contents.listing.followed} - {*followed, METADATA_GROUP}):
-            self._warn(f"group {group} is no longer in the cluster, as after a restore")
-        contents.listing = Listing(listed.until, tuple(followed), absent_at)
-        return followed
-
-    def _catalog(self, groups: dict[int, Group]) -> None:
-        """`groups` are those of the listing. An audit would miss any that were created after it."""
-        step = self._metadata.take_changes(groups)
-        if step.queues or step.forgotten or groups != self._journal.contents.groups:
-            self._journal.add(step)
-
-    async def _copy(self, group: GroupId, listed: ReplayableRange) -> None:
+    async def _copy(self, group: GroupId, metadata_extent: ReplayableRange) -> None:
         writer = self._writer(group)
         for attempts_left in reversed(range(_ATTEMPTS)):
-            is_metadata = group == METADATA_GROUP
-            extent = listed if is_metadata else await self._cluster.record(group).extent()
+            if group == METADATA_GROUP:
+                extent = metadata_extent
+            else:
+                extent = await self._cluster.record(group).extent()
             try:
                 await writer.copy(extent, self._journal.contents.pending.get(group, Micros(0)))
                 break
             except MomentOutOfRange:
-                if not attempts_left:
+                if attempts_left == 0:
                     raise
         if self._options.keep_for is not None:
-            await writer.close_if_older(self._oldest_kept(listed))
+            await writer.close_if_older(self._oldest_kept_time(metadata_extent))
 
     def _writer(self, group: GroupId) -> GroupWriter:
         if group not in self._writers:
-            sizes, keep_for = self._options.sizes, self._options.keep_for or math.inf
-            interval_micros = int(min(sizes.interval_micros, keep_for * SECOND))
             origin = self._journal.contents.origin
+            is_metadata = group == METADATA_GROUP
             self._writers[group] = GroupWriter(
                 self._repository,
                 self._journal,
                 group,
                 self._cluster.record(group),
-                QueueMachine if group else partial(metadata_machine, origin),
-                sizes=sizes._replace(interval_micros=interval_micros),
+                partial(metadata_machine, origin) if is_metadata else QueueMachine,
+                sizes=self._sizes(),
                 commit=self._commit,
             )
         return self._writers[group]
 
-    def _oldest_kept(self, listed: ReplayableRange) -> int:
+    def _sizes(self) -> Sizes:
+        sizes = self._options.sizes
+        if not self._options.keep_for:
+            return sizes
+        # An interval is pruned whole, so a longer one would keep entries far beyond `keep_for`.
+        interval_micros = int(min(sizes.interval_micros, self._options.keep_for * SECOND))
+        return sizes._replace(interval_micros=interval_micros)
+
+    def _oldest_kept_time(self, metadata_extent: ReplayableRange) -> int:
         assert self._options.keep_for is not None, "the archive is pruned"
-        # One clock that jumps ahead must not empty the archive.
-        now = min(listed.until, self._clock.wall())
+        # The earlier of the cluster's and this machine's time counts, so that one clock that jumps ahead
+        # cannot empty the archive.
+        now = min(metadata_extent.until, self._clock.wall())
         return now - int(self._options.keep_for * SECOND)
 
-    async def _prune(self, listed: ReplayableRange, *, is_final: bool) -> None:
-        journal, now = self._journal, self._clock.monotonic()
+    async def _prune(self, metadata_extent: ReplayableRange, *, is_final: bool) -> None:
+        journal = self._journal
+        now = self._clock.monotonic()
         await self._delete_pruned(is_final=False)
-        if journal.undeleted:  # Only the newest prune's files are remembered.
+        if journal.undeleted:
             return
-        # A prune needs a record. It has a pace of its own, or a busy cluster would leave it none.
-        if not (is_final or journal.may_record or now >= self._next_prune_at):
+        # A prune forces a permanent record, and those are rationed. A busy cluster can use up the journal's
+        # whole ration, so prunes have one of their own as well.
+        may_prune = is_final or journal.may_record or now >= self._next_prune_at
+        if not may_prune:
             return
-        before, contents = self._oldest_kept(listed), journal.contents
-        if step := next_prune(contents, before):
-            dropped = (e for e in contents.intervals() if e.number < step.firsts.get(e.group, 0))
-            self._stats.pruned += len(list(dropped))
+        before = self._oldest_kept_time(metadata_extent)
+        contents = journal.contents
+        if (step := next_prune(contents, before)) is not None:
+            for interval in contents.intervals():
+                if interval.number < step.firsts.get(interval.group, 0):
+                    self._stats.pruned += 1
             journal.add(step)
             self._next_prune_at = now + self._options.pace.record_micros
-        oldest_entries = (each.since for each in contents.intervals() if each.chunks)
-        self._metadata.forget(Micros(min([before, *oldest_entries])))
+        # A deleted queue stays in the catalog as long as an interval may have entries of it.
+        starts = (interval.since for interval in contents.intervals() if interval.chunks)
+        self._metadata.forget(Micros(min([before, *starts])))
 
     async def _delete_pruned(self, *, is_final: bool) -> None:
         """A store that protects its files must not stop the copying, so a refusal fails only the last round."""
         now = self._clock.monotonic()
-        if not self._journal.undeleted or (now < self._next_delete_at and not is_final):
+        is_pausing = now < self._next_delete_at and not is_final
+        if not self._journal.undeleted or is_pausing:
             return
         try:
             await self._journal.delete_pruned()
@@ -207,16 +253,23 @@ class Rounds:
             self._warn(f"pruned files stay, and nothing more is pruned until they can go: {error}")
 
     async def _commit(self, *, is_final: bool = False) -> None:
-        committed, stats = await self._journal.commit(is_final=is_final), self._stats
-        contents = self._journal.contents
-        for group in contents.listing.followed:
+        committed = await self._journal.commit(is_final=is_final)
+        for group in self._journal.contents.listing.followed:
             if group in committed.ends:
                 self._lease.after[group] = committed.ends[group]
-        stats.groups, stats.until = len(committed.ends), committed.until
+        stats = self._stats
+        stats.groups = len(committed.ends)
+        stats.until = committed.until
         for step in committed.steps:
             if isinstance(step, Added):
                 stats.entries += step.end.index - step.start.index
-                stats.bytes += sum(each.size for each in step.files)
+                stats.bytes += sum(file.size for file in step.files)
             elif isinstance(step, Began) and step.interval.after:
                 stats.gaps += 1
                 self._warn(describe_break(step.interval, step.interval.after))
+
+    def _warn_of_nodes_without_lease(self) -> None:
+        for address, problem in self._lease.problems.items():
+            if address not in self._nodes_without_lease:
+                self._warn(f"{address} may compact entries before they are archived: {problem}")
+        self._nodes_without_lease = set(self._lease.problems)

@@ -1,4 +1,16 @@
-"""A log archive as the source for `queue_at` and `history`."""
+"""A log archive as the source for `queue_at` and `history`.
+
+The archive has each group's log as *intervals*: a snapshot, and the entries after it. They need not form
+one log. After a *gap*, entries are missing. After a *fork*, the cluster went on from an earlier entry, as
+after a forced recovery, and the archive has two versions of the indexes that follow.
+
+Rules:
+
+1. One version is read: the old one for a time up to the fork, and otherwise the new one. Mixing them would
+   give a state that the cluster never had.
+2. A replay that reaches a gap fails, and so does a log whose end a damaged record may have named. Either
+   would otherwise give a wrong answer without a warning.
+"""
 
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from functools import cached_property
@@ -54,62 +66,88 @@ class Archive:
 
     def record(self, group: GroupId) -> RecordedLog:
         """Internal: the log of a group, as it was before any later forced recovery."""
-        saved = self._logs.get(group)
-        if saved is None:
+        log = self._logs.get(group)
+        if log is None:
             raise InvalidArgument(f"the log archive has nothing of group {group}")
-        if doubt := self._chain.doubt_about(saved):
-            raise Corrupted(f"{doubt.text}, so the log of group {group} may lack its end")
-        intervals = [each for each in saved.intervals if not each.is_placeholder]
+        if (damage := self._chain.doubt_about(log)) is not None:
+            raise Corrupted(f"{damage.text}, so the log of group {group} may lack its end")
+        intervals = [interval for interval in log.intervals if not interval.is_placeholder]
         if not intervals:
             raise MomentOutOfRange(f"the log archive has pruned all of group {group}")
-        line: list[Interval] = []
-        for each in intervals:
-            if line and each.after and each.after.kind == "fork":
-                if self._moment is not None and self._moment <= each.after.log_time:
-                    break
-                line = [earlier for earlier in line if earlier.start.index < each.start.index]
-            line.append(each)
-        return _ArchivedLog(self._repository, line, saved.until)
+        return _ArchivedLog(self._repository, _version_at(intervals, self._moment), log.until)
+
+
+def _version_at(intervals: list[Interval], moment: Micros | None) -> list[Interval]:
+    """Select the intervals of the log that the cluster had at this time or, for None, has now."""
+    selected: list[Interval] = []
+    for interval in intervals:
+        after = interval.after
+        if selected and after is not None and after.kind == "fork":
+            if moment is not None and moment <= after.log_time:
+                break
+            selected = [older for older in selected if older.start.index < interval.start.index]
+        selected.append(interval)
+    return selected
 
 
 class _ArchivedLog:
-    """Ascending intervals. Each counts only up to the start of the next."""
+    """One version of a group's log, from intervals whose starts ascend. It implements `RecordedLog`."""
 
-    def __init__(self, repository: ArchiveRepository, line: list[Interval], until: Micros) -> None:
+    def __init__(
+        self, repository: ArchiveRepository, intervals: list[Interval], until: Micros
+    ) -> None:
         self._repository = repository
-        self._line = line
+        self._intervals = intervals
         self._until = until
         self._offsets: dict[int, Offsets] = {}
 
     @cached_property
     def _stops(self) -> list[Index]:
-        return [*(each.start.index for each in self._line[1:]), self._line[-1].end.index]
+        """For each interval, the index up to which it must supply the entries: the start of the next.
+
+        That is before its end if a fork has replaced its tail, and beyond its end if a gap follows.
+        """
+        next_starts = [interval.start.index for interval in self._intervals[1:]]
+        return [*next_starts, self._intervals[-1].end.index]
 
     async def extent(self) -> ReplayableRange:
-        first, starts = self._line[0], tuple(each.start for each in self._line)
-        return ReplayableRange(first.group, starts, first.since, self._stops[-1], self._until)
+        oldest = self._intervals[0]
+        return ReplayableRange(
+            group=oldest.group,
+            starts=tuple(interval.start for interval in self._intervals),
+            since=oldest.since,
+            last=self._stops[-1],
+            until=self._until,
+        )
 
     async def snapshot(self, start: Start) -> Iterator[bytes]:
-        return self._repository.snapshot(next(each for each in self._line if each.start == start))
+        matching = (interval for interval in self._intervals if interval.start == start)
+        return self._repository.snapshot(next(matching))
 
     async def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry, None]:
-        for interval, end in zip(self._line, self._stops, strict=True):
-            if end <= start.index or start.index >= stop:
+        reached = start
+        for interval, interval_stop in zip(self._intervals, self._stops, strict=True):
+            needed_through = min(interval_stop, stop)
+            if reached.index >= needed_through:
                 continue
-            if interval.start == start:
-                for entry in self._read(interval, min(end, stop)):
+            # The comparison includes the hash chain, so an interval of another log never continues this one.
+            if interval.start == reached:
+                for entry in self._read(interval, needed_through):
                     yield entry
-                    start = Start(entry.index, entry.log_time, entry.chain)
-            if start.index < min(end, stop):
-                later = next(
-                    each
-                    for each in self._line
-                    if each.start.index >= start.index and each.start != start
-                )
-                raise MomentOutOfRange(
-                    f"the log archive has a gap in group {interval.group}, from entry {start.index} "
-                    f"({utc(start.log_time)}) to entry {later.start.index} ({utc(later.since)})"
-                )
+                    reached = Start(entry.index, entry.log_time, entry.chain)
+            if reached.index < needed_through:
+                raise self._gap_after(reached, interval.group)
+
+    def _gap_after(self, reached: Start, group: GroupId) -> MomentOutOfRange:
+        resumed = next(
+            interval
+            for interval in self._intervals
+            if interval.start.index >= reached.index and interval.start != reached
+        )
+        return MomentOutOfRange(
+            f"the log archive has a gap in group {group}, from entry {reached.index} "
+            f"({utc(reached.log_time)}) to entry {resumed.start.index} ({utc(resumed.since)})"
+        )
 
     def _read(self, interval: Interval, stop: Index) -> Iterator[Entry]:
         for entry in self._repository.entries(interval):
@@ -118,26 +156,30 @@ class _ArchivedLog:
             yield entry
 
     async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
-        """Raises: Corrupted only if no intact interval has the message."""
-        damage: list[Corrupted] = []
+        """Find the entry that published a message.
+
+        Raises: Corrupted if no intact interval has the message, and a damaged one might.
+        """
+        errors: list[Corrupted] = []
 
         def candidates() -> Iterator[Entry]:
-            for each, stop in zip(self._line, self._stops, strict=True):
+            for interval, stop in zip(self._intervals, self._stops, strict=True):
                 try:
-                    if self._may_hold(each, queue, partition, offset):
-                        yield from self._read(each, stop)
+                    if self._may_hold(interval, queue, partition, offset):
+                        yield from self._read(interval, stop)
                 except Corrupted as error:
-                    damage.append(error)
+                    errors.append(error)
 
-        found = find_batch(candidates(), queue, partition, offset)
-        if found is None and damage:
-            raise damage[0]
-        return found
+        entry = find_batch(candidates(), queue, partition, offset)
+        if entry is None and errors:
+            raise errors[0]
+        return entry
 
     def _may_hold(self, interval: Interval, queue: int, partition: int, offset: int) -> bool:
         if interval.number not in self._offsets:
             try:
                 self._offsets[interval.number] = self._repository.offsets(interval)
-            except Corrupted:  # The entries can still be intact.
+            except Corrupted:
+                # The file of offsets is only an index. The entries can still be intact, so they are searched.
                 self._offsets[interval.number] = Offsets()
         return self._offsets[interval.number].may_hold(queue, partition, offset)

@@ -9,21 +9,27 @@ from raftq.limits import SECOND
 
 @dataclass
 class ArchiveStats:
-    """What this run has copied. All groups are archived up to the log time `until`, unless it is 0."""
+    """What this run has committed to the archive."""
 
     monotonic: Callable[[], int]
     groups: int = 0
     entries: int = 0
     bytes: int = 0
     gaps: int = 0
+    """How often a log could not be continued where it had stopped, including forks."""
     pruned: int = 0
+    """How many intervals were pruned."""
     until: int = 0
+    """The log time up to which all groups are archived, or 0."""
     complete_at: int | None = None
     """When the last round began in which every group was copied, by the `monotonic` clock."""
 
     @property
     def lag_seconds(self) -> float:
-        """It ignores log time, which stays ahead after a clock has jumped, and would hide a stall."""
+        """The time since all groups were last up to date.
+
+        It does not use `until`: log time stays ahead after a clock has jumped, and would hide a stall.
+        """
         if self.complete_at is None:
             return math.inf
         return (self.monotonic() - self.complete_at) / SECOND

@@ -1,4 +1,8 @@
-"""Finds the files in a store that its archive does not know."""
+"""Finds the *strays*: files in a store that none of the archive's records name.
+
+Strays are reported, and never deleted. A kill between an upload and its record leaves one, but so does the
+loss of a record, and then the stray may be the only copy of its entries.
+"""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -9,21 +13,24 @@ from raftq.archive.contents import Contents
 from raftq.archive.format import DRAFT_NAME, HEAD, NEWEST_PRUNE, RECORD_NAME
 from raftq.archive.repository import VERSION_1_CATALOG
 
-_OTHERS: Final = re.compile(r"audits/\d+-\d+|locks/archive-[\w-]+")
+_AUDIT_RESULT_OR_LOCK: Final = re.compile(r"audits/\d+-\d+|locks/archive-[\w-]+")
 _EXAMPLES: Final = 3
 
 
 def find_strays(names: Iterable[str], contents: Contents) -> list[str]:
-    """They may be leftovers of a kill, or the only evidence of records that were lost."""
-    known = contents.file_names()
-    known.update(contents.pruned_files, (HEAD, NEWEST_PRUNE, VERSION_1_CATALOG, version_1.BARRIER))
-    return sorted(name for name in names if name not in known and not _is_own(name, contents))
+    expected = contents.file_names()
+    expected.update(contents.pruned_files)
+    expected.update((HEAD, NEWEST_PRUNE, VERSION_1_CATALOG, version_1.BARRIER))
+    unnamed = (name for name in names if name not in expected)
+    return sorted(name for name in unnamed if not _is_bookkeeping(name, contents))
 
 
-def _is_own(name: str, contents: Contents) -> bool:
-    if draft := DRAFT_NAME.fullmatch(name):
-        return int(draft[1]) <= contents.number + 1
-    return bool(RECORD_NAME.fullmatch(name) or _OTHERS.fullmatch(name))
+def _is_bookkeeping(name: str, contents: Contents) -> bool:
+    """Whether it is a file that records never name: a record, a draft, a saved audit result or a lock."""
+    if (draft := DRAFT_NAME.fullmatch(name)) is not None:
+        # A draft for a record beyond the next one is left from records that are gone.
+        return int(draft["number"]) <= contents.number + 1
+    return bool(RECORD_NAME.fullmatch(name) or _AUDIT_RESULT_OR_LOCK.fullmatch(name))
 
 
 def describe_strays(strays: Sequence[str]) -> str:

@@ -1,6 +1,19 @@
-"""Reads an archive of format 1, which has a head, a catalog and a file for each closed interval.
+"""Reads an archive of format 1, which has no chain of records.
 
-The result is one draft. An archiver records it as the first link of the chain, and leaves the files in place.
+    archive/head      each group's open interval, replaced at every commit
+    archive/catalog   the groups and the queues
+    log-G/N.interval  the description of a closed interval
+
+The result has the form of a *draft*: the steps that lead from nothing to these contents. Readers use it like
+any other. An archiver stores it as the first record of a chain, and leaves the files in place.
+
+Rules:
+
+1. The head may be an old copy that was put back. So closed intervals beyond it count too, and a file of
+   entries beyond all of those is reported as damage.
+2. An archiver of format 1 may be running, and replace the head and the last files while they are read.
+3. Once the archive has a chain, the tools of format 1 must refuse it. Their archiver would delete the files
+   that it does not know, and their audit would pass a part of the archive as the whole.
 """
 
 import re
@@ -32,14 +45,17 @@ from raftq.metadata.history import KnownQueue
 from raftq.metadata.records import Group
 
 BARRIER: Final = "locks/archiver-must-be-0.6-or-newer"
-_CLOSED: Final = re.compile(r"(\d{8,})\.interval")
-_ENTRIES: Final = re.compile(r"(\d{8,})-[0-9a-f]{32}\.entries")
+_BARRIER_RENEWED_AT: Final = 2**62
+"""A lock's file holds the time of its last renewal, so one with this time never expires."""
+_CLOSED: Final = re.compile(r"(?P<number>\d{8,})\.interval")
+_ENTRIES: Final = re.compile(r"(?P<number>\d{8,})-[0-9a-f]{32}\.entries")
 _REPLACED_BYTES: Final = MIB
 """A running archiver replaces a group's last file of entries with a longer one while it is below this size."""
 
 
 class _GroupHead(Struct):
     first: int
+    """The intervals with lower numbers are pruned."""
     until: Micros
     current: Interval
 
@@ -66,26 +82,31 @@ def _head(store: Store) -> _Head:
 
 
 def read(store: Store, damage: list[Damage], *, holds_last_files: bool) -> Record:
-    """With `holds_last_files`, the files that a running archiver may replace are read at once.
+    """Return the archive as one draft, and add to `damage` whatever cannot be read.
+
+    With `holds_last_files`, each group's last file of entries is read into memory now. A caller that reads
+    entries needs that, because a running archiver may have replaced the file by then.
 
     Raises: Corrupted if the head cannot be read.
     """
     head = _head_with_last_files(store) if holds_last_files else _head(store)
     steps: list[Step] = []
-    untils, unnamed = {}, []
-    for group, saved in sorted(head.groups.items()):
-        intervals = _intervals(store, group, saved, damage)
+    untils = {}
+    files_beyond_head = []
+    for group, group_head in sorted(head.groups.items()):
+        intervals = _intervals(store, group, group_head, damage)
         steps += map(Began, intervals)
-        if later := _entries_after(store, intervals[-1]):
-            unnamed.append(later)
-        untils[group] = max(saved.until, intervals[-1].end.log_time)
-    # A running archiver explains such files only if it has replaced the head since it was read.
-    if unnamed and _head(store).listed_at == head.listed_at:
-        damage += (Damage(f"{HEAD} is older than {name}", is_missing=True) for name in unnamed)
+        if (name := _file_of_later_interval(store, intervals[-1])) is not None:
+            files_beyond_head.append(name)
+        untils[group] = max(group_head.until, intervals[-1].end.log_time)
+    # If the head has changed since it was read, a running archiver has just written those files.
+    if files_beyond_head and _head(store).listed_at == head.listed_at:
+        for name in files_beyond_head:
+            damage.append(Damage(f"{HEAD} is older than {name}", is_missing=True))
     steps.append(Pruned(_firsts(head)))
     try:
         catalog = formats.decode(VERSION_1_CATALOG, read_file(store, VERSION_1_CATALOG), _Catalog)
-        steps.append(Cataloged(catalog.groups, catalog.queues))
+        steps.append(Cataloged(groups=catalog.groups, queues=catalog.queues))
     except Corrupted as error:
         damage.append(Damage.of(error))
     origin = Origin(
@@ -103,46 +124,47 @@ def read(store: Store, damage: list[Damage], *, holds_last_files: bool) -> Recor
         origin=origin,
         written_at=head.listed_at,
         writer="",
-        listing=Listing(head.listed_at, head.followed, head.pending),
+        listing=Listing(listed_at=head.listed_at, followed=head.followed, absent_at=head.pending),
         untils=untils,
         steps=tuple(steps),
     )
 
 
 def pruned_now(store: Store) -> dict[GroupId, int]:
-    """The oldest interval of each group, as a running archiver has pruned them. Raises: Corrupted."""
+    """Read the head again, and return the oldest interval of each pruned group. Raises: Corrupted."""
     return _firsts(_head(store))
 
 
 def bar_old_archivers(store: Store) -> None:
-    """The archiver of format 1 deletes the files that its head does not name, so it must never run again.
-
-    A lock that never expires stops it, whichever head and catalog are put back.
-    """
-    store.create(BARRIER, b"%d" % 2**62)
+    """Write a lock that never expires. It stops an archiver of format 1 even if the old head is put back."""
+    store.create(BARRIER, b"%d" % _BARRIER_RENEWED_AT)
 
 
 def retire_catalog(store: Store) -> None:
-    """With an old head put back, the audit of format 1 would pass a part of the archive. This stops it."""
+    """Replace the catalog with a file of format 2, which an old audit refuses even if the old head is put back."""
     store.write(VERSION_1_CATALOG, formats.encode({}))
 
 
 def _firsts(head: _Head) -> dict[GroupId, int]:
-    return {group: saved.first for group, saved in head.groups.items() if saved.first > 1}
+    return {
+        group: group_head.first for group, group_head in head.groups.items() if group_head.first > 1
+    }
 
 
 def _head_with_last_files(store: Store) -> _Head:
     while True:
         stored = read_file(store, HEAD)
         head = formats.decode(HEAD, stored, _Head)
-        are_held = [_hold_last_file(store, saved) for saved in head.groups.values()]
+        are_held = [_hold_last_file(store, group_head) for group_head in head.groups.values()]
+        # If a file is unreadable and the head is unchanged, no archiver has replaced it. It is damaged, which
+        # is reported when its entries are read.
         if all(are_held) or read_file(store, HEAD) == stored:
             return head
 
 
-def _hold_last_file(store: Store, saved: _GroupHead) -> bool:
-    """Returns False if the file cannot be read."""
-    chunks = saved.current.chunks
+def _hold_last_file(store: Store, group_head: _GroupHead) -> bool:
+    """Keep the group's last file in memory if an archiver may replace it. Returns False if it cannot be read."""
+    chunks = group_head.current.chunks
     if not chunks or chunks[-1].size >= _REPLACED_BYTES:
         return True
     last = chunks[-1]
@@ -150,45 +172,52 @@ def _hold_last_file(store: Store, saved: _GroupHead) -> bool:
         held = replace(last, inline=read_file(store, last.name, last.digest))
     except Corrupted:
         return False
-    saved.current = replace(saved.current, chunks=(*chunks[:-1], held))
+    group_head.current = replace(group_head.current, chunks=(*chunks[:-1], held))
     return True
 
 
 def _intervals(
-    store: Store, group: GroupId, saved: _GroupHead, damage: list[Damage]
+    store: Store, group: GroupId, group_head: _GroupHead, damage: list[Damage]
 ) -> list[Interval]:
-    """Closed intervals count even if the head is older than they are, or it would hide them."""
+    """The group's readable intervals, in order, including closed ones that the head does not know."""
+    current = group_head.current
     matches = map(_CLOSED.fullmatch, store.names(formats.folder(group)))
-    beyond_head = [int(m[1]) for m in matches if m and int(m[1]) >= saved.current.number]
-    found = {saved.current.number: saved.current}
+    listed_numbers = [int(match["number"]) for match in matches if match]
+    beyond_head = [number for number in listed_numbers if number >= current.number]
+    by_number = {current.number: current}
     errors: dict[int, Corrupted] = {}
-    for number in (*range(saved.first, saved.current.number), *beyond_head):
+    for number in (*range(group_head.first, current.number), *beyond_head):
         try:
-            closed = _closed(store, group, number)
+            closed = _closed_interval(store, group, number)
         except Corrupted as error:
             errors[number] = error
         else:
             # After a kill, the head can have a longer version of an interval that was already closed.
-            if number not in found or closed.end.index >= found[number].end.index:
-                found[number] = closed
-    intervals = [interval for _, interval in sorted(found.items())]
+            if number not in by_number or closed.end.index >= by_number[number].end.index:
+                by_number[number] = closed
+    intervals = [by_number[number] for number in sorted(by_number)]
     for number, failure in errors.items():
-        later = (each.since for each in intervals if each.number > number)
-        damage.append(Damage.of(failure, until=next(later, None)))
+        later_starts = (interval.since for interval in intervals if interval.number > number)
+        damage.append(Damage.of(failure, until=next(later_starts, None)))
     return intervals
 
 
-def _entries_after(store: Store, last: Interval) -> str | None:
-    """A file of entries in an interval that the head does not know, and that has no record of its own."""
+def _file_of_later_interval(store: Store, last: Interval) -> str | None:
+    """The name of a file of entries that belongs to an interval after `last`, if there is one."""
     folder = formats.folder(last.group)
-    matches = map(_ENTRIES.fullmatch, store.names(folder))
-    return next((f"{folder}/{m[0]}" for m in matches if m and int(m[1]) > last.number), None)
+    for name in store.names(folder):
+        match = _ENTRIES.fullmatch(name)
+        if match is not None and int(match["number"]) > last.number:
+            return f"{folder}/{name}"
+    return None
 
 
-def _closed(store: Store, group: GroupId, number: int) -> Interval:
+def _closed_interval(store: Store, group: GroupId, number: int) -> Interval:
     name = f"{formats.folder(group)}/{number:08}.interval"
     data = read_file(store, name)
     interval = formats.decode(name, data, Interval)
     if interval.group != group or interval.number != number:
         raise Corrupted(f"{name} describes another interval")
-    return replace(interval, offsets_file=File(name, len(data), formats.digest_of(data)))
+    # The description also has the interval's offsets, so it serves as the file of offsets of format 2.
+    offsets_file = File(name=name, size=len(data), digest=formats.digest_of(data))
+    return replace(interval, offsets_file=offsets_file)

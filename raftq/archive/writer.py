@@ -1,6 +1,19 @@
-"""Extends the archive of one group."""
+"""Extends the archive of one group with the cluster's new entries.
 
-from collections.abc import Awaitable, Callable
+The log is divided into *intervals*. Each begins with a snapshot of the group's state, so that it can be
+audited and replayed by itself, and older ones can be pruned.
+
+Before it appends, the writer checks that the cluster's log still leads through the archive's last entry.
+If not, it begins an interval that records a break, so that two different logs never look like one:
+
+    gap   The cluster has compacted the next entries. Copying resumes at its oldest snapshot.
+    fork  The cluster has other entries, after a forced recovery or a restore. Copying resumes where the
+          logs part. The old entries stay in the archive, which may have their only copy.
+
+Damage in the archive does not stop the writer: it takes the next snapshot from the cluster instead.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
@@ -24,22 +37,31 @@ from raftq.storage.batch_index import stamped
 _COMPARE_IDLE_MICROS: Final = 60 * SECOND
 """How often the last entry of an idle group is fetched, to compare it with the archive's."""
 _LARGE_STATE_FACTOR: Final = 24
-"""An interval that is smaller than its snapshot may last this many times as long."""
+"""An interval with fewer bytes of entries than of snapshot may last this many times as long.
+
+Otherwise a quiet group with a large backlog would fill the archive with copies of its state.
+"""
 
 
 class Sizes(NamedTuple):
-    """An interval ends at any of its three limits."""
+    """The sizes of intervals and their files. An interval ends at any of its three limits."""
 
     interval_bytes: int = 64 * MIB
     interval_entries: int = 200_000
     interval_micros: int = 3_600 * SECOND
     chunk_bytes: int = 8 * MIB
+    """At this size, the buffered entries are stored as a file and committed."""
     merge_bytes: int = MIB
-    """Fewer bytes of entries wait in a draft for more, so that files stay few."""
+    """Fewer bytes of entries get no file of their own, and wait in the journal's drafts to be joined."""
+
+
+class _Partition(NamedTuple):
+    queue: int
+    partition: int
 
 
 class GroupWriter:
-    """Adds the group's steps to the journal. Methods raise what the log and the journal raise."""
+    """Adds one group's steps to the journal. Methods raise what the log and the journal raise."""
 
     def __init__(
         self,
@@ -59,7 +81,7 @@ class GroupWriter:
         self._new_machine = new_machine
         self._sizes = sizes
         self._commit = commit
-        self._is_resumed = self._has_begun
+        self._is_interval_from_earlier_run = self._has_begun
         self._compared_at = 0
         """The log time at which the idle log was last found to end as the archive does."""
 
@@ -68,85 +90,107 @@ class GroupWriter:
         return self._group in self._journal.contents.logs
 
     @property
-    def _saved(self) -> GroupLog:
+    def _archived(self) -> GroupLog:
+        # This is looked up at each use, because the journal replaces its contents at every record.
         return self._journal.contents.logs[self._group]
 
     async def copy(self, extent: ReplayableRange, absent_at: Micros) -> None:
-        """Copy up to the end of `extent`. `absent_at` is a time at which a new group did not exist, or 0."""
+        """Copy up to the end of `extent`.
+
+        For a group that was created after the archive, `absent_at` is a time at which it did not exist yet.
+        Otherwise it is 0.
+        """
         oldest = extent.starts[0]
         if not self._has_begun:
-            was_compacted_unseen = absent_at > 0 and oldest.index > 0
-            gap = Break("gap", Index(0), absent_at) if was_compacted_unseen else None
+            # History from before the archive is not expected. But a newer group should be archived whole.
+            gap = None
+            if absent_at > 0 and oldest.index > 0:
+                gap = Break("gap", index=Index(0), log_time=absent_at)
             await self._begin_at(oldest, gap)
-        end = self._saved.current.end
+        end = self._archived.current.end
         try:
             is_same_log = await self._is_same_log(extent, end)
         except MomentOutOfRange:
             if oldest.index <= end.index:
+                # The entries were there when `extent` was taken. The caller retries with a new one.
                 raise
-            await self._begin_at(oldest, Break("gap", end.index, self._saved.until))
+            await self._begin_at(
+                oldest, Break("gap", index=end.index, log_time=self._archived.until)
+            )
         else:
             if not is_same_log:
                 await self._fork(extent)
         await self._append(extent.last)
-        self._saved.until = max(extent.until, self._saved.until)
+        self._archived.until = max(extent.until, self._archived.until)
 
     async def _is_same_log(self, extent: ReplayableRange, end: Start) -> bool:
         """Whether the cluster's log leads through the archive's `end`. Raises: MomentOutOfRange."""
         if extent.last < end.index:
             return False
         if extent.last > end.index:
+            # Reading the next entry verifies that its hash chain continues from `end`.
             try:
                 async with aclosing(self._log.entries(end, extent.last)) as entries:
                     await anext(entries)
             except Corrupted:
                 return False
             return True
-        # After a restore, other entries can have brought the log to the same index.
+        # The group looks idle. But after a restore, other entries can have brought it to the same index.
         for start in extent.starts:
             if start.index == end.index:
                 return start.chain == end.chain
-        if 0 <= extent.until - self._compared_at < _COMPARE_IDLE_MICROS:
+        micros_since_comparison = extent.until - self._compared_at
+        if 0 <= micros_since_comparison < _COMPARE_IDLE_MICROS:
             return True
-        chain = await self._log.chain_at(end.index)
-        if chain == end.chain:
+        is_same = await self._log.chain_at(end.index) == end.chain
+        if is_same:
             self._compared_at = extent.until
-        return chain == end.chain
+        return is_same
 
     async def close_if_older(self, before: int) -> None:
         """Begin another interval if all entries are older than this log time, so that they can be pruned."""
-        if self._has_begun and is_worth_closing(self._saved.current, before):
-            await self._roll()
+        if self._has_begun and is_worth_closing(self._archived.current, before):
+            await self._begin_next_interval()
 
     async def _append(self, stop: Index) -> None:
         buffered: list[Entry] = []
-        size = 0
-        async with aclosing(self._log.entries(self._saved.current.end, stop)) as entries:
+        buffered_bytes = 0
+        async with aclosing(self._log.entries(self._archived.current.end, stop)) as entries:
             async for entry in entries:
-                is_due = self._is_due(entry, buffered, size)
-                if is_due or size >= self._sizes.chunk_bytes:
+                begins_interval = self._begins_interval(entry, buffered, buffered_bytes)
+                if begins_interval or buffered_bytes >= self._sizes.chunk_bytes:
                     await self._flush(buffered)
-                    buffered, size = [], 0
-                    await (self._roll() if is_due else self._commit())
-                self._is_resumed = False
+                    buffered = []
+                    buffered_bytes = 0
+                    if begins_interval:
+                        await self._begin_next_interval()
+                    else:
+                        # A long catch-up commits as it goes, so that a kill does not lose all its work.
+                        await self._commit()
+                self._is_interval_from_earlier_run = False
                 buffered.append(entry)
-                size += entry.size
+                buffered_bytes += entry.size
         await self._flush(buffered)
 
-    def _is_due(self, entry: Entry, buffered: list[Entry], size: int) -> bool:
-        """Whether `entry` begins an interval. A new run does, so that an audit need not repeat the last."""
-        current, sizes = self._saved.current, self._sizes
-        if current.offsets_file or not current.is_replayable:
+    def _begins_interval(self, entry: Entry, buffered: list[Entry], buffered_bytes: int) -> bool:
+        """Whether `entry` must be the first of a new interval."""
+        current = self._archived.current
+        sizes = self._sizes
+        is_sealed = current.offsets_file is not None
+        if is_sealed or not current.is_replayable:
             return True
-        if not (current.chunks or buffered):
+        if not current.chunks and not buffered:
             return False
-        age = entry.log_time - (current.first_time or buffered[0].log_time)
-        size += current.entry_bytes
-        if current.snapshot and size < current.snapshot.size:
+        first_entry_at = current.first_time if current.first_time != 0 else buffered[0].log_time
+        age = entry.log_time - first_entry_at
+        entry_bytes = current.entry_bytes + buffered_bytes
+        if current.snapshot and entry_bytes < current.snapshot.size:
             return age >= _LARGE_STATE_FACTOR * sizes.interval_micros
+        if self._is_interval_from_earlier_run:
+            # An audit may have saved its result for that interval, and would have to check a longer one again.
+            return True
         return (
-            self._is_resumed
-            or size >= sizes.interval_bytes
+            entry_bytes >= sizes.interval_bytes
             or age >= sizes.interval_micros
             or entry.index - current.start.index > sizes.interval_entries
         )
@@ -154,44 +198,57 @@ class GroupWriter:
     async def _flush(self, entries: list[Entry]) -> None:
         if not entries:
             return
-        current, last = self._saved.current, entries[-1]
+        current = self._archived.current
+        last = entries[-1]
         data = b"".join(vector for entry in entries for vector in entry.vectors)
         # A draft is never encrypted, so it must not hold credentials that need to be.
         if len(data) < self._sizes.merge_bytes and not self._repository.encrypts(self._group):
-            file = File(formats.IN_DRAFT, len(data), formats.digest_of(data), inline=data)
+            digest = formats.digest_of(data)
+            file = File(name=formats.IN_DRAFT, size=len(data), digest=digest, inline=data)
         else:
             file = await self._journal.put(self._group, current.number, "entries", data)
         added = Added(
             group=self._group,
             number=current.number,
             start=current.end,
-            end=Start(last.index, last.log_time, last.chain),
+            end=Start(index=last.index, log_time=last.log_time, chain=last.chain),
             first_time=entries[0].log_time,
             term=last.term,
             files=(file,),
         )
         self._journal.add(added)
 
-    async def _roll(self) -> None:
-        """Begin the next interval. Its state comes from a node's snapshot if the current one has any."""
-        current, extent = self._saved.current, await self._log.extent()
-        end, machine = current.end, None
-        if any(current.start.index < each.index <= end.index for each in extent.starts):
+    async def _begin_next_interval(self) -> None:
+        """Begin an interval where the current one ends, which needs the group's state at that entry."""
+        current = self._archived.current
+        extent = await self._log.extent()
+        end = current.end
+        machine = None
+        # A node's snapshot within the interval is preferred. The audit compares the result with its own
+        # replay of the interval, and so checks the state that the cluster really had.
+        if any(current.start.index < start.index <= end.index for start in extent.starts):
             with suppress(MomentOutOfRange):
-                machine = await self._fetched_state(end)
-        try:
-            machine = machine or await offload(self._replayed_state, current)
-        except Corrupted:  # Damage in the archive must not stop it.
-            if extent.starts[0].index > end.index:
-                await self._begin_at(extent.starts[0], Break("gap", end.index, end.log_time))
-                raise MomentOutOfRange("the state after a damaged interval is gone") from None
-            machine = await self._fetched_state(end)
-        await self._begin(end, await offload(formats.join_slices, machine.snapshot()), None)
+                machine = await self._state_from_cluster(end)
+        if machine is None:
+            try:
+                machine = await offload(self._state_from_archive, current)
+            except Corrupted:
+                oldest = extent.starts[0]
+                if oldest.index > end.index:
+                    # Neither side has that state. The caller retries, and goes on after the gap.
+                    await self._begin_at(
+                        oldest, Break("gap", index=end.index, log_time=end.log_time)
+                    )
+                    raise MomentOutOfRange("the state after a damaged interval is gone") from None
+                machine = await self._state_from_cluster(end)
+        state = await offload(formats.join_slices, machine.snapshot())
+        await self._begin(end, state, after=None)
 
-    async def _fetched_state(self, at: Start) -> Machine[object]:
-        return (await replay_to(self._log, self._new_machine(), index=at.index)).machine
+    async def _state_from_cluster(self, position: Start) -> Machine[object]:
+        replay = await replay_to(self._log, self._new_machine(), index=position.index)
+        return replay.machine
 
-    def _replayed_state(self, interval: Interval) -> Machine[object]:
+    def _state_from_archive(self, interval: Interval) -> Machine[object]:
         replay = Replay(self._new_machine(), interval.start.index, interval.start.log_time)
         if interval.snapshot:
             replay.machine.restore(self._repository.snapshot(interval))
@@ -200,58 +257,90 @@ class GroupWriter:
         return replay.machine
 
     async def _fork(self, extent: ReplayableRange) -> None:
-        """Continue with the cluster's first entry that is newer than the archive's last.
+        """Begin an interval at the last entry that the cluster's log shares with the archive's.
+
+        An entry of the new log is recognized by a term, a log time or an index beyond those of the
+        archive's last entry. If the cluster has compacted the shared entries, its oldest snapshot is used.
 
         Raises: Corrupted if the cluster's own chain is broken.
         """
-        current = self._saved.current
+        current = self._archived.current
         end = current.end
-        shared = [s for s in extent.starts if s.index <= end.index and s.log_time <= end.log_time]
-        start = shared[-1] if shared else extent.starts[0]
-        replay = await begin(self._log, self._new_machine(), start)
-        async with aclosing(self._log.entries(start, extent.last)) as entries:
+        shared_starts = [
+            start
+            for start in extent.starts
+            if start.index <= end.index and start.log_time <= end.log_time
+        ]
+        position = shared_starts[-1] if shared_starts else extent.starts[0]
+        replay = await begin(self._log, self._new_machine(), position)
+        async with aclosing(self._log.entries(position, extent.last)) as entries:
             async for entry in entries:
                 has_newer_term = current.term != 0 and entry.term > current.term
                 if has_newer_term or entry.log_time > end.log_time or entry.index > end.index:
                     break
                 replay.apply(entry)
-                start = Start(entry.index, entry.log_time, entry.chain)
-        if start != end:
-            state = await offload(formats.join_slices, replay.machine.snapshot())
-            await self._begin(start, state, Break("fork", end.index, self._saved.until))
+                position = Start(entry.index, entry.log_time, entry.chain)
+        if position == end:
+            # The logs agree after all, so there is no break to record.
+            return
+        state = await offload(formats.join_slices, replay.machine.snapshot())
+        fork = Break("fork", index=end.index, log_time=self._archived.until)
+        await self._begin(position, state, after=fork)
 
     async def _begin_at(self, start: Start, after: Break | None) -> None:
+        """Begin an interval at one of the cluster's snapshots, or at the beginning of its log."""
         slices = await self._log.snapshot(start) if start.index else iter(())
-        await self._begin(start, formats.join_slices(slices), after)
+        await self._begin(start, formats.join_slices(slices), after=after)
 
-    async def _begin(self, start: Start, state: bytes, after: Break | None) -> None:
-        group, journal = self._group, self._journal
-        previous = self._saved.current if self._has_begun else None
+    async def _begin(self, start: Start, state: bytes, *, after: Break | None) -> None:
+        """Seal the current interval, if there is one, and begin the next with this snapshot."""
+        group = self._group
+        journal = self._journal
+        previous = self._archived.current if self._has_begun else None
         number = previous.number + 1 if previous else 1
         snapshot = await journal.put(group, number, "snapshot", state) if start.index else None
         if previous and previous.offsets_file is None:
             offsets = formats.encode(await offload(self._offsets, previous))
             file = await journal.put(group, previous.number, "offsets", offsets)
-            journal.add(Sealed(group, previous.number, file))
-        term = previous.term if previous and not after else 0
-        journal.add(Began(Interval(group, number, start, start, snapshot, after, term=term)))
+            journal.add(Sealed(group=group, number=previous.number, offsets_file=file))
+        interval = Interval(
+            group=group,
+            number=number,
+            start=start,
+            end=start,
+            snapshot=snapshot,
+            after=after,
+            # After a break, the term of the entry at `start` is unknown.
+            term=previous.term if previous and after is None else 0,
+        )
+        journal.add(Began(interval))
 
     def _offsets(self, interval: Interval) -> Offsets:
-        ranges: dict[tuple[int, int], OffsetRange] = {}
+        """The range of offsets that each partition published in the interval."""
+        if self._group == METADATA_GROUP:
+            return Offsets(offsets=())
+        ranges: dict[_Partition, OffsetRange] = {}
         try:
-            for entry in (
-                self._repository.entries(interval) if self._group != METADATA_GROUP else ()
-            ):
-                for header, _ in commands(entry) if entry.kind == COMMANDS else ():
-                    if stamp := stamped(header):
-                        batch = OffsetRange(*stamp)
-                        known = ranges.get((batch.queue, batch.partition), batch)
-                        ranges[batch.queue, batch.partition] = known._replace(
-                            start=min(known.start, batch.start), stop=max(known.stop, batch.stop)
-                        )
-        except Corrupted:  # The audit reports it.
-            return Offsets()
-        return Offsets(tuple(ranges.values()))
+            for entry in self._repository.entries(interval):
+                for batch in _published_batches(entry):
+                    partition = _Partition(batch.queue, batch.partition)
+                    so_far = ranges.get(partition, batch)
+                    ranges[partition] = so_far._replace(
+                        start=min(so_far.start, batch.start), stop=max(so_far.stop, batch.stop)
+                    )
+        except Corrupted:
+            # The offsets stay unknown. Reporting the damage is left to the audit.
+            return Offsets(offsets=None)
+        return Offsets(offsets=tuple(ranges.values()))
+
+
+def _published_batches(entry: Entry) -> Iterator[OffsetRange]:
+    if entry.kind != COMMANDS:
+        return
+    for header, _ in commands(entry):
+        if (stamp := stamped(header)) is not None:
+            queue, partition, start, stop = stamp
+            yield OffsetRange(queue, partition, start, stop)
 
 
 def describe_break(interval: Interval, after: Break) -> str:

@@ -6,7 +6,7 @@ from functools import partial
 
 from server_world import CLIENT_PORT
 
-from raftq.archive.archiver import Archiver
+from raftq.archive.archiver import Archiver, Process
 from raftq.archive.journal import Pace
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
@@ -25,7 +25,7 @@ def connector(world, login=""):
     return partial(Cluster, url, outside=world.client_environment)
 
 
-def archiver(world, store, *, login="", process=("a", 1), sizes=SMALL_FILES, **options):
+def archiver(world, store, *, login="", machine="a", sizes=SMALL_FILES, **options):
     options.setdefault("pace", MOSTLY_DRAFTS)
     warnings = []
     job = Archiver(
@@ -33,7 +33,7 @@ def archiver(world, store, *, login="", process=("a", 1), sizes=SMALL_FILES, **o
         store,
         Options(sizes=sizes, **options),
         clock=world.client_environment.clock,
-        process=process,
+        process=Process(pid_namespace=machine, pid=1),
         warn=warnings.append,
     )
     job.warnings = warnings

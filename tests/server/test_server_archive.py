@@ -303,7 +303,7 @@ def test_credentials_that_may_not_delete_suffice(world, store):
 
 def test_a_second_archiver_and_another_cluster_are_refused(world, store):
     with following(world, store), pytest.raises(Busy, match="`raftq archive` is running"):
-        archive(world, store, process=("b", 1))
+        archive(world, store, machine="b")
     with World("n1", seed=5) as other, pytest.raises(InvalidArgument, match="its own DEST"):
         archive(other, store)
 

@@ -213,8 +213,10 @@ def test_a_forged_record_cannot_move_deleted_entries_out_of_the_span(world, stor
     digest, stored = audit(store).digest, contents(store)
     last = stored.logs[1].current
     long_ago = last.end._replace(log_time=since - 1)
-    placeholder = Interval(1, last.number + 1, long_ago, long_ago, None)
-    backdated = replace(placeholder, after=Break("gap", last.end.index, since - 1))
+    placeholder = Interval(
+        group=1, number=last.number + 1, start=long_ago, end=long_ago, snapshot=None
+    )
+    backdated = replace(placeholder, after=Break("gap", index=last.end.index, log_time=since - 1))
     newest = formats.decode("", store.files[formats.record_name(stored.number)], Record)
     del store.files[last.chunks[0].name]
     for steps in ((Began(placeholder), Pruned({1: placeholder.number})), (Began(backdated),), ()):
@@ -390,7 +392,15 @@ def test_a_later_record_cannot_change_an_earlier_interval(world, store):
     digest, stored = audit(store).digest, contents(store)
     first = stored.logs[1].intervals[0]
     newest = formats.decode("", store.files[formats.record_name(stored.number)], Record)
-    shorter = Added(1, 1, first.start, first.start, 0, 1, first.chunks)
+    shorter = Added(
+        group=1,
+        number=1,
+        start=first.start,
+        end=first.start,
+        first_time=0,
+        term=1,
+        files=first.chunks,
+    )
     for step in (Began(replace(first, chunks=())), shorter):
         forged = replace(newest, number=stored.number + 1, previous=digest, steps=(step,))
         store.files[formats.record_name(forged.number)] = formats.encode(forged)
@@ -584,7 +594,7 @@ def test_a_trickle_is_uploaded_twice_and_idling_writes_once_a_minute(world, stor
         now = world.client_environment.clock.wall()
         assert audit(deepcopy(store), now=now, max_age=70 * SECOND).verdict == "passed"
         with pytest.raises(Busy, match="is running"):
-            archive(world, store, process=("b", 1))
+            archive(world, store, machine="b")
 
 
 def test_a_store_that_never_deletes_or_replaces_keeps_being_written(world, store):

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.archive.archiver import Archiver
+from raftq.archive.archiver import Archiver, Process
 from raftq.archive.metrics import ArchiveCollector
 from raftq.archive.rounds import Options
 from raftq.archive.stats import ArchiveStats
@@ -109,7 +109,7 @@ def archive(
             accept_relocation=accept_relocation,
         ),
         clock=RealClock(),
-        process=(pid_namespace(), os.getpid()),
+        process=Process(pid_namespace=pid_namespace(), pid=os.getpid()),
         warn=partial(print_warning, as_json=as_json),
     )
     if follow:
