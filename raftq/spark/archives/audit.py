@@ -1,4 +1,23 @@
-"""Audits a log archive: verifies its records, joins the results of its intervals, and makes the report."""
+"""Audits a log archive: verifies its records, joins the results of its intervals, and makes the report.
+
+The archive's *records* are a chain of hashed files that name its *intervals*: for each group, a snapshot
+and the entries after it. Each interval is checked alone, as a `Part`, which gives a summary. Summaries are
+saved in the archive for the next audit, and are joined to check what spans intervals. Entries are *lost*
+if the archive has them but the cluster went on without them, after a restore or a forced recovery.
+
+The user may give the digest of a record from an earlier report (`--extends`). The *anchor* is what the
+archive held as of that record.
+
+Rules:
+
+1. The archiver may run meanwhile. So files are listed after the records are read, when every file that
+   they name has been written. A file that is then missing is no gap if a later prune explains it.
+2. Saved results lie where the archive's writers can forge them. With an anchor, an interval that is new
+   or longer since then is read again; the earlier audit has checked the others. Their saved results can
+   be forged too, so only a full audit, which trusts none, is proof against tampering.
+3. An interval that is lost as a whole is not joined. The cluster has reused its indexes and offsets, so
+   the join would report false violations.
+"""
 
 import time
 from bisect import bisect_left
@@ -40,7 +59,17 @@ _Progress = Callable[[str, int, int], None]
 
 
 class ArchiveAudit:
-    """Reads the archive's records, which needs no Spark. `now` replaces the clock.
+    """Construction reads the archive's records and plans the work, which needs no Spark.
+
+    Args:
+        repository: The archive.
+        chosen: The names of the audits to run.
+        ledgers: The producers' own lists of acknowledged messages, which the archive must contain.
+        is_complete: Whether the user claims that the ledgers have all of their producers' messages.
+        is_full: Whether to ignore the results that earlier audits have saved.
+        passphrases: Candidates for decrypting the metadata group's log.
+        expectations: What the user demands of the archive.
+        now: Replaces the auditor's wall clock, in microseconds.
 
     Raises: AuthenticationFailed, UnsupportedVersion, and what the store raises.
     """
@@ -59,79 +88,91 @@ class ArchiveAudit:
     ) -> None:
         self._begun = time.monotonic()
         self._repository = repository
-        self._chosen = chosen
+        self._audit_names = chosen
         self._ledgers = ledgers
-        self._is_complete = is_complete
+        self._are_ledgers_complete = is_complete
         self._is_full = is_full
         self._expectations = expectations
         self._chain = verify_chain(repository, expectations.extends)
-        # Taken after the records and before the long part, so that the audit's own duration is no age.
+        # The clock is read after the records, so that they do not seem to be from the future. It is read
+        # before the checks, so that a slow audit does not make the archive seem older than `--max-age`.
         self._now = RealClock().wall() if now is None else now
         self._contents = self._chain.contents()
-        if self._contents.origin.salt and passphrases:
+        is_encrypted = bool(self._contents.origin.salt)
+        if is_encrypted and passphrases:
             repository.unlock(self._contents.origin, passphrases)
         anchored = self._chain.anchor.intervals() if self._chain.anchor else ()
-        self._anchored_files = {PartKey(each.group, each.number): each.files for each in anchored}
+        self._anchored_files = {PartKey.of(interval): interval.files for interval in anchored}
         versions = self._list_files()
         self._strays = find_strays(versions, self._contents)
         self._cache = ResultCache(repository.store, versions, self._trusts_saved_result)
         self._results = self._plan()
         self._checked: dict[PartKey, Checked] = {}
-        self._lost_findings: list[str] = []
+        self._violations_in_lost_intervals: list[str] = []
 
     def _list_files(self) -> dict[str, str]:
+        """Map the name of each file in the groups' folders to its version in the store."""
         store = self._repository.store
         return {
-            f"{each}/{name}": version
-            for each in map(folder, self._contents.logs)
-            for name, version in store.versions(each).items()
+            f"{group_folder}/{name}": version
+            for group_folder in map(folder, self._contents.logs)
+            for name, version in store.versions(group_folder).items()
         }
 
     def _trusts_saved_result(self, interval: Interval) -> bool:
-        """Whoever can add an interval can also save a false result for it."""
         if self._is_full:
             return False
-        anchored = self._anchored_files.get(PartKey(interval.group, interval.number))
-        return self._expectations.extends is None or anchored == interval.files
+        if self._expectations.extends is None:
+            return True
+        # Whoever has added an interval or a file since the anchor could also save a false result for it.
+        return self._anchored_files.get(PartKey.of(interval)) == interval.files
 
     def _plan(self) -> Results:
-        chosen: list[Part] = []
+        """Select the intervals that overlap the user's span of time."""
+        selected: list[Part] = []
         for group, log in sorted(self._contents.logs.items()):
             parts = parts_of(self._repository, log.intervals)
             if self._contents.is_gone(group):
-                parts = [each._replace(is_lost=True) for each in parts]
+                # A restore or a forced recovery has taken the whole group from the cluster.
+                parts = [part._replace(is_lost=True) for part in parts]
             for part, window in zip(parts, lay_out(log).windows, strict=True):
-                is_chosen = self._expectations.overlaps(window.since, window.until)
-                if is_chosen and not part.interval.is_placeholder:
-                    chosen.append(part)
-        return Results(chosen, self._cache)
+                is_in_span = self._expectations.overlaps(window.since, window.until)
+                # A placeholder only marks where a pruned log ended, and has no files to check.
+                if is_in_span and not part.interval.is_placeholder:
+                    selected.append(part)
+        return Results(selected, self._cache)
 
     def is_small(self) -> bool:
-        """Only the intervals that `run` may read count."""
+        """Whether `run` reads so little that starting Spark would not pay."""
         if self._ledgers is not None and not self._ledgers.is_small:
             return False
-        parts = self._results.parts if self._ledgers else self._results.pending.values()
-        return sum(file.size for each in parts for file in each.interval.files) < SMALL_BYTES
+        # A saved result cannot be compared with a ledger, so with ledgers any interval may be read.
+        may_be_read = self._results.parts if self._ledgers else self._results.pending.values()
+        size = sum(file.size for part in may_be_read for file in part.interval.files)
+        return size < SMALL_BYTES
 
     def run(self, tasks: Tasks, progress: _Progress, *, allow_partial: bool = False) -> AuditReport:
         joined = self._join_despite_changes(tasks, progress)
-        if any(each.outcome.is_missing for each in self._checked.values()):
+        if any(checked.outcome.is_missing for checked in self._checked.values()):
+            # A prune during the audit must not be reported as a gap.
             self._drop_pruned()
+        # Nothing else deletes the saved results of pruned intervals.
         self._cache.keep_only(self._contents.intervals())
         evidence = Evidence(self._chain, self._contents, self._expectations, self._now)
-        timeline = evidence.timeline(self._checked, self._results.audited)
-        audits = tuple(map(_for_one_copy, joined.audits))
-        coverage = Coverage(notes=(_ONE_COPY,)).plus(evidence.coverage).plus(self._limits(audits))
+        timeline = evidence.assess(self._checked, self._results.audited)
+        audits = tuple(map(_without_claim_about_replicas, joined.audits))
+        coverage = Coverage(notes=(_ONE_COPY,))
+        coverage = coverage.plus(evidence.coverage)
+        coverage = coverage.plus(self._coverage_of_run(audits))
         if self._ledgers is not None:
             coverage = coverage.plus(self._ledger_coverage(self._ledgers, audits))
         names = self._contents.names
+        groups_read = {key.group for key, checked in self._checked.items() if checked.has_summary}
         progress("done", 1, 1)
         return AuditReport(
             directories=(str(self._repository.store),),
             nodes=(),
-            groups=len(
-                {key.group for key, each in self._checked.items() if each.until is not None}
-            ),
+            groups=len(groups_read),
             messages=joined.messages,
             copies=joined.messages,
             seconds=time.monotonic() - self._begun,
@@ -144,102 +185,153 @@ class ArchiveAudit:
         )
 
     def _join_despite_changes(self, tasks: Tasks, progress: _Progress) -> Joined:
-        """Some checks read an interval a second time. By then it can be pruned, or turn out to be damaged."""
-        has_read_all = False
+        """Join the intervals, and start over if one of them cannot be read a second time.
+
+        The first read turns damage into a finding. But the join reads some intervals again, to compare
+        them with a ledger for example, and there damage raises Corrupted. Either the interval was pruned
+        meanwhile, or its saved result has hidden the damage.
+        """
+        has_fallen_back_to_full = False
         while True:
             try:
                 return self._join(tasks, progress)
             except Corrupted:
                 was_pruned = self._drop_pruned()
-                if has_read_all and not was_pruned:
-                    raise
-                if not was_pruned:  # A saved result has hidden damage, which a full read reports.
-                    self._is_full = has_read_all = True
+                if not was_pruned:
+                    if has_fallen_back_to_full:
+                        raise
+                    # Without any saved result, not even this audit's, the first read finds the damage.
+                    has_fallen_back_to_full = True
+                    self._is_full = True
                     self._cache.forget_own()
             self._results = self._plan()
             if self._ledgers is not None:
+                # The failed attempt has consumed their rows.
                 self._ledgers.rewind()
 
     def _join(self, tasks: Tasks, progress: _Progress) -> Joined:
-        self._checked, self._lost_findings = {}, []
-        against = None
-        if self._ledgers is not None:
-            currents = (log.current for log in self._contents.logs.values())
-            ends = {int(each.group): LogEnd(each.end.index, each.term) for each in currents}
-            against = LedgerCheck(self._ledgers, self._is_complete, ends, self._lost_entries)
-        summaries = self._summaries(tasks, progress)
-        joined = audit_intervals(summaries, tasks, self._chosen, against)
-        surviving = [each for each in self._results.parts if not each.is_lost]
-        for place in joined.failed:
-            position = bisect_left(surviving, place, key=lambda each: (each.group, each.last))
+        self._checked = {}
+        self._violations_in_lost_intervals = []
+        ledger_check = self._ledger_check()
+        summaries = self._summaries_to_join(tasks, progress)
+        joined = audit_intervals(summaries, tasks, self._audit_names, ledger_check)
+        # The join names a failed part by its group and its last index. Lost parts are left out of the
+        # search: they were not joined, and the indexes of the others ascend only without them.
+        surviving = [part for part in self._results.parts if not part.is_lost]
+        for location in joined.failed:
+            position = bisect_left(surviving, location, key=lambda part: (part.group, part.last))
             self._mark_violation(surviving[position])
         return joined
 
-    def _summaries(self, tasks: Tasks, progress: _Progress) -> Iterator[tuple[Part, Summary]]:
-        """Those to be joined. A lost interval is judged by itself."""
+    def _ledger_check(self) -> LedgerCheck | None:
+        if self._ledgers is None:
+            return None
+        newest_intervals = (log.current for log in self._contents.logs.values())
+        ends = {
+            int(interval.group): LogEnd(index=interval.end.index, term=interval.term)
+            for interval in newest_intervals
+        }
+        return LedgerCheck(
+            ledgers=self._ledgers,
+            is_complete=self._are_ledgers_complete,
+            ends=ends,
+            find_lost=self._readable_lost_entries,
+        )
+
+    def _summaries_to_join(
+        self, tasks: Tasks, progress: _Progress
+    ) -> Iterator[tuple[Part, Summary]]:
+        """Note each part's outcome in `_checked`, and yield the summaries of those that are not lost."""
         steps = len(self._results.pending) + 1
         outcomes = self._results.stream(tasks, lambda step, done: progress(step, done, steps))
         for part, outcome in outcomes:
             summary = Summary.decode(outcome.summary)
-            until = None if summary is None else summary.until
-            self._checked[part.key] = Checked(part, outcome._replace(summary=b""), until)
+            self._checked[part.key] = Checked(
+                part=part,
+                outcome=outcome._replace(summary=b""),
+                last_entry_at=None if summary is None else summary.until,
+            )
             if summary is None:
+                # `Evidence` reports a damaged interval, and `_coverage_of_run` an encrypted one.
                 continue
             if part.is_lost:
-                self._judge_alone(part, summary, tasks)
+                self._audit_alone(part, summary, tasks)
             else:
                 yield part, summary
 
-    def _lost_entries(self) -> list[Part]:
-        """Of the intervals that could be read."""
-        readable = (each.part for each in self._checked.values() if each.until is not None)
-        return [lost for each in readable if (lost := each.lost_entries())]
+    def _readable_lost_entries(self) -> list[Part]:
+        """The lost entries, from whole intervals or their tails. A ledger's row among them is a lost message."""
+        readable = (checked.part for checked in self._checked.values() if checked.has_summary)
+        lost_parts = (part.lost_entries() for part in readable)
+        return [part for part in lost_parts if part is not None]
 
-    def _judge_alone(self, part: Part, summary: Summary, tasks: Tasks) -> None:
-        alone = audit_intervals([(part, summary)], tasks, self._chosen)
-        if alone.failed:
-            self._mark_violation(part)
-            names = self._contents.names
-            found = (f for audit in alone.audits for f in audit.findings if not f.is_note)
-            self._lost_findings += (f"({each.audit}) {each.describe(names)}" for each in found)
+    def _audit_alone(self, part: Part, summary: Summary, tasks: Tasks) -> None:
+        """Audit a lost interval. The cluster did commit it once, so a violation in it still counts."""
+        alone = audit_intervals([(part, summary)], tasks, self._audit_names)
+        if not alone.failed:
+            return
+        self._mark_violation(part)
+        names = self._contents.names
+        for audit in alone.audits:
+            for finding in audit.findings:
+                if not finding.is_note:
+                    text = f"({finding.audit}) {finding.describe(names)}"
+                    self._violations_in_lost_intervals.append(text)
 
     def _mark_violation(self, part: Part) -> None:
         self._checked[part.key] = self._checked[part.key]._replace(has_violation=True)
 
     def _drop_pruned(self) -> bool:
-        """Returns whether intervals were pruned after the records were read."""
+        """Forget the intervals that were pruned after the records were read. Returns whether there were any."""
         contents = self._contents
         firsts = later_prunes(self._repository.store, contents, self._list_files())
         contents.prune(firsts)
         return bool(firsts)
 
-    def _limits(self, audits: Sequence[AuditSummary]) -> Coverage:
-        missing, notes = [], []
-        if all(each.skipped for each in audits):
+    def _coverage_of_run(self, audits: Sequence[AuditSummary]) -> Coverage:
+        """What the report must say beyond the joined audits and the findings of `Evidence`."""
+        missing = []
+        notes = []
+        if all(audit.skipped for audit in audits):
+            # Otherwise a run that has checked nothing would pass.
             missing.append("none of the chosen audits can run on a log archive")
         if self._strays:
             notes.append(
                 f"{describe_strays(self._strays)}; they are left from a kill, or newer than this audit"
             )
-        if any(each.part.is_locked and each.until is None for each in self._checked.values()):
+        if any(
+            checked.part.is_locked and not checked.has_summary for checked in self._checked.values()
+        ):
             notes.append(
                 "the metadata group's log is encrypted; without the passphrase, only its checksums "
                 "are verified"
             )
-        if problem := self._cache.problem:
-            notes.append(f"results were not saved, so the next audit repeats this work: {problem}")
-        return Coverage(tuple(missing), tuple(self._lost_findings), tuple(notes))
+        if self._cache.problem:
+            notes.append(
+                f"results were not saved, so the next audit repeats this work: {self._cache.problem}"
+            )
+        return Coverage(
+            missing=tuple(missing),
+            conflicts=tuple(self._violations_in_lost_intervals),
+            notes=tuple(notes),
+        )
 
     def _ledger_coverage(self, ledgers: Ledgers, audits: Sequence[AuditSummary]) -> Coverage:
+        """Report ledgers of another cluster, and rows that the user wanted checked but that were not."""
         origin = self._contents.origin
-        ids = tuple(int(each, 16) for each in (origin.owner, *origin.clusters) if each)
-        coverage = ledgers.coverage(ids, "the archive")
+        # A recovery or a relocation changes the cluster's id, and a ledger may have any of them. The id of
+        # the cluster that was archived last comes first, because the message about a mismatch names it.
+        hexadecimal_ids = (origin.owner, *origin.clusters)
+        cluster_ids = tuple(int(text, 16) for text in hexadecimal_ids if text)
+        coverage = ledgers.coverage(cluster_ids, "the archive")
         for audit in audits:
             if audit.name != "acknowledged":
                 continue
             unchecked = audit.figures.get("unchecked", 0)
             beyond_end = audit.figures.get("beyond_end", 0)
-            if beyond_end and (self._is_complete or not audit.checked):
+            # An archive lags behind its cluster, so some newer rows are normal. They matter if the user
+            # wants every row accounted for, or if a pass would rest on no row at all.
+            if beyond_end and (self._are_ledgers_complete or not audit.checked):
                 text = f"{beyond_end:,} messages in the ledger are newer than the archive's end"
                 return coverage.plus(Coverage(missing=(text,)))
             if unchecked and not audit.checked:
@@ -248,8 +340,11 @@ class ArchiveAudit:
         return coverage
 
 
-def _for_one_copy(audit: AuditSummary) -> AuditSummary:
-    """`machine` can find a snapshot that differs from the replay here, but it cannot compare replicas."""
+def _without_claim_about_replicas(audit: AuditSummary) -> AuditSummary:
+    """Show a passing `machine` audit as skipped, because "passed" would claim that the replicas agree.
+
+    It still runs on one copy, and still fails if a snapshot differs from the replay.
+    """
     if audit.name == "machine" and audit.passed:
         return replace(audit, skipped="needs the nodes' logs")
     return audit

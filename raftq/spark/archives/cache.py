@@ -1,4 +1,14 @@
-"""The saved result of each interval: a hash of what was checked, one of its files' versions, the summary."""
+"""Saves the result of checking each interval in the archive, so that the next audit need not repeat it.
+
+The file `audits/GROUP-NUMBER` holds:
+
+    32 bytes  the hash of what was checked: the interval's bounds and the checksums of its files
+    32 bytes  the hash of those files' versions, which the store changes at every write
+    the rest  the encoded summary; empty if the interval is encrypted and there was no passphrase
+
+If the first hash differs, the interval has grown or been cut, and is checked again. If only the second
+differs, as after the archive was copied, the summary still holds once the files match their checksums.
+"""
 
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -15,89 +25,113 @@ from raftq.spark.archives.parts import Outcome, Part
 from raftq.spark.audits.intervals import Summary
 
 _FOLDER: Final = "audits"
+_RESULT_NAME: Final = re.compile(r"\d+-\d+")
 _HASH_BYTES: Final = 32
 
 
 class Saved(NamedTuple):
-    """`is_current` unless a file has been written or removed since."""
+    """What the cache knows about a part."""
 
     summary: bytes | None = None
+    """None if there is no usable result."""
     is_current: bool = False
+    """Whether none of the part's files has been written or removed since, so that none need be read."""
 
 
 class ResultCache:
-    """A result that this audit has saved itself always counts.
+    """The saved results of one archive.
+
+    A result that this audit has saved itself counts even where earlier ones are not trusted, as long as
+    its bytes are unchanged.
 
     Args:
         store: The archive.
-        versions: Those of the intervals' files, listed before any is read. So the next audit notices a later change.
-        is_trusted: Whether an earlier audit's result for the interval counts.
+        versions: The version of each of the intervals' files. They must be listed before any file is
+            read, or a change between the read and the listing would be saved as checked.
+        is_trusted: Says whether an earlier audit's result for an interval counts.
     """
 
     def __init__(
         self, store: Store, versions: Mapping[str, str], is_trusted: Callable[[Interval], bool]
     ) -> None:
         self.problem = ""
-        """Why results cannot be saved."""
+        """Why results cannot be saved, as in a read-only archive. The audit goes on without saving."""
         self._is_trusted = is_trusted
         self._store = store
         self._versions = versions
-        names = (each for each in store.names(_FOLDER) if re.fullmatch(r"\d+-\d+", each))
-        self._names = {f"{_FOLDER}/{each}" for each in names}
-        self._own: dict[str, bytes] = {}
+        self._stored_names = {
+            f"{_FOLDER}/{name}" for name in store.names(_FOLDER) if _RESULT_NAME.fullmatch(name)
+        }
+        self._own_digests: dict[str, bytes] = {}
         """The SHA-256 of each result that this audit has saved."""
 
     def load(self, part: Part) -> Saved:
-        data = self._read(part.interval)
-        key, summary = _key(part), data[2 * _HASH_BYTES :]
-        is_usable = Summary.decode(summary) is not None if summary else part.is_locked
-        if not (data.startswith(key) and is_usable):
+        data = self._read_if_trusted(part.interval)
+        content_hash = _content_hash(part)
+        if not data.startswith(content_hash):
             return Saved()
-        is_listed = all(each.inline or each.name in self._versions for each in part.interval.files)
-        return Saved(summary, is_listed and data.startswith(key + self._version(part)))
+        summary = data[2 * _HASH_BYTES :]
+        # An empty summary was saved without the passphrase. An audit that has it must check the entries.
+        is_usable = Summary.decode(summary) is not None if summary else part.is_locked
+        if not is_usable:
+            return Saved()
+        files = part.interval.files
+        are_files_present = all(file.inline or file.name in self._versions for file in files)
+        are_versions_same = data.startswith(content_hash + self._versions_hash(part))
+        return Saved(summary=summary, is_current=are_files_present and are_versions_same)
 
-    def _read(self, interval: Interval) -> bytes:
-        name, is_trusted = _name(interval), self._is_trusted(interval)
-        if name in self._names and (is_trusted or name in self._own):
+    def _read_if_trusted(self, interval: Interval) -> bytes:
+        """The bytes of the interval's saved result, or no bytes if it has none that counts."""
+        name = _result_name(interval)
+        is_trusted = self._is_trusted(interval)
+        may_count = is_trusted or name in self._own_digests
+        if may_count and name in self._stored_names:
             with suppress(FileNotFoundError, PermissionError):
                 data = self._store.read(name)
-                if is_trusted or sha256(data).digest() == self._own[name]:
+                if is_trusted or sha256(data).digest() == self._own_digests[name]:
                     return data
         return b""
 
     def save(self, part: Part, outcome: Outcome) -> None:
-        """Damage erases the saved result, or the next audit could pass again."""
         if self.problem:
             return
-        name = _name(part.interval)
-        data = b"" if outcome.problem else _key(part) + self._version(part) + outcome.summary
+        name = _result_name(part.interval)
+        if outcome.problem:
+            # Damage erases the earlier result, or the next audit would use that and pass again.
+            data = b""
+        else:
+            data = _content_hash(part) + self._versions_hash(part) + outcome.summary
         try:
             self._store.write(name, data)
         except (RaftqError, OSError) as error:
             self.problem = str(error)
         else:
-            self._names.add(name)
-            self._own[name] = sha256(data).digest()
+            self._stored_names.add(name)
+            self._own_digests[name] = sha256(data).digest()
 
     def forget_own(self) -> None:
-        self._own.clear()
+        """From now on, treat the results that this audit has saved so far like those of earlier audits."""
+        self._own_digests.clear()
 
     def keep_only(self, intervals: Iterable[Interval]) -> None:
-        if unused := sorted(self._names.difference(map(_name, intervals))):
+        """Delete the results of all other intervals, if the store allows it."""
+        unused = sorted(self._stored_names.difference(map(_result_name, intervals)))
+        if unused:
             with suppress(RaftqError, OSError):
                 self._store.delete_all(unused)
 
-    def _version(self, part: Part) -> bytes:
-        return _hash([self._versions.get(each.name) for each in part.interval.files])
+    def _versions_hash(self, part: Part) -> bytes:
+        return _hash([self._versions.get(file.name) for file in part.interval.files])
 
 
-def _name(interval: Interval) -> str:
+def _result_name(interval: Interval) -> str:
     return f"{_FOLDER}/{interval.group}-{interval.number:08}"
 
 
-def _key(part: Part) -> bytes:
+def _content_hash(part: Part) -> bytes:
+    """Hash everything that the part's summary depends on."""
     interval = part.interval
-    digests = [each.digest for each in interval.files]
+    digests = [file.digest for file in interval.files]
     return _hash((part.group, part.start, interval.end, part.last, digests, interval.lacks_record))
 
 

@@ -1,4 +1,19 @@
-"""Says what an archive proves: its timeline, what is missing, and whether it meets the expectations."""
+"""Says what an archive proves: its timeline, what is missing, and whether it meets the expectations.
+
+The timeline divides each group's log time into spans: "audited", "gap" (the archive lacks entries),
+"failed" (a file is altered, or a check found a violation) and "lost" (the cluster went on without these
+entries, after a restore or a forced recovery). The verdict comes from `Coverage`: something *missing*
+makes it "incomplete", a *conflict* makes it "failed", and a *note* changes nothing.
+
+Rules:
+
+1. A problem wholly outside the span that the user chose is only a note, or one old gap would spoil every
+   later audit.
+2. Nothing is proven beyond the time at which the archiver last wrote, or beyond the auditor's clock. Log
+   time stays ahead after a node's clock has jumped, and would vouch for entries that are yet to come.
+3. The archive's records may be forged. So lost entries in the chosen span are never accepted silently,
+   whatever time their break claims. Prunes are listed, because a forger could delete entries with one.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
@@ -26,18 +41,22 @@ class Checked(NamedTuple):
 
     part: Part
     outcome: Outcome
-    """Without its summary."""
-    until: int | None = None
-    """The log time of the part's last entry, if it could be read."""
+    """Its summary is left out, to save memory."""
+    last_entry_at: int | None = None
+    """The log time of the part's last entry. It is None if the part is damaged or stays encrypted."""
     has_violation: bool = False
+
+    @property
+    def has_summary(self) -> bool:
+        return self.last_entry_at is not None
 
 
 class Evidence:
     """Collects the findings about the archive itself in `coverage`.
 
     Args:
-        chain: The records.
-        contents: What they add up to, without what was pruned during the audit.
+        chain: The archive's records as they were read, with any damage.
+        contents: What the records and the newer drafts add up to, less what was pruned during the audit.
         expectations: What the user demands.
         now: The auditor's clock.
     """
@@ -52,40 +71,48 @@ class Evidence:
         self._now = now
         self._queues_of = _queue_names_by_group(contents)
 
-    def timeline(self, checked: Mapping[PartKey, Checked], audited: int) -> Timeline:
-        """`checked` has the intervals in the chosen span."""
-        contents, expected = self._contents, self._expectations
+    def assess(self, checked: Mapping[PartKey, Checked], audited: int) -> Timeline:
+        """Fill `coverage`, and return the timeline.
+
+        Args:
+            checked: The intervals in the chosen span.
+            audited: How many of them had no saved result, for the report.
+        """
+        contents = self._contents
+        expected = self._expectations
         self._check_records()
         self._check_groups()
         spans = [span for group in sorted(contents.logs) for span in self._spans(group, checked)]
         logs = contents.logs.values()
         late_starts = [log.since for log in logs if _begins_late(log.intervals[0])]
-        # All groups are covered from the latest late start on, or else from the very first entry.
+        # The archive vouches only for times at which it covers every group. A group that is archived from
+        # its first entry is covered before that too, so only the late starts limit the beginning.
         first_entry_at = min((log.since for log in logs if log.since), default=0)
-        since = max(late_starts, default=first_entry_at)
-        until = self._not_in_the_future(contents.until, contents.written_at)
-        self._check_reach(since, until, has_beginning=not late_starts)
+        begins_at = max(late_starts, default=first_entry_at)
+        ends_at = self._not_in_the_future(contents.until, contents.written_at)
+        self._check_span_is_covered(begins_at, ends_at, has_all_history=not late_starts)
         self._check_age()
-        self._check_all_explained(spans)
+        self._keep_lost_spans_from_passing(spans)
         self._check_extension()
-        keys = [PartKey(each.group, each.number) for each in contents.intervals()]
-        intervals = sum(each in checked for each in keys)
+        keys = [PartKey.of(interval) for interval in contents.intervals()]
+        intervals_in_span = len([key for key in keys if key in checked])
+        # A digest is that of a record, so it does not cover the drafts that `contents` includes.
         recorded = self._chain.recorded
         return Timeline(
             spans=merged(map(self._without_future, spans)),
-            since=max(since, expected.since or 0),
-            until=until if expected.until is None else min(until, expected.until),
-            intervals=intervals,
+            since=max(begins_at, 0 if expected.since is None else expected.since),
+            until=ends_at if expected.until is None else min(ends_at, expected.until),
+            intervals=intervals_in_span,
             audited=audited,
-            is_truncated=bool(late_starts) or intervals < len(keys),
-            cluster=contents.origin.owner or None,
-            digest=recorded.digest or None,
+            is_truncated=bool(late_starts) or intervals_in_span < len(keys),
+            cluster=None if contents.origin.owner == "" else contents.origin.owner,
+            digest=None if recorded.digest == "" else recorded.digest,
             digest_until=self._not_in_the_future(recorded.until, recorded.written_at),
             prunes=tuple(self._prunes()),
         )
 
     def _not_in_the_future(self, log_time: int, written_at: int) -> int:
-        """Log time stays ahead after a node's clock has jumped. The archiver saw nothing after it wrote."""
+        """Cap a log time by the archiver's clock at its last write, and by the auditor's (rule 2)."""
         return min(log_time, written_at, self._now)
 
     def _without_future(self, span: Span) -> Span:
@@ -95,156 +122,214 @@ class Evidence:
             until=self._not_in_the_future(span.until, written_at),
         )
 
-    def _add(self, **lines: tuple[str, ...]) -> None:
-        self.coverage = self.coverage.plus(Coverage(**lines))
+    def _add_missing(self, text: str) -> None:
+        self.coverage = self.coverage.plus(Coverage(missing=(text,)))
 
-    def _report(self, text: str, since: int, until: int | None, *, is_missing: bool) -> None:
+    def _add_conflict(self, text: str) -> None:
+        self.coverage = self.coverage.plus(Coverage(conflicts=(text,)))
+
+    def _add_note(self, text: str) -> None:
+        self.coverage = self.coverage.plus(Coverage(notes=(text,)))
+
+    def _report(self, text: str, *, since: int, until: int | None, is_missing: bool) -> None:
+        """Report a problem that affects the log time from `since` to `until` (rule 1)."""
         if not self._expectations.overlaps(since, until):
-            self._add(notes=(f"outside the chosen span: {text}",))
+            self._add_note(f"outside the chosen span: {text}")
         elif is_missing:
-            self._add(missing=(text,))
+            self._add_missing(text)
         else:
-            self._add(conflicts=(text,))
+            self._add_conflict(text)
 
     def _with_queues(self, group: int, text: str) -> str:
-        names = self._queues_of.get(group, [])
+        names = self._queues_of.get(group)
+        if not names:
+            return text
         more = ", ..." if len(names) > _QUEUES_NAMED else ""
-        return f"{text} (queues: {', '.join(names[:_QUEUES_NAMED])}{more})" if names else text
+        return f"{text} (queues: {', '.join(names[:_QUEUES_NAMED])}{more})"
 
     def _check_records(self) -> None:
-        for each in self._chain.damage:
-            self._report(each.text, 0, each.until, is_missing=each.is_missing)
+        for damage in self._chain.damage:
+            # A record can name entries of any earlier time, so only the end of the doubt is known.
+            self._report(damage.text, since=0, until=damage.until, is_missing=damage.is_missing)
         if self._chain.head_problem:
-            self._add(notes=(f"{self._chain.head_problem}; the audit does not need it",))
+            # The head is a file that caches the sum of the records, and the audit has read those itself.
+            self._add_note(f"{self._chain.head_problem}; the audit does not need it")
 
     def _check_groups(self) -> None:
+        """Report the groups of the cluster of which the archive has nothing."""
         contents = self._contents
         if not contents.logs:
-            self._add(missing=("the log archive is empty",))
+            self._add_missing("the log archive is empty")
             return
-        for group in sorted(
-            {*contents.pending, *_active_queue_groups(contents)} - set(contents.logs)
-        ):
+        expected_groups = {*contents.pending, *_active_queue_groups(contents)}
+        for group in sorted(expected_groups - set(contents.logs)):
             text = self._with_queues(group, f"group {group} is not archived")
-            if absent_at := contents.pending.get(group):
-                # The archive's end stays at that time, so nothing is missing before it.
-                self._add(notes=(f"{text}; it was created after {utc(absent_at)}",))
+            absent_at = contents.pending.get(group)
+            if absent_at:
+                # The archiver saw that this new group did not exist yet at that time. `Contents.until` goes
+                # no further until the group is copied, so the time that the archive claims is whole.
+                self._add_note(f"{text}; it was created after {utc(absent_at)}")
             else:
-                self._add(missing=(text,))
+                self._add_missing(text)
         if METADATA_GROUP not in contents.listing.followed:
-            self._add(notes=("the metadata group's log is left out (--no-users)",))
+            self._add_note("the metadata group's log is left out (--no-users)")
 
     def _spans(self, group: GroupId, checked: Mapping[PartKey, Checked]) -> list[Span]:
+        """Report the group's problems, and return its row of the timeline."""
         log = self._contents.logs[group]
         layout = lay_out(log)
         spans = []
+        # A placeholder means that all the group's intervals are pruned, so its loss no longer counts.
         if self._contents.is_gone(group) and not log.current.is_placeholder:
             text = f"group {group} is no longer in the cluster, as after a restore"
-            self._report(self._with_queues(group, text), log.since, log.until, is_missing=True)
-        if doubt := self._chain.doubt_about(log):
-            doubted = Span(group, "gap", log.current.end.log_time, doubt.until or log.until)
+            text = self._with_queues(group, text)
+            self._report(text, since=log.since, until=log.until, is_missing=True)
+        if (damage := self._chain.doubt_about(log)) is not None:
+            # The damaged record may have named further entries, so the group was not provably idle.
+            until: int = log.until
+            if damage.until:
+                until = damage.until
+            doubted = Span(group, "gap", since=log.current.end.log_time, until=until)
             if self._expectations.overlaps(doubted.since, doubted.until):
                 spans.append(doubted)
-        for each in layout.discontinuities:
-            text = self._with_queues(group, each.text)
-            self._report(text, each.since, each.until, is_missing=each.is_missing)
-            if each.span and self._expectations.overlaps(each.since, each.until):
-                spans.append(each.span)
+        for discontinuity in layout.discontinuities:
+            self._report(
+                self._with_queues(group, discontinuity.text),
+                since=discontinuity.since,
+                until=discontinuity.until,
+                is_missing=discontinuity.is_missing,
+            )
+            is_chosen = self._expectations.overlaps(discontinuity.since, discontinuity.until)
+            if discontinuity.span is not None and is_chosen:
+                spans.append(discontinuity.span)
         for window in layout.windows:
-            if found := checked.get(PartKey(group, window.interval.number)):
-                spans += self._interval_spans(window, found)
+            if (result := checked.get(PartKey.of(window.interval))) is not None:
+                spans += self._interval_spans(window, result)
         return sorted(spans, key=lambda span: (span.since, span.until))
 
     def _interval_spans(self, window: Window, checked: Checked) -> list[Span]:
-        part, outcome = checked.part, checked.outcome
-        span = Span(part.group, "audited", window.since, window.until)
-        if outcome.problem:
-            # After its last entry the group was idle, which the records show without the files.
-            last_entry_at = min(max(window.interval.end.log_time, span.since), span.until)
-            text = f"group {span.group}: gap from {utc(span.since)} to {utc(last_entry_at)}: "
-            text = self._with_queues(span.group, text + outcome.problem)
-            self._report(text, span.since, last_entry_at, is_missing=outcome.is_missing)
-            damaged = span._replace(
-                state="gap" if outcome.is_missing else "failed", until=last_entry_at
-            )
-            idle = span._replace(since=last_entry_at)
-            return [damaged, idle] if last_entry_at < span.until else [damaged]
+        part = checked.part
+        whole = Span(part.group, "audited", since=window.since, until=window.until)
+        if checked.outcome.problem:
+            return self._damaged_spans(whole, window.interval, checked.outcome)
         if checked.has_violation:
-            return [span._replace(state="failed")]
+            return [whole._replace(state="failed")]
         if part.lost_entries() is None:
-            return [span]
-        cut = span.since if part.is_lost else max(checked.until or 0, span.since)
-        lost = span._replace(state="lost", since=cut)
-        return [span._replace(until=cut), lost] if cut > span.since else [lost]
+            return [whole]
+        # A part that has lost only its tail ends with the last entry that the cluster kept.
+        lost_since = whole.since
+        if not part.is_lost and checked.last_entry_at is not None:
+            lost_since = max(checked.last_entry_at, whole.since)
+        lost = whole._replace(state="lost", since=lost_since)
+        if lost_since == whole.since:
+            return [lost]
+        return [whole._replace(until=lost_since), lost]
 
-    def _check_reach(self, begins_at: int, ends_at: int, *, has_beginning: bool) -> None:
-        since, until = self._expectations.since, self._expectations.until
-        lacks_start = since is not None and since < begins_at and not has_beginning
-        if lacks_start or (until is not None and until <= begins_at):
-            self._add(missing=(f"the archive begins at {utc(begins_at)}, too late for the span",))
-        lacks_end = until is not None and until > ends_at
-        if lacks_end or (since is not None and since >= ends_at):
-            self._add(missing=(f"the archive ends at {utc(ends_at)}, too early for the span",))
+    def _damaged_spans(self, whole: Span, interval: Interval, outcome: Outcome) -> list[Span]:
+        """Report an interval whose files cannot be read. The damage reaches only to its last entry.
+
+        The records show that the group was idle after that. An idle group's newest interval reaches to the
+        present, so otherwise no `--since` could ever accept old damage in it.
+        """
+        last_entry_at = min(max(interval.end.log_time, whole.since), whole.until)
+        text = f"group {whole.group}: gap from {utc(whole.since)} to {utc(last_entry_at)}: "
+        text = self._with_queues(whole.group, text + outcome.problem)
+        self._report(text, since=whole.since, until=last_entry_at, is_missing=outcome.is_missing)
+        damaged = whole._replace(
+            state="gap" if outcome.is_missing else "failed", until=last_entry_at
+        )
+        idle = whole._replace(since=last_entry_at)
+        return [damaged, idle] if last_entry_at < whole.until else [damaged]
+
+    def _check_span_is_covered(
+        self, begins_at: int, ends_at: int, *, has_all_history: bool
+    ) -> None:
+        """Check that the chosen span lies within the time that the archive covers."""
+        since = self._expectations.since
+        until = self._expectations.until
+        starts_before_archive = since is not None and since < begins_at
+        ends_before_archive = until is not None and until <= begins_at
+        # If every log is archived from its first entry, nothing happened before the archive's beginning.
+        lacks_start = starts_before_archive and not has_all_history
+        if lacks_start or ends_before_archive:
+            self._add_missing(f"the archive begins at {utc(begins_at)}, too late for the span")
+        ends_after_archive = until is not None and until > ends_at
+        starts_after_archive = since is not None and since >= ends_at
+        if ends_after_archive or starts_after_archive:
+            self._add_missing(f"the archive ends at {utc(ends_at)}, too early for the span")
         if self._contents.until > ends_at + _CLOCK_SKEW_MICROS:
-            note = (
+            self._add_note(
                 f"the log time has reached {utc(self._contents.until)}, so a clock was ahead; "
                 f"nothing after {utc(ends_at)} is proven"
             )
-            self._add(notes=(note,))
 
-    def _check_all_explained(self, spans: Iterable[Span]) -> None:
-        """A forged break can give itself a time outside the span, and still cut the log inside it."""
-        for each in spans:
-            is_explained = bool(self.coverage.missing or self.coverage.conflicts)
-            is_chosen = self._expectations.overlaps(each.since, each.until)
-            if each.state == "lost" and is_chosen and not is_explained:
-                text = (
-                    f"group {each.group}: the entries from {utc(each.since)} on are marked as lost"
+    def _keep_lost_spans_from_passing(self, spans: Iterable[Span]) -> None:
+        """Make sure that there is some finding if entries in the chosen span are marked as lost.
+
+        The break that cut them off is normally reported already. But a forged record can date its break
+        before the chosen span, where it is only a note, and still cut off entries inside the span.
+        """
+        if self.coverage.missing or self.coverage.conflicts:
+            # Any finding keeps the audit from passing, and a real break should not be reported twice.
+            return
+        for span in spans:
+            if span.state == "lost" and self._expectations.overlaps(span.since, span.until):
+                self._add_missing(
+                    f"group {span.group}: the entries from {utc(span.since)} on are marked as lost"
                 )
-                self._add(missing=(text,))
+                return
 
     def _check_age(self) -> None:
         max_age = self._expectations.max_age
+        # This end is not capped by the auditor's clock, or an archive from the future would always be fresh.
         ends_at = min(self._contents.until, self._contents.written_at)
         if max_age is None or abs(self._now - ends_at) <= max_age:
             return
-        limit = exact_duration(max_age / SECOND)
-        text = f"the archive ends at {utc(ends_at)}, more than {limit} ago; is `raftq archive` running?"
         if ends_at > self._now:
             text = f"the archive ends in the future, at {utc(ends_at)}, so its age is unknown"
-        self._add(conflicts=(text,))
+        else:
+            limit = exact_duration(max_age / SECOND)
+            text = f"the archive ends at {utc(ends_at)}, more than {limit} ago; is `raftq archive` running?"
+        self._add_conflict(text)
 
     def _check_extension(self) -> None:
+        """Check `--extends`. The chain has an anchor only if it leads on unbroken from that digest's record."""
         digest = self._expectations.extends
         if digest is not None and self._chain.anchor is None:
-            text = (
+            self._add_conflict(
                 f"the archive does not continue the state with the digest {digest}: it was rolled "
                 "back, rewritten or replaced, or one of its records is damaged"
             )
-            self._add(conflicts=(text,))
 
     def _prunes(self) -> Iterable[Prune]:
-        earlier = self._chain.anchor.logs if self._chain.anchor else {}
+        """The prunes since the digest of `--extends`, or else all, for the user to review (rule 3)."""
+        anchored_logs = self._chain.anchor.logs if self._chain.anchor else {}
         for group, log in sorted(self._contents.logs.items()):
-            first_then = earlier[group].first if group in earlier else 1
-            if log.first > first_then:
-                yield Prune(group, log.first - first_then, log.since)
+            first_at_anchor = anchored_logs[group].first if group in anchored_logs else 1
+            if log.first > first_at_anchor:
+                yield Prune(group=group, intervals=log.first - first_at_anchor, until=log.since)
 
 
 def _active_queue_groups(contents: Contents) -> list[GroupId]:
-    active = (each.group for each in contents.groups.values() if each.state == "active")
-    return [each for each in active if each != METADATA_GROUP]
+    active = (row.group for row in contents.groups.values() if row.state == "active")
+    return [group for group in active if group != METADATA_GROUP]
 
 
 def _begins_late(oldest: Interval) -> bool:
-    """A gap before a group's first interval is reported as such, and leaves the earlier times proven."""
-    return oldest.number > 1 or (oldest.start.index > 0 and oldest.after is None)
+    """Whether a group's earlier history is absent, so that the archive claims nothing about that time."""
+    was_pruned = oldest.number > 1
+    # With a recorded gap, the archiver was running before the group existed. That gap is reported with its
+    # times, and the time before it stays proven.
+    was_compacted_before_archiving = oldest.start.index > 0 and oldest.after is None
+    return was_pruned or was_compacted_before_archiving
 
 
 def _queue_names_by_group(contents: Contents) -> dict[int, list[str]]:
-    found: dict[int, set[str]] = {}
-    for known in contents.queues.values():
-        for group in (*known.queue.groups, *(move.source for move in known.history.moves)):
+    """The queues that have or had a partition in each group, which tell a user what a problem affects."""
+    names_by_group: dict[int, set[str]] = {}
+    for cataloged in contents.queues.values():
+        former_groups = (move.source for move in cataloged.history.moves)
+        for group in (*cataloged.queue.groups, *former_groups):
             if group != METADATA_GROUP:
-                found.setdefault(group, set()).add(known.queue.name)
-    return {group: sorted(names) for group, names in found.items()}
+                names_by_group.setdefault(group, set()).add(cataloged.queue.name)
+    return {group: sorted(names) for group, names in names_by_group.items()}

@@ -1,16 +1,27 @@
-"""The times that each interval of a group covers, and the places where intervals do not join."""
+"""Places a group's intervals in log time, and finds where they do not join.
+
+An interval is a snapshot and the entries after it. The archive also records until when the group was idle
+after its last entry, so an interval's *window* can reach further than its entries:
+
+    entries   1 2 3      4 5                  9 10
+    windows   [first][---second---]  (gap)  [third------]
+
+The archiver notes a break in `Interval.after`. It is a *gap* if the cluster had compacted the next entries,
+and a *fork* if the cluster went on with another log, as after a restore. Intervals that fail to join
+without such a note are reported too, or a rewritten record could hide a hole by leaving it unmentioned.
+"""
 
 from typing import NamedTuple
 
 from raftq.archive.contents import GroupLog
-from raftq.archive.format import Interval
+from raftq.archive.format import Break, Interval
 from raftq.archive.writer import describe_break
 from raftq.past.record import utc
 from raftq.spark.timeline import Span
 
 
 class Window(NamedTuple):
-    """The group has no other entries in this time than those of the interval."""
+    """A span of log time in which the group has no other entries than those of the interval."""
 
     interval: Interval
     since: int
@@ -25,37 +36,43 @@ class Discontinuity(NamedTuple):
     since: int
     until: int
     span: Span | None = None
-    """The time of which the archive has nothing."""
+    """What the timeline shows for it: the time of which the archive has nothing, if that is known."""
     is_missing: bool = True
-    """If not, the two intervals contradict each other."""
+    """True if entries are missing, and False if the two intervals contradict each other."""
 
 
 class Layout(NamedTuple):
-    """There is one window for each interval, in order."""
+    """There is one window for each interval, in order. Windows do not overlap."""
 
     windows: list[Window]
     discontinuities: list[Discontinuity]
 
 
 def lay_out(log: GroupLog) -> Layout:
-    layout = Layout([], [])
+    layout = Layout(windows=[], discontinuities=[])
     intervals = log.intervals
-    reached: int = log.since or log.until
+    # A log without any entry has no `since`, and gets an empty window at its end. From here the time
+    # only moves forward, so an interval that claims an earlier one cannot slip out of the audited span.
+    reached: int = log.since if log.since != 0 else log.until
     for position, interval in enumerate(intervals):
         previous = intervals[position - 1] if position else None
+        discontinuity = _discontinuity(previous, interval, log.first)
+        if discontinuity is not None:
+            layout.discontinuities.append(discontinuity)
+            resumes_at = discontinuity.span.until if discontinuity.span else interval.since
+            reached = max(reached, resumes_at)
         is_last = position == len(intervals) - 1
-        if found := _discontinuity(previous, interval, log.first):
-            layout.discontinuities.append(found)
-            reached = max(reached, found.span.until if found.span else interval.since)
         until = log.until if is_last else _complete_until(interval, intervals[position + 1])
-        layout.windows.append(Window(interval, reached, max(until, reached)))
-        reached = max(until, reached)
+        window = Window(interval, since=reached, until=max(until, reached))
+        layout.windows.append(window)
+        reached = window.until
     return layout
 
 
 def _complete_until(interval: Interval, following: Interval) -> int:
-    """Up to this time, no entry came after the interval's last."""
+    """The log time up to which it is known that no entry came after the interval's last."""
     if following.after and following.after.index == interval.end.index:
+        # The break says until when the archiver had seen the group idle.
         return max(following.after.log_time, interval.end.log_time)
     if following.after is None and following.start == interval.end:
         return following.since
@@ -65,31 +82,54 @@ def _complete_until(interval: Interval, following: Interval) -> int:
 def _discontinuity(
     previous: Interval | None, interval: Interval, first_number: int
 ) -> Discontinuity | None:
-    group, start, since = interval.group, interval.start, interval.since
+    """None if `interval` joins `previous`. Recorded prunes explain only the numbers below `first_number`."""
     if previous is None and interval.number > first_number:
-        text = f"group {group}: the intervals before {utc(since)} are missing, and no prune explains it"
-        return Discontinuity(group, text, 0, since)
-    if after := interval.after:
-        text = describe_break(interval, after)
-        last_seen = _complete_until(previous, interval) if previous else after.log_time
-        if after.kind == "gap":
-            gap = Span(group, "gap", last_seen, max(last_seen, since))
-            return Discontinuity(group, text, min(last_seen, since), gap.until, gap)
-        # The old log may have grown, unseen, until the first entry of the new one.
-        resumed_at = max(last_seen, since, interval.first_time)
-        unseen = Span(group, "lost", last_seen, resumed_at)
-        return Discontinuity(group, text, min(last_seen, since), resumed_at, unseen)
-    if previous is None or previous.end == start:
-        return None
-    end = previous.end
-    if end.index < start.index:
         text = (
-            f"group {group}: gap from {utc(end.log_time)} to {utc(since)}: no interval has the "
-            f"entries {end.index + 1} to {start.index}"
+            f"group {interval.group}: the intervals before {utc(interval.since)} are missing, "
+            "and no prune explains it"
         )
-        return Discontinuity(
-            group, text, end.log_time, since, Span(group, "gap", end.log_time, since)
+        return Discontinuity(interval.group, text, since=0, until=interval.since)
+    if interval.after is not None:
+        return _recorded_break(previous, interval, interval.after)
+    if previous is None or previous.end == interval.start:
+        return None
+    return _unrecorded_break(previous, interval)
+
+
+def _recorded_break(previous: Interval | None, interval: Interval, after: Break) -> Discontinuity:
+    last_seen_at = _complete_until(previous, interval) if previous else after.log_time
+    if after.kind == "gap":
+        resumes_at = max(last_seen_at, interval.since)
+        span = Span(interval.group, "gap", since=last_seen_at, until=resumes_at)
+    else:
+        # The old log may have grown, unseen, until the first entry of the new one.
+        resumes_at = max(last_seen_at, interval.since, interval.first_time)
+        span = Span(interval.group, "lost", since=last_seen_at, until=resumes_at)
+    return Discontinuity(
+        group=interval.group,
+        text=describe_break(interval, after),
+        # A fork can begin at an earlier entry, and puts all that followed that entry in doubt.
+        since=min(last_seen_at, interval.since),
+        until=resumes_at,
+        span=span,
+    )
+
+
+def _unrecorded_break(previous: Interval, interval: Interval) -> Discontinuity:
+    """The archiver never writes such intervals, so a record was lost or rewritten."""
+    group = interval.group
+    end = previous.end
+    if end.index < interval.start.index:
+        text = (
+            f"group {group}: gap from {utc(end.log_time)} to {utc(interval.since)}: no interval has the "
+            f"entries {end.index + 1} to {interval.start.index}"
         )
-    text = f"group {group}: interval {interval.number} does not begin where the one before it ends"
-    earlier, later = sorted((end.log_time, since))
-    return Discontinuity(group, text, earlier, later, is_missing=False)
+        gap = Span(group, "gap", since=end.log_time, until=interval.since)
+        return Discontinuity(group, text, since=gap.since, until=gap.until, span=gap)
+    return Discontinuity(
+        group=group,
+        text=f"group {group}: interval {interval.number} does not begin where the one before it ends",
+        since=min(end.log_time, interval.since),
+        until=max(end.log_time, interval.since),
+        is_missing=False,
+    )

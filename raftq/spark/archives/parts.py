@@ -1,4 +1,15 @@
-"""The intervals of a log archive as the audits read them."""
+"""The intervals of a log archive as the audits read them, and the task that checks one.
+
+After a restore or a forced recovery, a group's log *forks*: the cluster goes on from an earlier entry, and
+reuses the indexes after it. The archive keeps the old entries, which are then *lost*:
+
+    interval 1   1 2 3 4      a part with last = 2; entries 3 and 4 are lost
+    interval 2           5 6  a part that is lost as a whole
+    interval 3       3 4 5    the fork, which starts after entry 2
+
+A `Part` is the range of an interval that the checks read. Lost entries are kept out of the joined history,
+where their indexes and offsets would appear twice and be reported as violations.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -6,6 +17,7 @@ from typing import NamedTuple
 from raftq.archive.format import Interval
 from raftq.archive.repository import ArchiveRepository, check_recorded, is_missing
 from raftq.errors import Corrupted, InvalidArgument
+from raftq.ids import METADATA_GROUP
 from raftq.past.record import Start
 from raftq.raft.entry import Entry
 from raftq.spark.audits.intervals import check_interval
@@ -17,20 +29,26 @@ class PartKey(NamedTuple):
     group: int
     number: int
 
+    @classmethod
+    def of(cls, interval: Interval) -> "PartKey":
+        return cls(group=interval.group, number=interval.number)
+
 
 class Part(NamedTuple):
-    """An interval up to `last`. It `is_lost` if the cluster went on without any of it."""
+    """A range of an interval's entries. It implements `audits.intervals.Interval`, and is sent to executors."""
 
     repository: ArchiveRepository
     interval: Interval
     last: int
+    """The index of the last entry that is read. It is below the interval's end if a fork has cut it."""
     is_lost: bool = False
+    """Whether the cluster has kept none of the interval's entries."""
     first: int = 0
-    """Earlier entries are left out."""
+    """Entries below this index are left out. Only `lost_entries` sets it."""
 
     @property
     def key(self) -> PartKey:
-        return PartKey(self.interval.group, self.interval.number)
+        return PartKey.of(self.interval)
 
     @property
     def group(self) -> int:
@@ -42,35 +60,50 @@ class Part(NamedTuple):
 
     @property
     def is_locked(self) -> bool:
-        return not self.repository.key and any(each.is_encrypted for each in self.interval.files)
+        """Whether it is encrypted and there is no passphrase, so that only checksums can be verified."""
+        return not self.repository.key and any(file.is_encrypted for file in self.interval.files)
 
     def snapshot(self) -> Iterable[bytes]:
         return self.repository.snapshot(self.interval)
 
     def entries(self) -> Iterator[Entry]:
         entries = self.repository.entries(self.interval)
-        return (each for each in entries if self.first <= each.index <= self.last)
+        return (entry for entry in entries if self.first <= entry.index <= self.last)
 
     def lost_entries(self) -> "Part | None":
-        """The part of the interval that the cluster went on without."""
+        """The entries that the cluster went on without: all, those after `last`, or None."""
         end = self.interval.end.index
-        if not self.is_lost and self.last == end:
+        if self.is_lost:
+            return self._replace(first=0, last=end)
+        if self.last == end:
             return None
-        return self._replace(first=0 if self.is_lost else self.last + 1, last=end)
+        return self._replace(first=self.last + 1, last=end)
 
 
 def parts_of(repository: ArchiveRepository, intervals: Iterable[Interval]) -> list[Part]:
-    """The intervals of one group, in order. Those that are not lost do not overlap."""
+    """One part for each interval of a group, in order. Those that are not lost do not overlap."""
     parts: list[Part] = []
-    for each in intervals:
-        is_fork = each.after is not None and each.after.kind == "fork"
-        if parts and (is_fork or each.start.index < parts[-1].last):
-            # A start that is not in the old log must not look like a continuation of it.
-            is_shared = each.after is not None and each.start.log_time <= each.after.log_time
-            last_shared = each.start.index if is_shared else each.start.index - 1
-            parts = [_cut(part, last_shared) for part in parts]
-        parts.append(Part(repository, each, each.end.index))
+    for interval in intervals:
+        if parts and _replaces_entries(interval, parts[-1]):
+            last_surviving = _last_surviving_index(interval)
+            parts = [_cut(part, last_surviving) for part in parts]
+        parts.append(Part(repository, interval, last=interval.end.index))
     return parts
+
+
+def _replaces_entries(interval: Interval, previous: Part) -> bool:
+    is_fork = interval.after is not None and interval.after.kind == "fork"
+    return is_fork or interval.start.index < previous.last
+
+
+def _last_surviving_index(fork: Interval) -> int:
+    """The index at which the old log is cut."""
+    starts_in_old_log = fork.after is not None and fork.start.log_time <= fork.after.log_time
+    if starts_in_old_log:
+        return fork.start.index
+    # The entry at the fork's start belongs to the new log. If the old log ended at the same index, the join
+    # would take the two for neighbors, and report that their hash chains differ.
+    return fork.start.index - 1
 
 
 def _cut(part: Part, last: int) -> Part:
@@ -80,11 +113,12 @@ def _cut(part: Part, last: int) -> Part:
 
 
 class Outcome(NamedTuple):
-    """An encoded summary, or why there is none. A locked interval has neither."""
+    """An encoded summary, or the problem that prevented one. A locked part has neither."""
 
     summary: bytes = b""
     problem: str = ""
     is_missing: bool = False
+    """Whether the problem is an absent file, which leaves a gap. An altered file fails the audit."""
 
     @classmethod
     def of(cls, error: Corrupted) -> "Outcome":
@@ -92,18 +126,24 @@ class Outcome(NamedTuple):
 
 
 def check_part(part: Part, saved: bytes | None) -> Outcome:
-    """With a `saved` summary, only the files' checksums are verified."""
-    repository, interval = part.repository, part.interval
+    """Check a part, possibly on an executor. With a `saved` summary, only its files' checksums are verified.
+
+    Raises: InvalidArgument if this process cannot see the archive.
+    """
+    repository = part.repository
+    interval = part.interval
     try:
         check_recorded(interval)
         if saved is not None or part.is_locked:
             for file in interval.files:
-                repository.stored(file)
-            return Outcome(saved or b"")
-        if interval.snapshot and not part.group:  # The metadata is not replayed.
+                repository.verified_bytes(file)
+            return Outcome(summary=b"" if saved is None else saved)
+        if interval.snapshot and part.group == METADATA_GROUP:
+            # The checks do not replay the metadata group, so nothing else would verify its snapshot.
             part.snapshot()
-        return Outcome(check_interval(part).encode())
+        return Outcome(summary=check_interval(part).encode())
     except Corrupted as error:
+        # An executor without the driver's directory would report every file as missing.
         if not repository.exists():
             raise InvalidArgument(
                 f"an executor does not see {repository.store}; use a shared directory, or S3"

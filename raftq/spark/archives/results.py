@@ -1,4 +1,14 @@
-"""Checks the intervals that have no saved result, and streams the results of all."""
+"""Checks the intervals that have no saved result, and streams the results of all.
+
+Planning sorts each part (the audited range of an interval) into one of three kinds:
+
+    damaged   Its file of offsets is missing or altered, which is already its outcome.
+    pending   A task must read it, because it has no saved result or its files have changed since.
+    current   Its saved result stands.
+
+Planning discards the saved results that it loads, and `stream` loads them again, a window at a time.
+Otherwise the driver's memory would grow with the archive.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -6,7 +16,7 @@ from functools import partial
 from typing import Final
 
 from raftq.errors import Corrupted
-from raftq.spark.archives.cache import ResultCache
+from raftq.spark.archives.cache import ResultCache, Saved
 from raftq.spark.archives.parts import Outcome, Part, PartKey, check_part
 from raftq.spark.tasks import Tasks
 
@@ -14,20 +24,24 @@ _THREADS: Final = 16
 
 
 class Results:
-    """Plans without Spark. Raises what the store raises."""
+    """Construction plans the work, which needs no Spark. Methods raise what the store raises."""
 
     def __init__(self, parts: Sequence[Part], cache: ResultCache) -> None:
         self.parts = parts
+        self.pending: dict[PartKey, Part] = {}
+        """The parts that must be read."""
         self.audited = 0
-        """The intervals that were checked, and not only compared with their checksums."""
+        """How many parts were checked so far, and not only compared with their checksums."""
         self._cache = cache
+        self._damaged: dict[PartKey, Outcome] = {}
         with ThreadPoolExecutor(_THREADS) as pool:
-            damage = zip(parts, pool.map(_check_offsets_file, parts), strict=True)
-            self._damaged = {part.key: outcome for part, outcome in damage if outcome}
-            intact = [each for each in parts if each.key not in self._damaged]
-            current = zip(intact, pool.map(self._is_current, intact), strict=True)
-            self.pending: dict[PartKey, Part] = {p.key: p for p, is_it in current if not is_it}
-            """Those that must be read."""
+            for part, damage in zip(parts, pool.map(_check_offsets_file, parts), strict=True):
+                if damage is not None:
+                    self._damaged[part.key] = damage
+            intact = [part for part in parts if part.key not in self._damaged]
+            for part, is_current in zip(intact, pool.map(self._is_current, intact), strict=True):
+                if not is_current:
+                    self.pending[part.key] = part
 
     def _is_current(self, part: Part) -> bool:
         return self._cache.load(part).is_current
@@ -35,13 +49,16 @@ class Results:
     def stream(
         self, tasks: Tasks, progress: Callable[[str, int], None]
     ) -> Iterator[tuple[Part, Outcome]]:
-        """In order. Only a window of new results and one of saved ones are held."""
+        """Yield every part with its outcome, in the order of `parts`, and save the new outcomes."""
+        # Both sources of outcomes are lazy and in the order of `parts`, so the loop takes the next of either.
         new_outcomes = tasks.stream(map(self._task, self.pending.values()))
         done = 0
         with ThreadPoolExecutor(_THREADS) as pool:
-            unread = self.pending.keys() | self._damaged.keys()
-            windows = tasks.windows(each for each in self.parts if each.key not in unread)
-            saved = (each for window in windows for each in pool.map(self._cache.load, window))
+            not_current = self.pending.keys() | self._damaged.keys()
+            windows = tasks.windows(part for part in self.parts if part.key not in not_current)
+            saved_results = (
+                saved for window in windows for saved in pool.map(self._cache.load, window)
+            )
             for part in self.parts:
                 if part.key in self._damaged:
                     outcome = self._damaged[part.key]
@@ -50,24 +67,32 @@ class Results:
                     outcome = next(new_outcomes)
                     done += 1
                     self._cache.save(part, outcome)
-                elif (result := next(saved)).is_current:
-                    outcome = Outcome(result.summary or b"")
-                else:  # Another audit has replaced it meanwhile.
-                    (outcome,) = tasks.run([self._task(part)])
+                else:
+                    outcome = self._outcome_of_saved(part, next(saved_results), tasks)
                 yield part, outcome
         progress("joining intervals", done)
 
+    def _outcome_of_saved(self, part: Part, saved: Saved, tasks: Tasks) -> Outcome:
+        if saved.is_current:
+            assert saved.summary is not None, "only a usable result is current"
+            return Outcome(summary=saved.summary)
+        # Another audit has replaced the saved result since the planning.
+        (outcome,) = tasks.run([self._task(part)])
+        return outcome
+
     def _task(self, part: Part) -> Callable[[], Outcome]:
-        saved = self._cache.load(part).summary
-        self.audited += saved is None
-        return partial(check_part, part, saved)
+        saved_summary = self._cache.load(part).summary
+        if saved_summary is None:
+            self.audited += 1
+        return partial(check_part, part, saved_summary)
 
 
 def _check_offsets_file(part: Part) -> Outcome | None:
-    """It is written after the entries, so a saved result does not cover it."""
-    try:
-        if file := part.interval.offsets_file:
-            part.repository.stored(file)
-    except Corrupted as error:
-        return Outcome.of(error)
+    """Return the damage, if any. The file is added when the interval ends, so no saved result covers it."""
+    file = part.interval.offsets_file
+    if file is not None:
+        try:
+            part.repository.verified_bytes(file)
+        except Corrupted as error:
+            return Outcome.of(error)
     return None
