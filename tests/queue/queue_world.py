@@ -199,7 +199,16 @@ class World:
         machine = self.machine
         if header := machine.enable_passing_command():
             self.apply(header)
-        bounds = tuple(PastBound(*each[:3], each.end, each.arrival) for each in machine.kept())
+        bounds = tuple(
+            PastBound(
+                queue=needs.queue,
+                partition=needs.partition,
+                offset=needs.needed_from,
+                passed=needs.end,
+                arrival=needs.arrival,
+            )
+            for needs in machine.kept()
+        )
         reply = self.apply(machine.release_past_command(self.index, b"c" * 16, bounds))
         while machine.next_deadline() == 0:
             self.tick()

@@ -132,7 +132,11 @@ def test_folding_takes_steps_that_a_restored_replica_continues(monkeypatch):
     churn(world, client, 12)
     monkeypatch.setattr(tick, "STEP_WORK", 4)
     world.apply(world.machine.enable_passing_command())
-    world.apply(world.machine.release_past_command(3, CHAIN, (PastBound(QUEUE, 0, 0, 99, 0),)))
+    world.apply(
+        world.machine.release_past_command(
+            3, CHAIN, (PastBound(QUEUE, partition=0, offset=0, passed=99, arrival=0),)
+        )
+    )
     assert world.machine.passing == Passing(0, world.index)
     assert world.machine.kept_of(QUEUE, 0).passed == 49
     began = world.index
@@ -143,7 +147,11 @@ def test_folding_takes_steps_that_a_restored_replica_continues(monkeypatch):
     assert world.machine.standings(QUEUE, 0, 1, 49)["default"][0][:3] == (1, 49, "released")
     assert isinstance(world.release(), InvalidArgument)
     world.operate(commands.encode_purge, dead=True)
-    world.apply(world.machine.release_past_command(3, CHAIN, (PastBound(QUEUE, 0, 49, 49, 0),)))
+    world.apply(
+        world.machine.release_past_command(
+            3, CHAIN, (PastBound(QUEUE, partition=0, offset=49, passed=49, arrival=0),)
+        )
+    )
     (subscription,) = world.machine.partitions_of(QUEUE)[0].subscriptions.values()
     assert subscription.released == {"settled": 24} | subscription.discarded
 
@@ -165,7 +173,7 @@ def test_each_side_of_a_move_has_its_own_passed_offset():
     source.send(b"\x01", encode([b"x"] * 5, queue=QUEUE, partition=0))
     move = Transfer(1, source, target, QUEUE).prepare()
     for group, passed, arrival in (source, 5, 0), (target, 2, 1), (target, 4, 0):
-        bound = PastBound(QUEUE, 0, 0, passed, arrival)
+        bound = PastBound(QUEUE, partition=0, offset=0, passed=passed, arrival=arrival)
         assert group.send(group.machine.release_past_command(1, CHAIN, (bound,))).through == 1
         group.restart()
         assert [group.machine.first_needed(QUEUE, 0, at, 9) for at in (4, 5)] == [4, None]
@@ -181,7 +189,11 @@ def test_a_replica_that_restarts_during_a_cancelled_move_has_the_same_state():
         source = Group(1)
         source.send(commands.encode_configure(QUEUE, 0, 1, QueueConfig()))
         source.send(b"\x01", encode([b"x"] * 5, queue=QUEUE, partition=0))
-        source.send(source.machine.release_past_command(1, CHAIN, (PastBound(QUEUE, 0, 0, 5, 0),)))
+        source.send(
+            source.machine.release_past_command(
+                1, CHAIN, (PastBound(QUEUE, partition=0, offset=0, passed=5, arrival=0),)
+            )
+        )
         move = Transfer(1, source, Group(2), QUEUE)
         move.fence()
         if restarts:
@@ -225,7 +237,7 @@ def test_duplicates_stay_on_record_within_the_audit_retention():
     churn(world, client, 3)
     world.apply(world.machine.enable_passing_command())
     for audit_from, repeated, recorded_from in (0, [2, 6, 10], 0), (9, [10], 7), (13, [], 11):
-        bound = PastBound(QUEUE, 0, 0, 13, 0, audit_from)
+        bound = PastBound(QUEUE, partition=0, offset=0, passed=13, arrival=0, audit_from=audit_from)
         world.apply(world.machine.release_past_command(3, CHAIN, (bound,)))
         assert not stay_idle(world, 30)
         page = world.machine.unsettled(QUEUE, 0, 0)

@@ -41,7 +41,12 @@ async def fill(east, _west):
 
 def pass_all(site, audit_from=None):
     group, partition = hosted(site)
-    machine, bound = group.machine, PastBound(partition.queue, 0, 0, 4, 0, audit_from)
+    machine, bound = (
+        group.machine,
+        PastBound(
+            partition.queue, partition=0, offset=0, passed=4, arrival=0, audit_from=audit_from
+        ),
+    )
     for header in (
         machine.enable_passing_command(),
         machine.release_past_command(*machine.released, (bound,)),

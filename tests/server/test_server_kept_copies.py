@@ -14,7 +14,7 @@ from test_server_kept import EVENTS, TUNING, age, check_all_is_there, find
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.errors import Corrupted
-from raftq.host.snapshots.retention import Retention
+from raftq.host.snapshots.truncation import Truncator
 
 
 async def churn(client, jobs=40):
@@ -104,13 +104,13 @@ def test_a_partition_moves_away_and_back():
 def test_compaction_that_outlasts_a_move_keeps_audit_retention(
     is_cancelled, log_entries, monkeypatch
 ):
-    passable, moving = Retention._passable, []
+    propose, moving = Truncator.propose, []
 
-    def slowly(*arguments):
+    def slowly(*arguments, **options):
         """After listing the partitions, a pass waits for the end of the move."""
         while moving:
             yield 0
-        return (yield from passable(*arguments))
+        yield from propose(*arguments, **options)
 
     async def scenario(client):
         await client.create_queue("audited", partitions=1, dedup_window="1h")
@@ -136,7 +136,7 @@ def test_compaction_that_outlasts_a_move_keeps_audit_retention(
         reader = client.reader("audited", start=0, follow=False)
         assert [each.duplicate async for each in reader] == [False, True] * 10
 
-    monkeypatch.setattr(Retention, "_passable", slowly)
+    monkeypatch.setattr(Truncator, "propose", slowly)
     with World("n1", groups=2, tuning=replace(TUNING, log_entries=log_entries)) as world:
         world.carry_out(scenario)
 

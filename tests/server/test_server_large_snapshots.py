@@ -24,7 +24,7 @@ def tiny_chunks(monkeypatch):
     monkeypatch.setattr(incremental_snapshot, "_SLICE_BYTES", 256)
     monkeypatch.setattr(snapshots, "WRITE_BYTES", 256)
     monkeypatch.setattr(snapshots, "SYNC_BYTES", 1_024)
-    monkeypatch.setattr(stepping, "_PASS_STEPS", 2)
+    monkeypatch.setattr(stepping, "_ITERATION_STEPS", 2)
 
 
 def fall_behind(world):

@@ -11,7 +11,7 @@ from server_world import World
 
 from raftq.backup.cluster import ClusterRequests
 from raftq.gateway.ui import many_queues
-from raftq.host.snapshots import releases, retention
+from raftq.host.snapshots import expiry, retention, truncation, truncation_plan
 from raftq.host.tuning import Tuning
 from raftq.queue.administration import retention as queue_retention
 from raftq.server.admin import queue_stats
@@ -217,9 +217,10 @@ def test_many_partitions_expire_and_are_released_a_few_at_a_time(monkeypatch, is
     monkeypatch.setattr(
         queue_retention, "summary", lambda *each: sizes.append(len(each[3])) or summary(*each)
     )
-    monkeypatch.setattr(releases, "BOUNDS_PER_COMMAND", 2)
+    monkeypatch.setattr(truncation_plan, "BOUNDS_PER_COMMAND", 2)
     monkeypatch.setattr(retention, "_PARTITIONS_PER_STEP", 3)
-    monkeypatch.setattr(retention, "_EXPIRIES_PER_STEP", 3)
+    monkeypatch.setattr(truncation, "_PARTITIONS_PER_STEP", 3)
+    monkeypatch.setattr(expiry, "_PARTITIONS_PER_STEP", 3)
     small = {"retention_micros": 10**6, "expire_micros": 10**6, "sizes": Sizes(2**14, 2**16, 0, 0)}
     with World("n1", groups=1, tuning=Tuning(snapshot_entries=20, **small)) as world:
         world.carry_out(scenario)

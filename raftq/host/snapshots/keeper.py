@@ -1,9 +1,24 @@
-"""Carries out the releases that pass messages, and merges the kept files, on one replica."""
+"""Carries out, on one replica, the truncations that pass messages which are still needed.
+
+Such messages move to *kept files* beside the log (decision 0033). The keeper copies them out of the
+log's oldest file, and only then deletes that file. It also merges kept files whose batches have died,
+and saves their manifest. One *job* does each of the three once.
+
+Rules:
+
+1. A job copies one file of the log, and a node runs one job at a time. So a nearly full disk needs
+   room for only one copy.
+2. No job starts before a restarted replica has replayed its log. An old state needs messages that are
+   rightly gone, and the kept files would seem to have lost them.
+3. A failure to write, usually for lack of space, does not stop the replica. The log keeps the entries,
+   and the job is tried again.
+"""
 
 from collections.abc import Generator, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.host.history import History
+from raftq.host.snapshots.truncation import truncation_point
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Index, Micros
 from raftq.limits import COMPACTION_BYTES_PER_SECOND, SECOND
@@ -15,12 +30,16 @@ from raftq.storage.kept.format import Key
 _log = logger("raftq.host")
 
 _STEP_MICROS: Final = 4_000
+"""The minimum interval between two steps of a job."""
 _BURST_MICROS: Final = 16 * _STEP_MICROS
 """A busy loop runs late steps together, or copies would fall ever further behind its senders."""
-_TURN_MICROS: Final = SECOND // 10
+_REST_MICROS: Final = SECOND // 10
+"""A group rests this long after a job. Those that wait ask for the turn twice as often, so one gets it."""
 _RETRY_MICROS: Final = 2 * SECOND
+_REPAIR_WAIT_MICROS: Final = 2 * SECOND
 _PLAN_SHARE: Final = 20
-"""Looking for dead batches takes at most one part in this many of the time."""
+"""After a search for dead batches, the next waits this many times as long as that one took."""
+_PLAN_PAUSE_MICROS_MAX: Final = 60 * SECOND
 
 
 class CopyTurn:
@@ -31,14 +50,22 @@ class CopyTurn:
         self._until = 0
 
     def take(self, owner: object, now: Micros) -> bool:
-        """The turn lapses unless it is taken again within a second."""
+        """Take or renew the turn. It lapses after a second, so a stopped group cannot block the others."""
         if self._owner == owner or now >= self._until:
-            self._owner, self._until = owner, now + SECOND
+            self._owner = owner
+            self._until = now + SECOND
         return self._owner == owner
 
     def end(self, owner: object) -> None:
         if self._owner == owner:
             self._until = 0
+
+
+class _NewBase(NamedTuple):
+    """The last entry that a job deletes, and the chain value from which the log then continues."""
+
+    through: Index
+    chain: bytes
 
 
 class Keeper:
@@ -49,115 +76,155 @@ class Keeper:
         self._machine = machine
         self._turn = turn
         self._job: Iterator[int] | None = None
-        self._now = self._next_step = self._next_plan = Micros(0)
-        self.deadline = self._damaged_at = NEVER
+        """It yields the bytes that each step has processed, or 0 while it waits for the disk."""
+        self._now = Micros(0)
+        """The time of the current tick, for the job."""
+        self._next_step = Micros(0)
+        self._next_merge_plan = Micros(0)
+        self._awaits_repair_since = NEVER
+        self.deadline = NEVER
         self.should_merge = False
-        """Set it when batches may have died."""
+        """Whoever knows that kept batches may have died sets this."""
         self.is_stalled = False
-        """The last copy failed, usually for lack of space."""
-
-    @property
-    def _target(self) -> Index:
-        return min(self._machine.released[0], self._group.log.compaction.bound)
-
-    def _next_job(self) -> Micros:
-        log, store = self._group.log, self._group.log.kept
-        if not store.is_used or log.needs_snapshot or not log.below.is_replayed():
-            return NEVER
-        if store.is_unsaved or (self._machine.passing and log.compaction.base.index < self._target):
-            return self._next_step
-        self.should_merge |= store.is_complete and bool(store.damaged)
-        is_due = self.should_merge and store.files.files
-        return max(self._next_step, self._next_plan) if is_due else NEVER
+        """Whether the last copy failed, usually for lack of space."""
 
     def tick(self, now: Micros) -> None:
-        owner, self._now = self._group.group, now
-        if self._job is None and now >= self._next_job():
-            self._next_step = Micros(now + _TURN_MICROS // 2)
+        self._now = now
+        owner = self._group.group
+        if self._job is None and now >= self._next_job_time():
             if self._turn.take(owner, now):
-                self._job, self._next_step = self._steps(), now
+                self._job = self._job_steps()
+                self._next_step = now
+            else:
+                self._next_step = Micros(now + _REST_MICROS // 2)
         self._next_step = max(self._next_step, Micros(now - _BURST_MICROS))
         while self._job is not None and now >= self._next_step:
             size = next(self._job, None)
             if size is None:
                 self._job = None
                 self._turn.end(owner)
-                self._next_step = max(self._next_step, Micros(now + _TURN_MICROS))
+                self._next_step = max(self._next_step, Micros(now + _REST_MICROS))
             elif size:
                 self._turn.take(owner, now)
                 pause = max(size * SECOND // COMPACTION_BYTES_PER_SECOND, _STEP_MICROS)
                 self._next_step = Micros(self._next_step + pause)
             else:
                 self._next_step = Micros(now + _STEP_MICROS)
-        self.deadline = self._next_job() if self._job is None else self._next_step
+        self.deadline = self._next_job_time() if self._job is None else self._next_step
 
-    def _steps(self) -> Iterator[int]:
+    @property
+    def _target(self) -> Index:
+        """The last entry that this replica may delete now."""
+        return min(truncation_point(self._machine), self._group.log.compaction.bound)
+
+    def _next_job_time(self) -> Micros:
+        log = self._group.log
+        store = log.kept
+        if not store.is_used or log.needs_snapshot or not log.below.is_replayed():  # Rule 2.
+            return NEVER
+        if store.is_unsaved:
+            return self._next_step
+        if self._machine.passing is not None and log.compaction.base.index < self._target:
+            return self._next_step
+        if store.is_complete and store.damaged:
+            # Nothing is missing any more, so a merge can get rid of the damaged parts.
+            self.should_merge = True
+        if self.should_merge and store.files.files:
+            return max(self._next_step, self._next_merge_plan)
+        return NEVER
+
+    def _job_steps(self) -> Iterator[int]:
         store = self._group.log.kept
         # Merging goes first, because it may free the space for the copy.
         has_merged = yield from self._attempt(self._merge())
-        self.is_stalled = not (yield from self._attempt(self._release()))
-        is_saved = not store.is_unsaved or (yield from self._attempt(store.save()))
-        if self.is_stalled or not (has_merged and is_saved):
+        has_copied = yield from self._attempt(self._copy_and_delete_oldest_file())
+        self.is_stalled = not has_copied
+        is_saved = True
+        if store.is_unsaved:
+            is_saved = yield from self._attempt(store.save())
+        if not (has_merged and has_copied and is_saved):
             self._next_step = Micros(self._now + _RETRY_MICROS)
 
     def _attempt(self, steps: Iterator[int]) -> Generator[int, None, bool]:
+        """Run the steps, and return whether they succeeded (rule 3)."""
         try:
             yield from steps
         except OSError as error:
-            if not self.is_stalled:
+            if not self.is_stalled:  # A disk that stays full is reported once.
                 _log.warning("cannot write kept files", group=self._group.group, error=str(error))
             return False
         return True
 
     def _merge(self) -> Iterator[int]:
-        store, began = self._group.log.kept, self._now
-        if not self.should_merge or began < self._next_plan:
+        store = self._group.log.kept
+        began = self._now
+        if not self.should_merge or began < self._next_merge_plan:
             return
         self.should_merge = False
         live = History(self._group, self._machine).live
-        sets = yield from merging.plan(store, live)
-        self._next_plan = Micros(self._now + min(_PLAN_SHARE * (self._now - began), 60 * SECOND))
-        for numbers in sets:
-            yield from merging.merge(store, numbers, live)
+        merges = yield from merging.plan(store, live)
+        pause = min(_PLAN_SHARE * (self._now - began), _PLAN_PAUSE_MICROS_MAX)
+        self._next_merge_plan = Micros(self._now + pause)
+        for file_numbers in merges:
+            yield from merging.merge(store, file_numbers, live)
 
-    def _release(self) -> Iterator[int]:
-        """Copy and release one file of the log."""
-        machine, log = self._machine, self._group.log
-        compaction = log.compaction
-        if machine.passing is None or (found := self._next_release()) is None:
+    def _copy_and_delete_oldest_file(self) -> Iterator[int]:
+        machine = self._machine
+        log = self._group.log
+        if machine.passing is None:
             return
-        if self._awaits_repair(found[0]):
+        base = self._next_base()
+        if base is None or self._awaits_repair(base.through):
             return
-        partitions = (Key(each.queue, each.partition, each.arrival) for each in machine.kept())
-        if (yield from log.copier.copy(found[0], partitions, History(self._group, machine).live)):
-            yield from self._wait_for_compaction()
-            has_begun = compaction.release(*found)
-            yield from self._wait_for_compaction()
-            if has_begun and compaction.base.index < found[0]:
-                raise OSError("the horizon was not saved")
-            self.should_merge = True
+        partitions = (Key(needs.queue, needs.partition, needs.arrival) for needs in machine.kept())
+        live = History(self._group, machine).live
+        is_copied = yield from log.copier.copy(base.through, partitions, live)
+        if not is_copied:
+            return
+        yield from self._wait_for_compaction()
+        has_begun = log.compaction.release(base.through, base.chain)
+        yield from self._wait_for_compaction()
+        # The horizon is the file that records where the log begins. The base moves once it is durable.
+        if has_begun and log.compaction.base.index < base.through:
+            raise OSError("the horizon was not saved")
+        self.should_merge = True
 
     def _wait_for_compaction(self) -> Iterator[int]:
         while self._group.log.compaction.is_busy:
             yield 0
 
     def _awaits_repair(self, through: Index) -> bool:
-        """A release over a hole deletes what is left of it. That is for entries which the peers have released."""
+        """Return whether a hole in the entries up to `through` should hold up the job.
+
+        The messages in a hole cannot be copied, so repair gets some time to fill it. But the peers may
+        have deleted those entries already. So the job then goes on, and the missing messages are fetched
+        from their kept files. The only replica of a group waits for ever, because deleting the file
+        would destroy the last trace of them.
+        """
         log = self._group.log
         if not (log.damage and log.holes and log.holes[0].first <= through):
-            self._damaged_at = NEVER
+            self._awaits_repair_since = NEVER
             return False
-        self._damaged_at = min(self._damaged_at, self._now)
-        return len(self._group.nodes) == 1 or self._now - self._damaged_at < _RETRY_MICROS
+        self._awaits_repair_since = min(self._awaits_repair_since, self._now)
+        has_no_peers = len(self._group.nodes) == 1
+        return has_no_peers or self._now - self._awaits_repair_since < _REPAIR_WAIT_MICROS
 
-    def _next_release(self) -> tuple[Index, bytes] | None:
-        """The end of the oldest file at which the chain value is known."""
-        log, target = self._group.log, self._target
+    def _next_base(self) -> _NewBase | None:
+        """Return the end of the log's oldest file, or the target if that comes first.
+
+        An end whose chain value is not known, as in a hole, is skipped for that of the next file.
+        """
+        log = self._group.log
+        target = self._target
+        point, chain_at_point = self._machine.released
         through = log.compaction.base.index
-        while through < target and (end := log.compaction.end_of_file(Index(through + 1))):
-            through = min(end, target)
-            if through == self._machine.released[0]:
-                return self._machine.released
+        while through < target:
+            end_of_file = log.compaction.end_of_file(Index(through + 1))
+            if end_of_file is None:
+                break
+            through = min(end_of_file, target)
+            if through == point:
+                return _NewBase(through, chain_at_point)
             if (chain := log.chain(through)) is not None:
-                return through, chain
+                return _NewBase(through, chain)
         return None

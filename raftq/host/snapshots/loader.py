@@ -23,24 +23,25 @@ class SnapshotLoader:
     def __init__(self, group: ReplicaView, stepper: Stepper) -> None:
         self._group = group
         self._stepper = stepper
-        self._index = Index(0)
+        self._loaded_index = Index(0)
         self._loaded: Loaded | None = None
-        """The state of the snapshot at `_index`, until it is installed or no longer needed."""
+        """The state of the snapshot at `_loaded_index`, until it is installed or no longer needed."""
 
     def finish(self, writer: SnapshotWriter) -> None:
         """Load a snapshot whose last chunk has arrived, and then finish its writer."""
-        self._stepper.run(self._finish(writer))
+        self._stepper.run(self._load_and_finish(writer))
 
-    def _finish(self, writer: SnapshotWriter) -> Generator[None, None, None]:
-        with closing(self._load(writer)) as steps:
+    def _load_and_finish(self, writer: SnapshotWriter) -> Generator[None, None, None]:
+        with closing(self._verify_and_load(writer)) as steps:
             for _ in steps:
                 yield
+                # The group may have stopped since the last step, or a newer transfer may have begun.
                 if self._group.stopped or writer.is_abandoned:
                     writer.abandon()
                     return
         writer.finish()
 
-    def _load(self, writer: SnapshotWriter) -> Generator[None, None, None]:
+    def _verify_and_load(self, writer: SnapshotWriter) -> Generator[None, None, None]:
         for _ in writer.verify():
             yield
         machine = self._group.machine
@@ -49,7 +50,8 @@ class SnapshotLoader:
             with suppress(RaftqError, OSError):
                 loaded = yield from machine.load(writer.slices())
                 self._discard()
-                self._index, self._loaded = writer.index, loaded
+                self._loaded_index = writer.index
+                self._loaded = loaded
 
     def restore(self) -> None:
         """Reset the state machine to the newest stored snapshot, if there is one."""
@@ -59,18 +61,20 @@ class SnapshotLoader:
             return
         meta, slices = stored
         assert meta.index == log.snapshot.index
-        if self._loaded is not None and self._index == meta.index:
-            loaded, self._loaded = self._loaded, None
+        if self._loaded is not None and self._loaded_index == meta.index:
+            loaded = self._loaded
+            self._loaded = None
             self._stepper.run(loaded.install())
-        else:
+        else:  # Nothing was loaded ahead for this snapshot, so the node waits while it is decoded.
             self._group.machine.restore(slices)
 
     def tick(self) -> None:
-        """Free a loaded state that the replica has passed by applying its log."""
-        if self._group.applied_index > self._index:
+        """Free a loaded state that is of no use, because the replica has applied its log beyond it."""
+        if self._group.applied_index > self._loaded_index:
             self._discard()
 
     def _discard(self) -> None:
         if self._loaded is not None:
-            loaded, self._loaded = self._loaded, None
+            loaded = self._loaded
+            self._loaded = None
             self._stepper.run(loaded.discard())

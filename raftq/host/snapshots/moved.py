@@ -1,9 +1,12 @@
 """Frees the space of batches that partition moves have left behind, also in an idle log.
 
-Compaction skips the newest segments and everything after the older snapshot. A group whose only
-busy partition has left would keep those for ever. So if a move leaves more than a full segment
-there that audits no longer need, each replica takes snapshots and starts segments early, for a fixed number of passes. The
-leader supplies an entry in each of them, because its followers may be a few passes behind.
+Compaction skips the newest two segments and everything after the second newest snapshot. Only new
+entries move those limits, so a group whose only busy partition has left would keep its batches for ever.
+
+So if a move leaves at least a full segment there that audits no longer need, the replica runs a fixed
+number of *rounds*: compaction passes, a few seconds apart, that each ask for an early snapshot and a
+new segment. Both need a new entry. The leader supplies one in every round, even once its own space is
+free, because its followers may be a few rounds behind.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,42 +30,55 @@ class Leftovers:
         self._sizes = tuning.sizes
         self._reclaimer = reclaimer
         self._machine = group.machine if isinstance(group.machine, Moving) else None
-        self._next_round = Micros(0)
         self.moved: tuple[Moved, ...] = ()
-        self.rounds = 0
-        """The passes that are still to follow at short intervals."""
         self._moved_at = Index(0)
-        self.is_early = False
+        """The applied index at which `moved` last changed."""
+        self._rounds_left = 0
+        self._next_round = Micros(0)
+        self._looked_too_early = False
         """The last pass may have missed batches: a follower can apply entries before it has written them."""
 
+    @property
+    def wants_pass_soon(self) -> bool:
+        """A pass at the usual interval would come after the leader has stopped supplying entries."""
+        return self._rounds_left > 0 or self._looked_too_early
+
     def refresh(self) -> bool:
-        """Tell the log which arrivals are current. Returns whether anything has moved meanwhile."""
-        before, self.moved = self.moved, self._machine.moved() if self._machine else ()
-        for each in self.moved:
-            self._group.log.compaction.supersede(each.queue, each.partition, each.arrival)
-        if self.moved != before:
+        """Return whether a partition has moved since the last call.
+
+        A partition's *arrival* number rises whenever it moves into a group. The log is told the
+        current ones, which makes the batches of earlier arrivals dead.
+        """
+        before = self.moved
+        self.moved = () if self._machine is None else self._machine.moved()
+        for move in self.moved:
+            self._group.log.compaction.supersede(move.queue, move.partition, move.arrival)
+        has_changed = self.moved != before
+        if has_changed:
             self._moved_at = self._group.applied_index
-        return self.moved != before
+        return has_changed
 
-    def unblock(self, finder: DeadRangeFinder, now: Micros) -> Iterator[int]:
-        """The first steps of a compaction pass that begins at `now`."""
-        is_due = now >= self._next_round if self.rounds else bool(self.moved)
+    def unblock(self, find_dead: DeadRangeFinder, now: Micros) -> Iterator[int]:
+        """Run a round if one is due, as steps of the compaction pass that began at `now`."""
+        is_due = now >= self._next_round if self._rounds_left else bool(self.moved)
         if not is_due:
-            self.is_early = False
+            self._looked_too_early = False
             return
-        self.is_early = self._group.raft.durable_index < self._moved_at
-        left = {(each.queue, each.partition) for each in self.moved if each.has_left}
+        self._looked_too_early = self._group.raft.durable_index < self._moved_at
+        departed = {(move.queue, move.partition) for move in self.moved if move.has_left}
 
-        def has_left(
-            queue: QueueId, partition: Partition, start: Offset, stop: Offset, last: Index, /
+        def find_left_behind(
+            queue: QueueId, partition: Partition, start: Offset, stop: Offset, last_entry: Index, /
         ) -> Sequence[tuple[int, int]]:
-            return finder(queue, partition, start, stop, last) if (queue, partition) in left else []
+            if (queue, partition) not in departed:
+                return []
+            return find_dead(queue, partition, start, stop, last_entry)
 
-        blocked = yield from self._group.log.compaction.find_blocked(has_left)
-        if not self.rounds and blocked.dead_bytes >= self._sizes.segment_bytes_max:
-            self.rounds = _ROUNDS
-        if self.rounds:
-            self.rounds -= 1
+        blocked = yield from self._group.log.compaction.find_blocked(find_left_behind)
+        if not self._rounds_left and blocked.dead_bytes >= self._sizes.segment_bytes_max:
+            self._rounds_left = _ROUNDS
+        if self._rounds_left:
+            self._rounds_left -= 1
             self._next_round = Micros(now + self._reclaimer.interval)
             self._reclaimer.lift(blocked)
             self._reclaimer.advance_log()

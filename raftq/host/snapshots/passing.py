@@ -1,4 +1,15 @@
-"""Decides how far a release should pass live messages. Decision 0033 gives the three rules."""
+"""Decides how far a truncation of the log should *pass* messages that are still needed.
+
+One old dead letter would otherwise keep every later entry on disk and in memory. But each replica has
+to copy the passed messages to its kept files, so passing is not always worthwhile. `weigh` measures
+the log in parts of at most one file, and `choose` takes the furthest of three points (decision 0033):
+
+1. The point at which the freed bytes exceed the cost of the copies by most, if by `worthwhile_bytes`.
+2. The first point that leaves at most `tuning.live_batches` index rows, which bounds a node's memory.
+3. The last point that leaves `tuning.log_entries` entries, which bounds the time of a restart.
+
+A batch is *dead* if it is settled and beyond its queue's audit retention. All others are copied.
+"""
 
 from bisect import bisect_left
 from collections.abc import Generator, Sequence
@@ -14,17 +25,22 @@ from raftq.storage.group_log import GroupLog
 from raftq.storage.kept.format import Key
 
 _COPY_COST: Final = 3
+"""Copying one byte is worthwhile if it frees more than this many."""
 _STEP_RANGES: Final = 500
+"""A step of weighing ends after this many settled ranges."""
+_CHUNK_RANGES: Final = 5
+"""Looking at a chunk of messages counts as this many ranges, even if it has none."""
 
 
 class Weight(NamedTuple):
-    """Of the entries up to `last` that follow those of the previous weight."""
+    """What truncating one part of the log would achieve. A part begins where the previous one ends."""
 
     last: Index
+    """The part's last entry."""
     gain: int
-    """Dead bytes, less the cost of copying the other batches."""
+    """The bytes that are freed, less the cost of the copies. It can be negative."""
     rows: int
-    """Live batches, and entries that no audit can use."""
+    """The index rows that count toward rule 2: unsettled batches, and entries that no audit can use."""
 
 
 def worthwhile_bytes(tuning: Tuning) -> int:
@@ -32,15 +48,22 @@ def worthwhile_bytes(tuning: Tuning) -> int:
 
 
 def choose(weights: Sequence[Weight], tuning: Tuning, *, has_room: bool) -> Index:
-    """The last entry to release, or 0. Without room on the disk, copies must free more than they take."""
-    through, gain, best = Index(0), 0, worthwhile_bytes(tuning) - 1
-    rows = sum(each.rows for each in weights)
-    for each in weights:
-        gain += each.gain
-        is_excess = rows > tuning.live_batches or weights[-1].last - each.last >= tuning.log_entries
-        if gain > best or (is_excess and has_room):
-            through, best = each.last, max(best, gain)
-        rows -= each.rows
+    """Return the last entry to truncate, or 0.
+
+    Without room on the disk only rule 1 applies, because the others may copy more than they free.
+    """
+    through = Index(0)
+    gain = 0
+    gain_to_beat = worthwhile_bytes(tuning) - 1
+    rows_left = sum(part.rows for part in weights)
+    for part in weights:
+        gain += part.gain
+        has_too_many_rows = rows_left > tuning.live_batches
+        is_too_far_back = weights[-1].last - part.last >= tuning.log_entries
+        if gain > gain_to_beat or (has_room and (has_too_many_rows or is_too_far_back)):
+            through = part.last
+            gain_to_beat = max(gain_to_beat, gain)
+        rows_left -= part.rows
     return through
 
 
@@ -53,33 +76,52 @@ def weigh(
     old_for_all: Index,
     old_for_some: Index,
 ) -> Generator[int, None, list[Weight]]:
-    """Weigh the files from `after` to the compaction bound.
+    """Weigh the entries from `after` to the compaction bound, in steps.
 
-    The entries up to `old_for_all` are beyond every audit retention, and those up to `old_for_some` beyond one.
+    The entries up to `old_for_all` are beyond the audit retention of every partition, and those up
+    to `old_for_some` are beyond that of at least one.
     """
-    bound, gone = log.compaction.bound, log.extent.gone_through
-    old_for_all, old_for_some = max(old_for_all, gone), max(old_for_some, gone)
-    weights, ranges = [], 0
-    for first, last, size, runs in log.compaction.parts(after, bound, (old_for_all, old_for_some)):
-        stored = dead = rows = 0
+    bound = log.compaction.bound
+    # No audit can replay the log across entries that have lost their bodies, however young they are.
+    unreplayable_through = log.extent.gone_through
+    old_for_all = max(old_for_all, unreplayable_through)
+    old_for_some = max(old_for_some, unreplayable_through)
+    weights: list[Weight] = []
+    step_ranges = 0
+    parts = log.compaction.parts(after, bound, cuts=(old_for_all, old_for_some))
+    for first, last, part_bytes, runs in parts:
+        batch_bytes = 0
+        dead_bytes = 0
+        rows = 0
         for run in runs:
             key = Key(run.queue, run.partition, run.arrival)
-            stored += sum(run.lengths)
+            batch_bytes += sum(run.lengths)
             for start, stop in run.chunks(SCAN_MESSAGES):
                 live = history.live(key, start, stop)
-                settled = machine.settled(*key[:2], start, stop) if live else [(start, stop)]
-                dead += sum([run.bytes_within(*each) for each in complement(live, start, stop)])
-                rows += sum([_batches_in(run, *each) for each in complement(settled, start, stop)])
-                if (ranges := ranges + 5 + len(settled)) >= _STEP_RANGES:
-                    ranges = 0
+                if live:
+                    settled = machine.settled(run.queue, run.partition, start, stop)
+                else:
+                    settled = [(start, stop)]
+                dead = complement(live, start, stop)
+                unsettled = complement(settled, start, stop)
+                dead_bytes += sum([run.bytes_within(low, high) for low, high in dead])
+                rows += sum([_batches_in(run, low, high) for low, high in unsettled])
+                step_ranges += _CHUNK_RANGES + len(settled)
+                if step_ranges >= _STEP_RANGES:
+                    step_ranges = 0
                     yield 1
-        gain = dead - _COPY_COST * (stored - dead)
+        gain = dead_bytes - _COPY_COST * (batch_bytes - dead_bytes)
         if last <= old_for_all:
-            gain, rows = gain + size - stored, rows + last - first + 1
-        weights.append(Weight(last, gain if last <= old_for_some else 0, rows))
+            # The other commands, such as deliveries and acks, are of no use to any audit either.
+            gain += part_bytes - batch_bytes
+            rows += last - first + 1
+        if last > old_for_some:
+            gain = 0  # Every audit still wants these entries, so rule 1 does not take them.
+        weights.append(Weight(last=last, gain=gain, rows=rows))
         yield 1
     return weights
 
 
 def _batches_in(run: BatchRun, start: int, stop: int) -> int:
+    """Count the batches whose first offset is in [start, stop)."""
     return bisect_left(run.bases, stop) - bisect_left(run.bases, start)

@@ -3,7 +3,7 @@
 Compaction skips the newest two segments and everything after the second newest snapshot. A full disk
 refuses the publishes that would move those limits. So a replica that is short of space and finds
 settled messages there takes snapshots and starts segments early. Both need new entries, which the
-leader supplies as ticks, for itself and for its followers.
+leader supplies, for itself and for its followers, as *ticks*: commands that only advance the log time.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,7 +19,9 @@ from raftq.machine import Retaining
 from raftq.storage.compaction import BlockedBytes, DeadRangeFinder
 
 FULL_INTERVAL_MICROS: Final = 1 * SECOND
+"""The interval between compaction passes while the disk is full, and publishes are refused."""
 LOW_INTERVAL_MICROS: Final = 5 * SECOND
+"""The interval while it is only short of space (`log.is_pressed`)."""
 
 IDLE_TICKS_MAX: Final = 8
 """Ticks use space too: after this many in an idle log, one per retention interval is proposed."""
@@ -45,7 +47,9 @@ class SpaceReclaimer:
         self._next_check = Micros(0)
         self._is_proposing = False
         self._idle_ticks = 0
+        """The ticks in a row between which no other entry was applied."""
         self._tick_index = Index(0)
+        """The applied index when the last tick ended."""
         self._tick_time = Micros(0)
 
     @property
@@ -53,20 +57,20 @@ class SpaceReclaimer:
         """Microseconds between compaction passes while the disk is short of space."""
         return FULL_INTERVAL_MICROS if self._group.log.is_full else LOW_INTERVAL_MICROS
 
-    def unblock(self, finder: DeadRangeFinder, now: Micros) -> Iterator[int]:
-        """The first steps of a compaction pass that begins at `now`."""
+    def unblock(self, find_dead: DeadRangeFinder, now: Micros) -> Iterator[int]:
+        """Look for dead bodies beyond compaction's reach, as steps of the pass that began at `now`."""
         log = self._group.log
         if not log.is_pressed or now < self._next_check:
             return
         self._next_check = Micros(now + self.interval)
-        blocked = yield from log.compaction.find_blocked(finder)
+        blocked = yield from log.compaction.find_blocked(find_dead)
         if self.lift(blocked):
             self.advance_log()
 
     def lift(self, blocked: BlockedBytes) -> bool:
-        """Request the snapshot and segment that compaction waits for, if that is worthwhile."""
+        """Request the snapshot and segment that compaction waits for. Return False if that does not pay."""
         if blocked.dead_bytes < self._tuning.sizes.segment_bytes_first:
-            return False  # Less than a new segment would cost.
+            return False  # A new segment would take more space than it frees.
         if blocked.needs_snapshot:
             self._snapshot_soon()
         if blocked.needs_roll:
@@ -75,7 +79,8 @@ class SpaceReclaimer:
 
     def advance_log(self) -> None:
         """On a leader, append an entry at which replicas can snapshot and start a segment."""
-        group, now = self._group, self._clock.monotonic()
+        group = self._group
+        now = self._clock.monotonic()
         if not group.leading or self._is_proposing or not isinstance(group.machine, Retaining):
             return
         if group.applied_index != self._tick_index:
@@ -83,7 +88,8 @@ class SpaceReclaimer:
         is_overdue = now - self._tick_time >= self._tuning.retention_micros
         if self._idle_ticks < IDLE_TICKS_MAX or is_overdue:
             self._idle_ticks += 1
-            self._is_proposing, self._tick_time = True, now
+            self._is_proposing = True
+            self._tick_time = now
             self._propose(group.machine.tick_command(), self._ticked)
 
     def _ticked(self, _reply: object, _position: object) -> None:

@@ -1,23 +1,30 @@
 """Takes state machine snapshots and digests while the group keeps running.
 
-Replicas take snapshots at the same indexes, so that a new leader can resume a snapshot transfer: at
-multiples of `snapshot_entries`, and after `snapshot_bytes` of entries, or entries that would be slow
-to replay, since the last such index. The metadata group also counts commands, because one entry may hold
-hundreds. An index is skipped if the previous snapshot is still being written.
-While the state is large, only every second, fourth, eighth or sixteenth multiple counts, for digests too.
+Replicas take snapshots at the same indexes, so that a new leader can resume a snapshot transfer.
+A snapshot is *due*:
 
-The state machine yields its state at that index in slices. One slice (up to 5 ms) is written per event
-loop pass. A snapshot counts only once it is durable; until then the previous one and the log after it
+- at each multiple of `snapshot_entries`. While the state is large, only every second, fourth, eighth
+  or sixteenth multiple counts, for digests too;
+- after `snapshot_bytes` of entries since the last due index;
+- after entries that would be slow to replay, by the state machine's own measure of *cost* (`Costed`);
+- in the metadata group, after many commands, because one entry may hold hundreds.
+
+A due index is skipped if the previous snapshot is still being written. The counters start again even
+so, or a replica with a slow disk would choose other indexes than its peers from then on.
+
+The state machine yields its state at that index in slices. One slice (up to 5 ms) is written per loop
+iteration. A snapshot counts only once it is durable; until then the previous one and the log after it
 are kept. A snapshot that fails (a full disk, or a bug in the state machine) is discarded, counted and
 logged, and the next is taken at the next such index. The replica keeps running: no guarantee depends
 on a snapshot, and a bug would stop all replicas at the same index.
 
-A digest is taken in steps at every multiple of `checkpoint_entries`. The leader sends its digest in
-heartbeats, and a replica with a different one at the same index has diverged.
+A digest is taken in steps at every multiple of `checkpoint_entries` (a *checkpoint*). The leader sends
+its digest in heartbeats, and a replica with a different one at the same index has diverged.
 """
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Iterator
+from typing import Final
 
 from raftq.host.snapshots.stepping import Stepper
 from raftq.host.tuning import Tuning
@@ -30,11 +37,11 @@ from raftq.storage.snapshots import SnapshotWriter
 
 _log = logger("raftq.host")
 
-_AMORTIZED = 16
-"""An optional snapshot waits until the entries since the last have cost this many times as much."""
-_BYTES_PER_COST = 4_096
+_AMORTIZED: Final = 16
+"""A snapshot that only shortens the replay waits until the replay costs this many times as much as it does."""
+_BYTES_PER_COST: Final = 4_096
 """Writing this much of a snapshot is one unit of `Costed`."""
-_DOUBLINGS_MAX = 4
+_DOUBLINGS_MAX: Final = 4
 """Limits how much longer the log after a large snapshot gets, and so its replay."""
 
 
@@ -49,7 +56,10 @@ class Snapshotter:
         self._group = group
         self._tuning = tuning
         self._loop = loop
-        self._bytes_since = self._cost_since = self._commands_since = 0
+        # These three count what was applied since the last due index.
+        self._bytes_since = 0
+        self._cost_since = 0
+        self._commands_since = 0
         self._costed = group.machine if isinstance(group.machine, Costed) else None
         self._self_contained = group.machine if isinstance(group.machine, SelfContained) else None
         self._is_wanted = False
@@ -62,22 +72,32 @@ class Snapshotter:
         """The state machine has just applied `entry`, which has this many commands."""
         self._bytes_since += entry.size
         self._commands_since += commands
-        checkpoints, snapshots = self._tuning.checkpoint_entries, self._tuning.snapshot_entries
-        if entry.index % checkpoints == 0 and self._counts(entry.index // checkpoints):
+        # This runs for every entry, so the remainders are tested here, without a call.
+        checkpoint_entries = self._tuning.checkpoint_entries
+        snapshot_entries = self._tuning.snapshot_entries
+        if entry.index % checkpoint_entries == 0 and self._counts(
+            entry.index // checkpoint_entries
+        ):
             self._checkpoint(entry.index)
+        # The cost comes first, because that call must count every entry.
         is_due = (
-            self._is_worth_its_cost(commands)
-            or (entry.index % snapshots == 0 and self._counts(entry.index // snapshots))
+            self._add_replay_cost(commands)
+            or (
+                entry.index % snapshot_entries == 0
+                and self._counts(entry.index // snapshot_entries)
+            )
             or self._bytes_since >= self._tuning.snapshot_bytes
             or self._has_many_commands()
         )
         if is_due:
-            self._bytes_since = self._cost_since = self._commands_since = 0
+            self._bytes_since = 0
+            self._cost_since = 0
+            self._commands_since = 0
         if self._slices is None and (is_due or self._is_wanted):
             self._begin(entry)
 
     def _has_many_commands(self) -> bool:
-        """Bounds the replay of the metadata, which a node finishes before it serves anyone."""
+        """This limit bounds the replay of the metadata, which a node finishes before it serves anyone."""
         machine = self._self_contained
         return (
             machine is not None
@@ -86,14 +106,19 @@ class Snapshotter:
         )
 
     def _counts(self, multiple: int) -> bool:
-        """Powers of two, so that replicas whose sizes differ still share most indexes."""
+        """Return whether this multiple of an interval gets its snapshot or digest.
+
+        The spacing is a power of two, so that replicas whose sizes differ still share most indexes.
+        """
         if (machine := self._self_contained) is not None:
             # Truncating its log relies on the same indexes on every replica.
             return multiple % machine.snapshot_spacing == 0
         if self._costed is None:
             return True
-        size = self._group.log.snapshots.newest_bytes // self._tuning.large_snapshot_bytes
-        return multiple % (1 << min(size.bit_length(), _DOUBLINGS_MAX)) == 0
+        # The spacing doubles at `large_snapshot_bytes`, and again whenever the size doubles.
+        relative_size = self._group.log.snapshots.newest_bytes // self._tuning.large_snapshot_bytes
+        spacing = 1 << min(relative_size.bit_length(), _DOUBLINGS_MAX)
+        return multiple % spacing == 0
 
     def digest(self, done: Callable[[bytes], None], failed: Callable[[Exception], None]) -> None:
         """Compute the digest of the state as it is now. `done` may be called before this returns."""
@@ -115,21 +140,28 @@ class Snapshotter:
             self._is_digesting = False
             self._loop.call_exception_handler({"message": "a digest failed", "exception": error})
 
+        # A checkpoint is skipped while the previous digest runs, so that digests cannot pile up.
         if not self._is_digesting:
             self._is_digesting = True
             self.digest(done, failed)
 
-    def _is_worth_its_cost(self, commands: int) -> bool:
-        """Each command counts too: an entry may hold hundreds of single sends."""
+    def _add_replay_cost(self, commands: int) -> bool:
+        """Count the cost of the entry just applied, and return whether it makes a snapshot due."""
         if self._costed is None:
             return False
-        cost, limit = commands + self._costed.take_apply_cost(), self._tuning.snapshot_apply_cost
+        # Each command counts too: an entry may hold hundreds of single sends.
+        cost = commands + self._costed.take_apply_cost()
         self._cost_since += cost
-        # `snapshot_cost` visits every partition in use, so call it only once per hundredth of the limit.
-        if self._cost_since < limit or self._cost_since % (limit // 100 + 1) >= cost:
+        limit = self._tuning.snapshot_apply_cost
+        if self._cost_since < limit:
             return False
-        writing = self._group.log.snapshots.newest_bytes // _BYTES_PER_COST
-        return _AMORTIZED * max(self._costed.snapshot_cost(), writing) <= self._cost_since
+        # `snapshot_cost` visits every partition in use. So it is called only when this entry has taken
+        # the total across a multiple of a hundredth of the limit.
+        has_crossed_multiple = self._cost_since % (limit // 100 + 1) < cost
+        if not has_crossed_multiple:
+            return False
+        writing_cost = self._group.log.snapshots.newest_bytes // _BYTES_PER_COST
+        return _AMORTIZED * max(self._costed.snapshot_cost(), writing_cost) <= self._cost_since
 
     def take_soon(self) -> None:
         """Take a snapshot at the next applied entry, to replace a damaged one or to free space."""
@@ -157,7 +189,8 @@ class Snapshotter:
             chunk = next(self._slices, None)
         except Exception as error:
             self._writer.abandon()
-            self._slices = self._writer = None
+            self._slices = None
+            self._writer = None
             self._internal_error(error)
             return
         if chunk is None:
@@ -167,7 +200,7 @@ class Snapshotter:
         self._loop.call_soon(self._write_slice)
 
     def _finished(self) -> None:
-        """The snapshot is durable, or has failed."""
+        """The writer calls this once the snapshot is durable, or has failed."""
         assert self._writer is not None
         problem = self._writer.problem
         self._slices = None

@@ -1,4 +1,8 @@
-"""Runs long work a little at a time, between the event loop's other callbacks."""
+"""Runs long work a little at a time, between the event loop's other callbacks.
+
+Digesting or loading a large state takes seconds. In one piece it would hold up the heartbeats of every
+group on the node, and cause elections.
+"""
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Generator, Iterator
@@ -6,9 +10,9 @@ from typing import Any, Final
 
 from raftq.env import Clock
 
-_PASS_MICROS: Final = 2_000
-_PASS_STEPS: Final = 64
-"""After either limit the work continues in the next pass of the loop."""
+_ITERATION_MICROS: Final = 2_000
+_ITERATION_STEPS: Final = 64
+"""After either limit the work continues in the next iteration of the loop."""
 
 
 class Stepper:
@@ -24,10 +28,14 @@ class Stepper:
         done: Callable[[Any], None] = lambda _: None,
         failed: Callable[[Exception], None] | None = None,
     ) -> None:
-        """Start at once, so that short work ends before this returns. `done` gets the result."""
-        until = self._clock.monotonic() + _PASS_MICROS
+        """Start at once, so that short work ends before this returns.
+
+        `done` gets the generator's result, and `failed` its exception. Without `failed`, the exception
+        is raised: to the caller at first, and to the event loop in later iterations.
+        """
+        until = self._clock.monotonic() + _ITERATION_MICROS
         try:
-            for _ in range(_PASS_STEPS):
+            for _ in range(_ITERATION_STEPS):
                 next(steps)
                 if self._clock.monotonic() >= until:
                     break
@@ -41,4 +49,4 @@ class Stepper:
         else:
             self._loop.call_soon(self.run, steps, done, failed)
             return
-        done(result)
+        done(result)  # This is outside the `try`, so that its own errors do not go to `failed`.

@@ -1,10 +1,15 @@
 """The file I/O for snapshot transfers between replicas.
 
-The core decides which chunks to send and accept. This module reads them from a snapshot file, or writes
+The Raft core decides which chunks to send and accept. This module reads them from a snapshot file, or writes
 them to a new one. The core installs a received snapshot only once it is complete, verified and durable.
 
-Chunks are sent within the node's catch-up budget. A snapshot that is being sent is retained, even if
-there are newer ones, until half a minute after its last request.
+Rules:
+
+1. Chunks are sent within the node's catch-up budget, so that a transfer does not starve replication.
+2. A snapshot that is being sent is *pinned*: it is retained, with the log after it, until half a minute
+   after its last request. Otherwise newer snapshots could replace it before every slow transfer ends.
+3. One snapshot is received at a time. A first chunk abandons the previous one, whose late chunks and
+   callbacks are then ignored.
 """
 
 from collections.abc import Callable
@@ -35,19 +40,20 @@ class SnapshotTransfers:
         self._share = share
         self._requests: dict[ReplicaId, SnapshotRequest] = {}
         """The newest unserved request for each follower."""
-        self._kept_until: dict[Index, Micros] = {}
+        self._pinned_until: dict[Index, Micros] = {}
         self._writer: SnapshotWriter | None = None
-        self._index = Index(0)
+        self._receiving_index = Index(0)
+        """The index of the snapshot that `_writer` receives."""
 
     @property
     def deadline(self) -> Micros:
-        return min(self._share.deadline, min(self._kept_until.values(), default=NEVER))
+        return min(self._share.deadline, min(self._pinned_until.values(), default=NEVER))
 
     def serve(self, ready: Ready, now: Micros) -> None:
         """Carry out a Ready's snapshot work."""
         for request in ready.snapshot_send:
             self._requests[request.to] = request
-            self._keep(request.index, now)
+            self._pin(request.index, now)
         self._send_chunks()
         for chunk in ready.snapshot_receive:
             self._receive(chunk)
@@ -56,36 +62,40 @@ class SnapshotTransfers:
         """Send throttled chunks, and stop retaining snapshots that are no longer requested."""
         if self._share.wake(now):
             self._send_chunks()
-        for index in [index for index, until in self._kept_until.items() if until <= now]:
-            del self._kept_until[index]
+        expired = [index for index, until in self._pinned_until.items() if until <= now]
+        for index in expired:
+            del self._pinned_until[index]
             self._group.log.snapshots.unpin(index)
 
-    def _keep(self, index: Index, now: Micros) -> None:
-        self._kept_until[index] = Micros(now + SNAPSHOT_KEPT_MICROS)
+    def _pin(self, index: Index, now: Micros) -> None:
+        self._pinned_until[index] = Micros(now + SNAPSHOT_KEPT_MICROS)
         self._group.log.snapshots.pin(index)
 
     def _send_chunks(self) -> None:
         while self._requests and self._share.may_spend():
-            to = next(iter(self._requests))
-            self._share.spent(self._send(self._requests.pop(to)))
+            longest_waiting = next(iter(self._requests))
+            sent_bytes = self._send(self._requests.pop(longest_waiting))
+            self._share.spent(sent_bytes)
 
     def _send(self, request: SnapshotRequest) -> int:
+        """Hand the requested chunk to the core, and return its size."""
         group = self._group
-        to, index, position = request
         try:
-            meta = group.log.snapshots.meta(index)
-            data, done = group.log.snapshots.read_bytes(index, position, SNAPSHOT_CHUNK_BYTES)
+            meta = group.log.snapshots.meta(request.index)
+            data, is_last = group.log.snapshots.read_bytes(
+                request.index, request.position, SNAPSHOT_CHUNK_BYTES
+            )
         except (LookupError, Corrupted, OSError) as error:
             _log.warning("snapshot cannot be sent", group=group.group, reason=str(error))
-            group.raft.snapshot_gone(to, index)
+            group.raft.snapshot_gone(request.to, request.index)
             return 0
-        group.raft.snapshot_chunk(to, meta, position, data, done)
+        group.raft.snapshot_chunk(request.to, meta, request.position, data, is_last)
         return len(data)
 
     def _receive(self, chunk: SnapshotChunk) -> None:
         if chunk.position == 0:
             self._begin(chunk)
-        if self._writer is None or chunk.index != self._index:
+        if self._writer is None or chunk.index != self._receiving_index:
             return
         self._writer.write_raw(chunk.data)
         if chunk.done:
@@ -94,21 +104,21 @@ class SnapshotTransfers:
     def _begin(self, chunk: SnapshotChunk) -> None:
         if self._writer is not None:
             self._writer.abandon()
-        self._index = chunk.index
+        self._receiving_index = chunk.index
         meta = SnapshotMeta(
-            chunk.index,
-            chunk.snapshot_term,
-            chunk.chain,
-            chunk.log_time,
-            decode(chunk.membership),
+            index=chunk.index,
+            term=chunk.snapshot_term,
+            chain=chunk.chain,
+            log_time=chunk.log_time,
+            membership=decode(chunk.membership),
         )
-        index = chunk.index
+        index = chunk.index  # The callback must not keep the chunk's data in memory.
         self._writer = self._group.log.begin_snapshot(meta, lambda: self._received(index))
 
     def _received(self, index: Index) -> None:
-        """The snapshot is durable, or has failed."""
+        """Tell the core that the snapshot is durable, or has failed."""
         group = self._group
-        if index != self._index or group.stopped:
+        if index != self._receiving_index or group.stopped:
             return
         if self._writer is not None and self._writer.problem is not None:
             reason = self._writer.problem

@@ -1,28 +1,202 @@
-"""Truncates a log whose entries are not needed once a snapshot covers them: the metadata group's.
+"""The leader's step of a compaction pass: it chooses a new truncation point, and proposes it.
 
-Each replica decides by itself, so truncation adds nothing to the log. It stops at the second newest
-multiple of the snapshot interval. Every replica has two snapshots from there on, so one that has lost an
-entry can either still fetch it from a peer or truncate past it too.
+The *truncation point* is the entry up to which a group no longer needs its log. Stored names call it
+`released`. An *ordinary* truncation stops before the first entry that a consumer or an audit needs.
+If a few old messages hold that point back, a *passing* truncation goes beyond them, and each replica
+copies them to its kept files before it deletes their entries (`passing.py`, `keeper.py`). After a
+group's first passing truncation, all its truncations are of that kind.
+
+A truncation also gives new *bounds* to the partitions that it affects:
+
+                  released                      passed
+    -----------------|-----------------------------|--------------------->  offsets
+           gone         in kept files, if needed        in the log
+
+Rules:
+
+1. The plan is made while entries are being applied, so it may be stale. Every replica validates each
+   command again when it applies it, and refuses one that would drop a needed message.
+2. A passing truncation is proposed only once every node supports it and the group's log has activated
+   its feature level. Other groups stay below that level, so that older audit tools can read them.
+3. Nothing is proposed while the log has a hole, in which the partitions' batches cannot be located.
 """
 
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from raftq import levels
+from raftq.host.history import History
+from raftq.host.snapshots import passing
+from raftq.host.snapshots.proposer import Proposer
+from raftq.host.snapshots.truncation_plan import TruncationPlan
+from raftq.host.tuning import Tuning
 from raftq.host.view import ReplicaView
-from raftq.ids import Index
-from raftq.machine import SelfContained
+from raftq.ids import Index, Micros
+from raftq.machine import Bound, Kept, PastBound, Retaining
+
+_PARTITIONS_PER_STEP: Final = 200
 
 
-def truncate(group: ReplicaView, machine: SelfContained, snapshot_entries: int) -> None:
-    """Remove the entries, segments and snapshots that this replica no longer needs."""
-    log = group.log
-    if not machine.is_self_contained or log.needs_snapshot:
-        return
-    base = log.compaction.base.index
-    interval = snapshot_entries * machine.snapshot_spacing
-    limit = Index(min(log.snapshots.bound, (group.applied_index // interval - 1) * interval))
-    if limit > base:
-        covering = next(meta for meta in log.snapshots.good if meta.index >= limit)
-        # Of many large snapshots, the one at the limit may not have been kept.
-        if covering.index > limit and (chain := log.chain(limit)) is not None:
-            log.compaction.release(limit, chain)
-        else:
-            log.compaction.release(covering.index, covering.chain)
-    log.snapshots.forget_before(Index(base))
+class _Weighing(NamedTuple):
+    """When the log was last scanned for what a passing truncation would gain."""
+
+    time: Micros
+    bytes_written: int
+
+
+def truncation_point(machine: Retaining) -> Index:
+    index, _chain = machine.released
+    return index
+
+
+class Truncator:
+    """Proposes the truncations of one group, while this replica leads it."""
+
+    def __init__(
+        self,
+        group: ReplicaView,
+        machine: Retaining,
+        tuning: Tuning,
+        proposer: Proposer,
+        node_level: Callable[[], int],
+    ) -> None:
+        self._group = group
+        self._machine = machine
+        self._tuning = tuning
+        self._proposer = proposer
+        self._node_level = node_level
+        self._last_weighing: _Weighing | None = None
+
+    def propose(
+        self,
+        partitions: Iterable[Kept],
+        history: History,
+        now: Micros,
+        *,
+        unneeded_through: Index,
+        compaction_bound: Index,
+        audit_limits: set[Index],
+    ) -> Iterator[int]:
+        """Propose the furthest worthwhile truncation, in steps.
+
+        An ordinary truncation can reach `unneeded_through`, and a passing one `compaction_bound`.
+        `audit_limits` has, for each partition, the last entry that is beyond its audit retention.
+        """
+        passing_point = Index(0)
+        if unneeded_through < compaction_bound:
+            passing_point = yield from self._passing_point(
+                unneeded_through, audit_limits, history, now
+            )
+        is_passing = passing_point > unneeded_through or self._machine.passing is not None
+        through = max(passing_point, unneeded_through)
+        yield from self._propose_through(through, partitions, history, is_passing=is_passing)
+
+    def _passing_point(
+        self, after: Index, audit_limits: set[Index], history: History, now: Micros
+    ) -> Generator[int, None, Index]:
+        """Return how far to truncate past needed messages, or 0. Activate the feature level for that."""
+        machine = self._machine
+        log = self._group.log
+        if not audit_limits or not levels.KEPT_FILES.at(self._node_level()):
+            return Index(0)
+        if not self._is_weighing_due(now):
+            return Index(0)
+        self._last_weighing = _Weighing(time=now, bytes_written=log.bytes_written)
+        weights = yield from passing.weigh(
+            log,
+            machine,
+            history,
+            after=after,
+            old_for_all=min(audit_limits),
+            old_for_some=max(audit_limits),
+        )
+        through = passing.choose(weights, self._tuning, has_room=not log.is_pressed)
+        if through > 0:
+            activation = machine.enable_passing_command()
+            if activation is not None:
+                yield from self._proposer.propose_and_wait(activation, "activation")
+        is_activated = machine.enable_passing_command() is None
+        return through if is_activated else Index(0)  # Rule 2.
+
+    def _is_weighing_due(self, now: Micros) -> bool:
+        """Weighing visits every batch, so it waits until its result can have changed much."""
+        log = self._group.log
+        last = self._last_weighing
+        if last is None or log.is_pressed:
+            return True
+        new_bytes = log.bytes_written - last.bytes_written
+        has_grown = new_bytes >= passing.worthwhile_bytes(self._tuning) / 2
+        return has_grown or now - last.time >= self._tuning.retention_micros
+
+    def _propose_through(
+        self, through: Index, partitions: Iterable[Kept], history: History, *, is_passing: bool
+    ) -> Iterator[int]:
+        machine = self._machine
+        group = self._group
+        log = group.log
+        term = group.raft.term
+        expected_point = truncation_point(machine)
+        after = max(log.compaction.base.index, expected_point)
+        # A passing truncation is useful even without new entries: it drops dead batches of kept files.
+        if through < after or (through == after and not is_passing):
+            return
+        plan = TruncationPlan(after, through)
+        for visited, needs in enumerate(partitions, 1):
+            self._plan_partition(plan, needs, history, is_passing=is_passing)
+            if visited % _PARTITIONS_PER_STEP == 0:
+                yield 0
+                if log.holes:  # Rule 3.
+                    return
+        for last, bounds in plan.commands():
+            # A command relies on those before it to have named their partitions. So the plan is void
+            # if one was refused, or if another leader may have truncated meanwhile.
+            still_leads = group.leading and group.raft.term == term
+            if not still_leads or truncation_point(machine) != expected_point or log.holes:
+                return
+            chain = log.chain(last)
+            if chain is None:
+                return
+            if is_passing:
+                command = machine.release_past_command(last, chain, bounds)
+            else:
+                ordinary = [Bound(bound.queue, bound.partition, bound.offset) for bound in bounds]
+                command = machine.release_command(last, chain, tuple(ordinary))
+            yield from self._proposer.propose_and_wait(command, "release")
+            expected_point = last
+
+    def _plan_partition(
+        self, plan: TruncationPlan, needs: Kept, history: History, *, is_passing: bool
+    ) -> None:
+        """Add a partition's new bounds to the plan. Most idle partitions have none, and cost no command."""
+        extent = self._group.log.extent
+        first_remaining = extent.first_offset_after(needs.queue, needs.partition, plan.through)
+        gone_below = needs.needed_from
+        if first_remaining is not None:
+            gone_below = min(gone_below, first_remaining)
+        passed = needs.passed
+        if is_passing:
+            passed = needs.end if first_remaining is None else first_remaining
+            # These entries may be within the audit retention, so settled bodies may have to stay too.
+            gone_below = min(gone_below, passed, history.start(needs))
+            gone_below = max(gone_below, needs.released)
+        drops_messages = gone_below > needs.released
+        has_new_entries = plan.through > plan.after
+        # Naming a partition that has no batch left in the log lets the state machine stop listing it
+        # for every compaction pass.
+        is_empty = first_remaining is None and gone_below == needs.released
+        passes_messages = passed > needs.passed
+        if not (drops_messages or (has_new_entries and (is_empty or passes_messages))):
+            return
+        first_stored = extent.first_offset_after(needs.queue, needs.partition, plan.after)
+        first_entry = None
+        if first_stored is not None:
+            first_entry = extent.index_of(needs.queue, needs.partition, first_stored)
+        bound = PastBound(
+            queue=needs.queue,
+            partition=needs.partition,
+            offset=gone_below,
+            passed=passed,
+            arrival=needs.arrival,
+            audit_from=history.start(needs) if is_passing else None,
+        )
+        plan.add(bound, first_entry)

@@ -1,22 +1,25 @@
-"""A release that is split among commands."""
+"""A truncation that is split among commands."""
 
 import random
 
 import pytest
 
-from raftq.host.snapshots import releases
+from raftq.host.snapshots import truncation_plan
 from raftq.machine import Bound
 
 
 @pytest.mark.parametrize("through", [11, 13, 200])
 @pytest.mark.parametrize("count", [0, 3, 60])
 def test_each_partition_is_named_once_and_before_its_batches_go(monkeypatch, through, count):
-    monkeypatch.setattr(releases, "BOUNDS_PER_COMMAND", 4)
+    monkeypatch.setattr(truncation_plan, "BOUNDS_PER_COMMAND", 4)
     draw = random.Random(count)
-    firsts = {Bound(n, 0, 1): draw.choice([None, draw.randint(11, 220)]) for n in range(count)}
-    plan = releases.ReleasePlan(10, through)
-    for each in firsts.items():
-        plan.add(*each)
+    firsts = {
+        Bound(queue=n, partition=0, offset=1): draw.choice([None, draw.randint(11, 220)])
+        for n in range(count)
+    }
+    plan = truncation_plan.TruncationPlan(after=10, through=through)
+    for bound, first_entry in firsts.items():
+        plan.add(bound, first_entry)
     named, previous = [], 10
     for last, bounds in plan.commands():
         named += bounds
