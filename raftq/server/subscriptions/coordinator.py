@@ -1,6 +1,23 @@
-"""Runs a change of a subscription: it surveys the queue's groups, takes the planned step, and repeats."""
+"""Runs a change of a subscription: it surveys the queue's groups, takes the planned step, and repeats.
 
-from collections.abc import Awaitable, Callable, Sequence
+Each partition has its own *copy* of a subscription, and a change must reach all or none. While it runs,
+the copies are *pending*: each has a *marker*, a hidden cursor whose offset is the coordinator's fencing
+*token*. `plan.py` chooses the steps, and `copies.py` takes them in each group.
+
+A change has a *goal*: to "create", "delete" or "expire" the subscription, to "complete" one that some
+partitions have, or to "recover" from an interrupted change.
+
+Rules:
+
+1. Every change of a queue runs on the leader of its first partition, and one at a time for each
+   subscription. Concurrent changes would be safe, but would keep fencing each other.
+2. A change begins only if every group responds. Otherwise it would leave pending copies, which stop the
+   subscription's receives until the last group is back.
+3. The goal "complete" never creates a subscription that no partition has. Otherwise a receiver that is
+   still running would bring back one that was deleted.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -42,24 +59,30 @@ async def change_subscription(
     spec: SubscriptionSpec,
     starts: Sequence[str | int] = (),
 ) -> None:
-    """The one way to create or delete a subscription. By default it starts at the earliest message.
+    """Have the queue's coordinator run a change. This is the one way to create or delete a subscription.
+
+    `starts` has the start of a new subscription in each partition; by default, the earliest message.
 
     Raises: RaftqError.
     """
     queue = _queue(context, queue_id)
+    partition_count = len(queue.groups)  # `groups` has the group of each partition, by its number.
+    if not starts:
+        starts = ["earliest"] * partition_count
     change = ops.ChangeSubscription(
-        group=queue.groups[0], queue=queue_id, goal=goal, spec=spec,
-        starts=list(starts) or ["earliest"] * len(queue.groups),
-    )  # fmt: skip
+        group=queue.groups[0], queue=queue_id, goal=goal, spec=spec, starts=list(starts)
+    )
+    # Below this feature level, some nodes may not know markers. The change is then made without them,
+    # and a half-deleted subscription looks like a half-created one, so none is completed (rule 3).
     is_queue_wide = levels.QUEUE_WIDE_SUBSCRIPTIONS.at(context.host.identity.level)
     if goal == "complete" and not is_queue_wide:
         raise ended_error(queue_id, spec.name)
-    check_reachable(cluster, queue, spec.name)
+    check_reachable(cluster, queue, spec.name)  # Rule 2.
     try:
         if is_queue_wide:
             await cluster.gather([ops.CHANGE_SUBSCRIPTION(**change)])
         else:
-            await change_directly(cluster, queue, change, range(len(queue.groups)))
+            await change_directly(cluster, queue, change, range(partition_count))
     except NotLeader:
         raise _leaderless_error(queue_id, spec.name) from None
 
@@ -85,15 +108,17 @@ def ended_error(queue: QueueId, name: str) -> InvalidArgument:
 
 def _queue(context: NodeContext, queue_id: QueueId) -> Queue:
     metadata = context.metadata.machine
-    if metadata is not None and (queue := metadata.queue_by_id(queue_id)) is not None:
-        return queue
-    if metadata is not None and metadata.was_deleted(queue_id):
-        raise QueueNotFound(f"queue {queue_id} was deleted")
+    if metadata is not None:
+        if (queue := metadata.queue_by_id(queue_id)) is not None:
+            return queue
+        if metadata.was_deleted(queue_id):
+            raise QueueNotFound(f"queue {queue_id} was deleted")
+    # This node's copy of the metadata may be behind, so an unknown queue is not reported as missing.
     raise Busy(f"queue {queue_id} is being created", retry_after=RETRY_SOON_SECONDS)
 
 
 class SubscriptionCoordinator:
-    """Runs one change at a time for each subscription, so that they do not fence each other."""
+    """Serves the changes of the queues whose first partition this node leads. `renew` records a use."""
 
     def __init__(self, renew: Callable[[Group, QueueId, str], Awaitable[None]]) -> None:
         self._renew = renew
@@ -102,87 +127,130 @@ class SubscriptionCoordinator:
     @serves(ops.CHANGE_SUBSCRIPTION)
     async def _change(self, call: ServerCall, fields: ops.ChangeSubscription) -> ops.Empty:
         change = _Change(call, fields)
-        key = (fields["queue"], change.spec.name)
-        if self._locks.is_held(key):
-            await change.survey()  # While a group is down, retries must not pile up at the lock.
-        async with self._locks.hold(key):
+        queue = fields["queue"]
+        name = change.spec.name
+        if self._locks.is_held((queue, name)):
+            # This fails while a group is down, so that retries do not pile up at the lock.
+            await change.survey()
+        async with self._locks.hold((queue, name)):  # Rule 1.
             try:
                 await change.run(fields["goal"])
             except RaftqError as error:
-                if isinstance(error, Busy | NoQuorum) or not change.token:
-                    raise
-                with suppress(*WIRE_ERRORS):  # One partition has refused: undo it in the others.
-                    await change.run("recover")
+                # After a temporary error, undoing would probably fail too. The caller's retry, or the
+                # leaders of the pending copies, finish the change later (`upkeep.py`).
+                is_temporary = isinstance(error, Busy | NoQuorum)
+                if change.has_begun and not is_temporary:
+                    # One partition has refused the change, so it is undone in the others.
+                    with suppress(*WIRE_ERRORS):
+                        await change.run("recover")
                 raise
             if fields["goal"] == "create":  # An existing one may have been about to expire.
-                await self._renew(call.group, *key)
+                await self._renew(call.group, queue, name)
         return {}
 
 
 class _Change:
+    """One request to change a subscription."""
+
     def __init__(self, call: ServerCall, fields: ops.ChangeSubscription) -> None:
         self._cluster = call.cluster
         self._entropy = call.context.environment.entropy
         self._fields = fields
         self._queue = _queue(call.context, fields["queue"])
         self.spec = SubscriptionSpec(*fields["spec"])
-        self.token = 0
-        """0 before the first step."""
-        count = len(self._queue.groups)
-        if len(fields["starts"]) != count:
+        self._token = 0
+        """It is 0 until the first step."""
+        partition_count = len(self._queue.groups)
+        if len(fields["starts"]) != partition_count:
             raise Busy("partitions are being added to the queue", retry_after=RETRY_SOON_SECONDS)
         self._parts = [
-            ops.OfCopies(**part, count=count, subscription=self.spec.name)
+            ops.OfCopies(**part, count=partition_count, subscription=self.spec.name)
             for part in by_group(self._queue)
         ]
+        """For each group of the queue, the request fields that name the copies in it."""
+
+    @property
+    def has_begun(self) -> bool:
+        return self._token != 0
 
     async def survey(self) -> list[ops.SubscriptionSurvey]:
+        """Ask every group for the state of its copies. Raises: WireError."""
         return await self._cluster.gather([ops.SURVEY_SUBSCRIPTION(**part) for part in self._parts])
 
     async def run(self, goal: ops.SubscriptionGoal) -> None:
         for _ in range(_STEPS_MAX):
             surveys = await self.survey()
-            copies = [Copy(*row) for survey in surveys for row in survey["copies"]]
+            copies = _copies_in(surveys)
             is_idle = all(survey["is_idle"] for survey in surveys)
-            self._check(goal, {each.state for each in copies})
-            if (step := plan.next_step(copies, goal, self.token, is_idle=is_idle)) is None:
+            self._check(goal, {copy.state for copy in copies})
+            step = plan.next_step(copies, goal, self._token, is_idle=is_idle)
+            if step is None:
                 return
-            full = [
-                Copy(*row)
-                for survey in surveys
-                if not survey["can_mark"]
-                for row in survey["copies"]
-            ]
-            step, unmarked = plan.split(step, full)
-            if unmarked:
-                await change_directly(self._cluster, self._queue, self._fields, unmarked)
+            # A partition that has the maximum number of cursors has no room for a marker.
+            without_room = _copies_in(survey for survey in surveys if not survey["can_mark"])
+            split = plan.split(step, without_room)
+            if split.direct_partitions:
+                await change_directly(
+                    self._cluster, self._queue, self._fields, split.direct_partitions
+                )
                 continue
-            if not self.token or any(each.token not in {0, self.token} for each in copies):
-                # A cursor only moves forward.
-                self.token = max(each.token for each in copies) + 1 + self._entropy.bits(40)
-            # An earlier release may have left it in only some partitions. Its settings stay.
-            known = (SubscriptionSpec(*row) for survey in surveys for row in survey["specs"])
-            await self._take(step, next(known, self.spec))
+            self._choose_token(copies)
+            await self._take(split.step, self._spec_for_new_copies(surveys))
             if step.action == "confirm":
-                return
+                return  # That is always the last step, so another survey would tell nothing.
         raise Busy(f"subscription {self.spec.name!r} keeps changing; retry", outcome="unknown")
 
     def _check(self, goal: ops.SubscriptionGoal, states: set[ops.CopyState]) -> None:
-        if goal == "complete" and states <= {"absent", "deleting"}:
+        if goal == "complete" and states <= {"absent", "deleting"}:  # Rule 3.
             raise ended_error(self._queue.queue, self.spec.name)
+        # Every copy exists, but one is still reading a large backlog and cannot serve yet. The caller
+        # waits for that by retrying.
         if goal in {"create", "complete"} and "joining" in states and "absent" not in states:
             raise still_joining(self._queue.queue, self.spec.name)
+
+    def _choose_token(self, copies: Sequence[Copy]) -> None:
+        """Draw a token for the first step, and a new one if a copy has that of another coordinator.
+
+        It is higher than all others, because a marker is a cursor, which only moves forward. The random
+        part keeps two coordinators that have seen the same survey from choosing the same one.
+        """
+        has_rival = any(copy.token not in {0, self._token} for copy in copies)
+        if not self.has_begun or has_rival:
+            highest = max(copy.token for copy in copies)
+            self._token = highest + 1 + self._entropy.bits(40)
+
+    def _spec_for_new_copies(self, surveys: Sequence[ops.SubscriptionSurvey]) -> SubscriptionSpec:
+        """An older version of raftq may have left copies in only some partitions. Their settings stay."""
+        for survey in surveys:
+            if survey["specs"]:
+                return SubscriptionSpec(*survey["specs"][0])
+        return self.spec
 
     async def _take(self, step: Step, spec: SubscriptionSpec) -> None:
         requests = []
         for part in self._parts:
-            copies = [c for c in step.copies if self._queue.groups[c.partition] == part["group"]]
-            if numbers := [each.partition for each in copies]:
-                request = ops.STEP_SUBSCRIPTION(
-                    **(part | {"partitions": numbers}), action=step.action, copies=[*copies],
-                    token=self.token, spec=spec, starts=[self._fields["starts"][n] for n in numbers],
-                )  # fmt: skip
-                requests.append(request)
+            copies = [
+                copy for copy in step.copies if self._queue.groups[copy.partition] == part["group"]
+            ]
+            if not copies:
+                continue
+            partitions = [copy.partition for copy in copies]
+            request = ops.STEP_SUBSCRIPTION(
+                **(part | {"partitions": partitions}),
+                action=step.action,
+                copies=[*copies],
+                token=self._token,
+                spec=spec,
+                starts=[self._fields["starts"][partition] for partition in partitions],
+            )
+            requests.append(request)
+        # Every response is awaited, so that no step is still in flight when the change is undone.
         for result in await self._cluster.each(requests):
             if isinstance(result, WireError):
+                # Busy alone would tell the caller that nothing has happened, although the other groups
+                # may have taken the step.
                 raise whole_error(result, may_have_effect=isinstance(result, Busy))
+
+
+def _copies_in(surveys: Iterable[ops.SubscriptionSurvey]) -> list[Copy]:
+    return [Copy(*row) for survey in surveys for row in survey["copies"]]

@@ -1,4 +1,24 @@
-"""A group's part in a change: it reports its copies, and takes one step at a time for each queue."""
+"""A group's part in a change of a subscription: it reports its copies, and takes the coordinator's steps.
+
+Each partition has its own *copy* of a subscription. A copy is *pending* while it has a *marker*: a hidden
+cursor that holds the *token* of the coordinator (`pending.py`). A step has one of these actions:
+
+    mark             set the marker
+    create           set the marker, then subscribe
+    confirm          remove the marker
+    delete, expire   unsubscribe, then remove the marker
+
+Rules:
+
+1. A step is taken only if the copies are still as the coordinator surveyed them. This makes the late
+   step of a former coordinator fail.
+2. The state machine has no conditional commands, so the leader checks and proposes under a lock. The
+   lock covers the whole queue, because rule 4 depends on its other subscriptions.
+3. The marker is committed before a copy is created, and removed only after it is deleted. An
+   interrupted step can therefore leave a marker without a copy, but never a copy that looks confirmed.
+4. No deletion begins unless a confirmed subscription remains. Two deletions could otherwise each count
+   on the other's subscription, and the state machine would refuse one of them halfway.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 
@@ -25,7 +45,7 @@ from raftq.wire import operations as ops
 
 
 class SubscriptionCopies:
-    """The state machine has no conditional commands, so the leader checks and proposes under a lock."""
+    """Serves the coordinator's requests. `is_idle` tells whether a subscription may expire in a group."""
 
     def __init__(self, is_idle: Callable[[Group, QueueId, str], bool]) -> None:
         self._is_idle = is_idle
@@ -33,57 +53,83 @@ class SubscriptionCopies:
 
     @serves(ops.SURVEY_SUBSCRIPTION)
     async def _survey(self, call: ServerCall, fields: ops.OfCopies) -> ops.SubscriptionSurvey:
-        partitions, name = _partitions(call, fields), fields["subscription"]
-        held = [each for each in partitions if name in each.subscriptions]
+        partitions = _partitions(call, fields)
+        name = fields["subscription"]
+        holding = [partition for partition in partitions if name in partition.subscriptions]
         return {
-            "copies": [_copy(each, name) for each in partitions],
-            "specs": [each.subscriptions[name].spec for each in held[:1]],
-            "is_idle": not held or self._is_idle(call.group, fields["queue"], name),
-            "can_mark": all(
-                len(each.cursors) < MAX_CURSORS or token_of(each, name) for each in partitions
-            ),
+            "copies": [_copy(partition, name) for partition in partitions],
+            "specs": [holding[0].subscriptions[name].spec] if holding else [],
+            "is_idle": not holding or self._is_idle(call.group, fields["queue"], name),
+            "can_mark": all(_can_mark(partition, name) for partition in partitions),
         }
 
     @serves(ops.STEP_SUBSCRIPTION)
     async def _step(self, call: ServerCall, fields: ops.SubscriptionStep) -> ops.Empty:
-        queue, name, action = fields["queue"], fields["subscription"], fields["action"]
-        async with self._locks.hold((fields["group"], queue)):
-            call.lead(fields["group"])
+        queue = fields["queue"]
+        name = fields["subscription"]
+        action = fields["action"]
+        async with self._locks.hold((fields["group"], queue)):  # Rule 2.
+            call.lead(
+                fields["group"]
+            )  # The leadership may have ended during the wait for the lock.
             partitions = _partitions(call, fields)
-            if [_copy(each, name) for each in partitions] != [Copy(*c) for c in fields["copies"]]:
+            surveyed = [Copy(*row) for row in fields["copies"]]
+            if [_copy(partition, name) for partition in partitions] != surveyed:  # Rule 1.
                 raise _changing(queue, name)
-            if action == "mark" and any(_is_last(each, name) for each in partitions):
+            if action == "mark" and any(_must_stay(partition, name) for partition in partitions):
                 raise last_subscription(queue, name)
-            if action in {"mark", "create"}:
-                await _apply(call, [_set(p, marker(name), fields["token"]) for p in partitions])
-            await _apply(call, _commands(fields, partitions))
-            if action not in {"mark", "create"}:
-                await _apply(call, [_set(each, marker(name), None) for each in partitions])
+            leaves_copies_pending = action in {"mark", "create"}
+            if leaves_copies_pending:
+                await _apply(call, _marker_commands(partitions, name, fields["token"]))
+            await _apply(call, _subscription_commands(fields, partitions))
+            if not leaves_copies_pending:
+                await _apply(call, _marker_commands(partitions, name, token=None))
         return {}
 
     @serves(ops.DROP_MARKERS)
     async def _drop_markers(self, call: ServerCall, fields: ops.InGroup) -> ops.Empty:
+        # Without the lock, this could remove the marker of a copy that a step is about to create.
         async with self._locks.hold((fields["group"], fields["queue"])):
             call.lead(fields["group"])
-            found = open_partitions(call.machine, fields["queue"], fields["partitions"])
-            await _apply(call, [_set(p, name, None) for p in found for name in orphaned_markers(p)])
+            partitions = open_partitions(call.machine, fields["queue"], fields["partitions"])
+            commands = [
+                _cursor_command(partition, cursor, token=None)
+                for partition in partitions
+                for cursor in orphaned_markers(partition)
+            ]
+            await _apply(call, commands)
         return {}
 
     @serves(ops.GROUP_SUBSCRIPTIONS)
     async def _group_subscriptions(self, call: ServerCall, fields: ops.InGroup) -> ops.Subscribed:
-        if self._locks.is_held((fields["group"], fields["queue"])):
+        """Report the subscriptions, and the mirrors' holds, that new partitions of the queue inherit."""
+        queue = fields["queue"]
+        numbers = fields["partitions"]
+        if self._locks.is_held((fields["group"], queue)):
+            # The applied state does not show the step's commands yet, so the response could be stale.
             raise Busy("a subscription of the queue is changing", retry_after=RETRY_SOON_SECONDS)
-        where = (call.machine, fields["queue"], fields["partitions"])
-        if fields["queue"] not in call.context.metadata.standbys:
-            check_available(*where)
-        partitions = call.machine.partitions_of(fields["queue"])
-        holds = {name: target for each in partitions for name, (_, target) in each.holds.items()}
-        reply: ops.Subscribed = {"subscriptions": [*confirmed([*hosted(*where), *partitions])]}
-        return reply | {"holds": list(holds.items())} if holds else reply
+        if (
+            queue not in call.context.metadata.standbys
+        ):  # A standby's partitions are never in service.
+            check_available(call.machine, queue, numbers)
+        partitions = call.machine.partitions_of(queue)
+        holds = {
+            name: target
+            for partition in partitions
+            for name, (_offset, target) in partition.holds.items()
+        }
+        requested = hosted(call.machine, queue, numbers)
+        reply: ops.Subscribed = {"subscriptions": [*confirmed([*requested, *partitions])]}
+        if holds:
+            reply["holds"] = list(holds.items())
+        return reply
 
 
 async def activate_expiry(call: ServerCall, header: bytes) -> None:
-    """Raise the group's level before its first command for a subscription that expires."""
+    """Raise the group's level before its first command for a subscription that expires.
+
+    Below that level the state machine expires each copy by itself, whatever the other partitions do.
+    """
     rule = levels.QUEUE_WIDE_SUBSCRIPTIONS
     is_due = rule.begins(call.machine.level, call.context.host.identity.level)
     if is_due and concerns_expiry(header):
@@ -91,24 +137,38 @@ async def activate_expiry(call: ServerCall, header: bytes) -> None:
 
 
 def _partitions(call: ServerCall, fields: ops.OfCopies) -> list[Partition]:
+    # A change that knows too few partitions would miss those that have been added.
     check_count(call.machine, fields["queue"], fields["count"])
     return open_partitions(call.machine, fields["queue"], fields["partitions"])
 
 
 def _copy(partition: Partition, name: str) -> Copy:
-    found = partition.subscriptions.get(name)
-    state: ops.CopyState = "absent"
-    if found is not None:
-        is_deleting = found.is_running(sweeps.REMOVE)
-        state = "deleting" if is_deleting else "joining" if found.is_joining else "present"
-    return Copy(partition.number, state, token_of(partition, name))
+    subscription = partition.subscriptions.get(name)
+    state: ops.CopyState
+    if subscription is None:
+        state = "absent"
+    elif subscription.is_running(sweeps.REMOVE):
+        state = "deleting"
+    elif subscription.is_joining:
+        state = "joining"
+    else:
+        state = "present"
+    return Copy(partition=partition.number, state=state, token=token_of(partition, name))
 
 
-def _is_last(partition: Partition, name: str) -> bool:
-    """Whether no other subscription is certain to remain, if this one is deleted."""
-    others = (_copy(partition, each) for each in partition.subscriptions if each != name)
-    has_other = any(each.state == "present" and not each.token for each in others)
-    return not (has_other or token_of(partition, name))
+def _can_mark(partition: Partition, name: str) -> bool:
+    """Return whether the partition has room for another cursor, or has this marker already."""
+    return len(partition.cursors) < MAX_CURSORS or token_of(partition, name) != 0
+
+
+def _must_stay(partition: Partition, name: str) -> bool:
+    """Return whether rule 4 forbids marking this copy."""
+    if token_of(partition, name):
+        return (
+            False  # Marking a pending copy only changes its token, which every recovery has to do.
+        )
+    others = (_copy(partition, other) for other in partition.subscriptions if other != name)
+    return not any(copy.state == "present" and not copy.token for copy in others)
 
 
 def _changing(queue: QueueId, name: str) -> Busy:
@@ -116,36 +176,57 @@ def _changing(queue: QueueId, name: str) -> Busy:
     return Busy(text, retry_after=RETRY_SOON_SECONDS)
 
 
-def _commands(step: ops.SubscriptionStep, partitions: Iterable[Partition]) -> list[bytes]:
-    queue, spec, action = step["queue"], SubscriptionSpec(*step["spec"]), step["action"]
+def _subscription_commands(
+    step: ops.SubscriptionStep, partitions: Iterable[Partition]
+) -> list[bytes]:
+    spec = SubscriptionSpec(*step["spec"])
+    action = step["action"]
     if action == "create":
         return [
             encode_subscribe(
-                SESSIONLESS, queue=queue, partition=each.number, subscription=spec.name,
-                start=start, expires_us=spec.expires_us,
+                SESSIONLESS,
+                queue=step["queue"],
+                partition=partition.number,
+                subscription=spec.name,
+                start=start,
+                expires_us=spec.expires_us,
             )
-            for each, start in zip(partitions, step["starts"], strict=True)
-        ]  # fmt: skip
-    return [
-        encode_unsubscribe(
-            SESSIONLESS, queue=queue, partition=each.number, subscription=spec.name,
-            has_expired=action == "expire",
-        )
-        for each in partitions
-        if action in {"delete", "expire"}
-    ]  # fmt: skip
+            for partition, start in zip(partitions, step["starts"], strict=True)
+        ]
+    if action in {"delete", "expire"}:
+        return [
+            encode_unsubscribe(
+                SESSIONLESS,
+                queue=step["queue"],
+                partition=partition.number,
+                subscription=spec.name,
+                has_expired=action == "expire",
+            )
+            for partition in partitions
+        ]
+    return []
 
 
-def _set(partition: Partition, cursor: str, token: int | None) -> bytes:
+def _marker_commands(partitions: Iterable[Partition], name: str, token: int | None) -> list[bytes]:
+    return [_cursor_command(partition, marker(name), token) for partition in partitions]
+
+
+def _cursor_command(partition: Partition, cursor: str, token: int | None) -> bytes:
+    """Encode the command that sets a marker to the token, or removes it if that is None."""
     return encode_set_cursor(
         SESSIONLESS, queue=partition.queue, partition=partition.number, cursor=cursor, offset=token
     )
 
 
 async def _apply(call: ServerCall, headers: Sequence[bytes]) -> None:
-    """Wait for every command, even after a failure, so that none is in flight once the lock is free."""
+    """Propose the commands together, and raise the first error.
+
+    This waits for every command, even after a failure, so that none is in flight once the lock is free.
+    """
     if headers:
-        await activate_expiry(call, headers[0])
-    for reply in [await outcome for outcome in list(map(call.submit, headers))]:
+        await activate_expiry(call, headers[0])  # The commands are all of one kind.
+    outcomes = [call.submit(header) for header in headers]
+    replies = [await outcome for outcome in outcomes]
+    for reply in replies:
         if isinstance(reply, RaftqError):
             raise reply.with_traceback(None)

@@ -1,7 +1,10 @@
 """Recognizes a subscription that every partition has, without asking every group.
 
-A copy is confirmed only once every partition has one, and none is deleted until all are pending. So a
-confirmed copy shows that the groups which do not respond have theirs too.
+Programs subscribe at each start, and that must succeed for an existing subscription while a group is down.
+
+Each partition has its own *copy* of a subscription, which is *pending* during a change and *confirmed*
+otherwise. A copy is confirmed only once every partition has one, and none is deleted until all are
+pending. So a confirmed copy shows that the groups which do not respond have theirs too.
 """
 
 from raftq import levels
@@ -17,21 +20,23 @@ from raftq.wire.errors import WireError
 
 
 async def renew_if_complete(call: ServerCall, queue: Queue, name: str) -> bool:
-    """Whether the subscription is complete. If so, this counts as its use. Raises: WireError."""
+    """Return whether the subscription is known to be complete. If so, this counts as its use. Raises: WireError."""
     if not levels.QUEUE_WIDE_SUBSCRIPTIONS.at(call.context.host.identity.level):
         return False  # Without markers, an interrupted change looks like a finished one.
-    confirmed = await _confirmed(call, queue, name)
+    confirmed = await _confirmed_specs(call, queue, name)
     expiring = [group for group, spec in confirmed.items() if spec.expires_us]
     if not expiring:
         return bool(confirmed)
     header = encode_renew_subscription(queue.queue, name)
-    await call.cluster.gather([ops.GROUP_PROPOSE(group=each, header=header) for each in expiring])
+    await call.cluster.gather([ops.GROUP_PROPOSE(group=group, header=header) for group in expiring])
     # It may have begun to expire before the use was recorded.
-    return bool(await _confirmed(call, queue, name))
+    return bool(await _confirmed_specs(call, queue, name))
 
 
-async def _confirmed(call: ServerCall, queue: Queue, name: str) -> dict[GroupId, SubscriptionSpec]:
-    """The settings in each group that responds; empty unless all their copies are confirmed."""
+async def _confirmed_specs(
+    call: ServerCall, queue: Queue, name: str
+) -> dict[GroupId, SubscriptionSpec]:
+    """Return the settings in each group that responds, or nothing unless all their copies are confirmed."""
     parts = [part for part in by_group(queue) if call.cluster.can_reach([part["group"]])]
     count = len(queue.groups) + len(queue.adding)  # New partitions inherit confirmed copies.
     surveys = await call.cluster.each(
@@ -41,8 +46,10 @@ async def _confirmed(call: ServerCall, queue: Queue, name: str) -> dict[GroupId,
     for part, survey in zip(parts, surveys, strict=True):
         if isinstance(survey, WireError):
             continue
+        if not survey["can_mark"]:
+            return {}  # This group's copies are changed without markers, so they prove nothing.
         copies = [Copy(*row) for row in survey["copies"]]
-        if not survey["can_mark"] or any(each.state != "present" or each.token for each in copies):
+        if any(copy.state != "present" or copy.token for copy in copies):
             return {}
         specs[part["group"]] = SubscriptionSpec(*survey["specs"][0])
     return specs

@@ -1,7 +1,11 @@
-"""The marker of a pending copy: a cursor, whose offset is the fencing token of the change.
+"""The marker that makes one partition's copy of a subscription *pending*.
+
+A copy is pending while the subscription is being created or deleted, and starts no receive meanwhile.
+Its *marker* is a cursor of the partition, which clients do not see. The cursor's offset is no offset:
+it holds the *token* of the change, by which a newer coordinator fences an older one (`plan.py`).
 
 A cursor survives a failover, travels with its partition in moves, backups and standbys, and needs no
-new command. So released tools can still replay the log of a queue with subscriptions.
+new command. So the tools of earlier releases can still replay the log of a queue with subscriptions.
 """
 
 from collections.abc import Iterable
@@ -17,28 +21,45 @@ MARKER_PREFIX: Final = "raftq-pending-"
 
 
 def marker(subscription: str) -> str:
-    """The cursor's name. The subscription's own name may be too long to follow a prefix."""
+    """Return the cursor's name. The subscription's own name may be too long to follow a prefix."""
     return MARKER_PREFIX + xxh3_128_hexdigest(subscription.encode())
 
 
 def token_of(partition: Partition, subscription: str) -> int:
-    """0 unless the copy is pending."""
-    return partition.cursors.get(marker(subscription), 0) if partition.cursors else 0
+    """Return the token of a pending copy, or 0."""
+    if not partition.cursors:
+        return 0  # This is the usual case, and saves hashing the name.
+    return partition.cursors.get(marker(subscription), 0)
 
 
 def confirmed(partitions: Iterable[Partition]) -> list[SubscriptionSpec]:
-    """The subscriptions that a new partition beside these must have."""
-    found = {
+    """Return the subscriptions that a new partition beside these must have.
+
+    Pending ones are left out. The new partition's copy would be a confirmed one, and would outlive a
+    change that ends in a deletion.
+    """
+    specs = {
         name: subscription.spec
         for partition in partitions
         for name, subscription in partition.subscriptions.items()
         if not token_of(partition, name)
     }
-    return list(found.values())
+    return list(specs.values())
 
 
 def orphaned_markers(partition: Partition) -> list[str]:
-    """The markers that have no copy, because a step was interrupted."""
-    found = [name for name in partition.cursors if name.startswith(MARKER_PREFIX)]
-    needed = set(map(marker, partition.subscriptions)) if found else ()
-    return [name for name in found if name not in needed and not name.startswith(READS_ALL_PREFIX)]
+    """Return the markers that have no copy.
+
+    A marker is set before its copy is created, and removed after it is deleted. A step that is
+    interrupted in between leaves it behind, where it uses up one of the partition's cursors.
+    """
+    markers = [
+        name
+        for name in partition.cursors
+        # Readers have hidden cursors of their own, whose names begin with the same prefix.
+        if name.startswith(MARKER_PREFIX) and not name.startswith(READS_ALL_PREFIX)
+    ]
+    if not markers:
+        return []
+    needed = {marker(subscription) for subscription in partition.subscriptions}
+    return [name for name in markers if name not in needed]

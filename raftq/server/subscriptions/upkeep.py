@@ -1,13 +1,28 @@
-"""What a group's leader does for its copies: records their use, and starts expiry and recovery.
+"""What a group's leader does for its subscriptions: it records their use, and starts expiry and recovery.
 
-Use is recorded in the log at most once in each *renewal interval*. A receive that finds an older record
-waits for a new one. So any leader knows that the last use was at most one interval after the record.
-The leader that served it knows the exact time, so expiry is late only after an election or a move.
+Each partition has its own *copy* of a subscription. While the subscription is being created or deleted,
+its copies are *pending*: each has a *marker*, a hidden cursor that holds the token of the change. The
+changes themselves, expiry included, are run for the whole queue by `coordinator.py`.
+
+A subscription with `expires_after` is deleted once no group has seen it used for that long. To *renew*
+it is to record a use in the group's log.
+
+Rules:
+
+1. Use is recorded at most once in each *renewal interval*. A receive that finds an older record waits
+   for a new one. So any leader knows that the last use was at most one interval after the record.
+2. Expiry may be late, but never early. The leader that served the last use knows its exact time. After
+   an election or a move, the new one assumes the latest time that rule 1 allows.
+3. No receive is served at a pending copy, because the change may end in its deletion.
+4. A change whose coordinator has failed would block receives for ever. So a leader that sees a copy stay
+   pending has the change recovered, whether or not anyone receives.
+5. All this needs the feature level `QUEUE_WIDE_SUBSCRIPTIONS`. Below it no copy is pending, and the
+   state machine expires each copy by a timer of its own.
 """
 
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from raftq import levels
 from raftq.errors import RETRY_SOON_SECONDS, Busy, ConnectionFailed, NoQuorum, RaftqError
@@ -26,7 +41,6 @@ from raftq.server.subscriptions.pending import orphaned_markers, token_of
 from raftq.wire import operations as ops
 from raftq.wire.errors import WIRE_ERRORS, WireError
 
-_RULE: Final = levels.QUEUE_WIDE_SUBSCRIPTIONS
 _RENEWAL_MICROS_MIN: Final = SECOND // 4
 _RENEWAL_MICROS_MAX: Final = 60 * SECOND
 _TICK_SLACK_MICROS: Final = SECOND // 2
@@ -34,34 +48,44 @@ _TICK_SLACK_MICROS: Final = SECOND // 2
 _GRACE_MICROS_MIN: Final = 5 * SECOND
 """Receivers get this long to find a new leader."""
 _GRACE_MICROS_MAX: Final = 300 * SECOND
-"""If the time ran out while they had none, they get `expires_after` again, up to this."""
+"""If a subscription's time ran out while its group had no leader, it gets `expires_after` again, up to this."""
 _LOOKS_PER_INTERVAL: Final = 16
+"""A subscription in use is looked at this often in each renewal interval, to notice when the use ends."""
 _RECOVERY_MICROS: Final = 2 * SECOND
+"""A change counts as interrupted once a queue has had pending copies for this long."""
 _SCANNED_PER_TICK: Final = 500
+"""A new leader looks at this many queues in each tick, so that thousands do not stall the node."""
 
 Work = ops.SubscriptionGoal | Literal["renew", "tidy"]
+"""A change with this goal, a record of use, or the removal of markers that have no copy."""
 Done = Callable[[RaftqError | None], object]
 
 
 @dataclass(slots=True)
 class _Use:
-    """A subscription's record of use, and what follows from it. A clock jump changes no monotonic time."""
+    """A subscription's record of use, and what follows from it.
 
-    used: int = 0
-    """The log time in the record."""
+    The times that end in `_at` are monotonic, so that a jump of the clock expires nothing.
+    """
+
+    recorded: int = 0
+    """The log time in the latest record."""
     partitions: tuple[tuple[int, int], ...] = ()
-    """The number and arrival of each that has a copy here."""
-    expires: int = 0
+    """The number and arrival of each partition that has a copy here. A move changes this fingerprint."""
+    expires_micros: int = 0
     renew_at: int = 0
+    """From then on, a use needs a new record."""
     idle_at: int = 0
-    is_lasting: bool = False
-    """Whether a use may have gone on since the last look."""
+    """From then on, this group agrees to an expiry."""
+    may_be_in_use: bool = False
+    """Whether it was in use at the last look, or a receive has come since. `idle_at` does not count that yet."""
     retry_at: int = 0
     """When to ask the other groups again whether it may expire."""
 
     @property
     def interval(self) -> int:
-        return min(max(self.expires // 4, _RENEWAL_MICROS_MIN), _RENEWAL_MICROS_MAX)
+        """The renewal interval. A shorter one costs more commands, and a longer one delays expiry (rule 2)."""
+        return min(max(self.expires_micros // 4, _RENEWAL_MICROS_MIN), _RENEWAL_MICROS_MAX)
 
     def keep_until(self, time: int) -> None:
         self.idle_at = max(self.idle_at, time)
@@ -71,21 +95,34 @@ class _Use:
 class _Watched:
     """A queue that has a pending copy here, or one that expires. Times are monotonic."""
 
-    due: int = 0
+    visit_at: int = 0
     recover_at: int = 0
+    """It is 0 while the queue has no marker."""
     uses: dict[str, _Use] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
-class _Led:
+class _Leadership:
+    """What this node knows as a group's leader. It is dropped when that ends, because it misses later uses."""
+
     since: int
     queues: dict[QueueId, _Watched] = field(default_factory=dict)
     unseen: list[QueueId] = field(default_factory=list)
     """The queues that have not been looked at since the election."""
 
 
+class _Job(NamedTuple):
+    work: Work
+    group: Group
+    queue: QueueId
+    subscription: str
+
+
 class SubscriptionUpkeep:
-    """`waiters` returns the receives that wait on a subscription in a group, or None."""
+    """Looks after the subscriptions in the groups that this node leads.
+
+    `waiters` returns the receives that wait on a subscription in a group, or None.
+    """
 
     def __init__(
         self, context: NodeContext, calls: Calls, waiters: Callable[[GroupId, QueueId, str], object]
@@ -93,44 +130,55 @@ class SubscriptionUpkeep:
         self._context = context
         self._calls = calls
         self._waiters = waiters
-        self._led: dict[Group, _Led] = {}
-        self._running: dict[tuple[Group, QueueId, str, Work], list[Done]] = {}
+        self._leaderships: dict[Group, _Leadership] = {}
+        self._running: dict[_Job, list[Done]] = {}
+        """The jobs under way, each with the callbacks of all who wait for it."""
         context.events.tick.listen(self._tick)
-        context.events.deposed.listen(lambda group: self._led.pop(group, None))
+        context.events.deposed.listen(lambda group: self._leaderships.pop(group, None))
 
     @property
     def is_queue_wide(self) -> bool:
         """Whether the cluster's feature level has pending copies, and expiry for a whole queue."""
-        return _RULE.at(self._context.host.identity.level)
+        return levels.QUEUE_WIDE_SUBSCRIPTIONS.at(self._context.host.identity.level)
 
     # --- Receivers ----------------------------------------------------------------------------
 
     def needs(self, group: Group, queue: QueueId, name: str) -> Work | None:
-        """What must be done before a receive is served here. Asking counts as use."""
+        """Return what must be done before a receive is served here. Asking counts as use.
+
+        A missing copy comes first, since a creation also finishes any interrupted change. A pending copy
+        comes before a renewal, since it may be deleted. This runs for every receive.
+        """
         work: Work | None = None
         for partition in machine_of(group).partitions_of(queue):
-            found = partition.subscriptions.get(name)
-            if found is None or found.is_joining:
+            subscription = partition.subscriptions.get(name)
+            if subscription is None or subscription.is_joining:
                 return "create"
+            # Most partitions have no cursors, so no marker either, and testing that saves a call.
             if partition.cursors and token_of(partition, name):
-                work = "recover"
-            elif found.expires_us and not work:
+                work = "recover"  # Rule 3.
+            elif subscription.expires_us and work is None:
                 work = "renew"
         if work is None or not self.is_queue_wide:
             return None
-        return work if work != "renew" or self._note_poll(group, queue, name) else None
+        if work == "renew":
+            is_record_due = self._note_poll(group, queue, name)
+            if not is_record_due:
+                return None
+        return work
 
     def _note_poll(self, group: Group, queue: QueueId, name: str) -> bool:
-        """Returns whether the log needs a new record of use."""
-        use = self._use(group, queue, name)
-        use.is_lasting, self._led[group].queues[queue].due = True, 0
+        """Note a receive, and return whether the log needs a new record of use (rule 1)."""
+        use = self._use(group, queue, name)  # This also makes the queue a watched one.
+        use.may_be_in_use = True
+        self._leaderships[group].queues[queue].visit_at = 0
         return self._context.now() >= use.renew_at
 
     def start(
         self, work: Work, group: Group, queue: QueueId, name: str, done: Done | None = None
     ) -> None:
         """Do the work, unless it is under way, and then call `done` with its error or None."""
-        key = (group, queue, name, work)
+        job = _Job(work, group, queue, name)
 
         async def run() -> None:
             problem: RaftqError | None = None
@@ -138,25 +186,29 @@ class SubscriptionUpkeep:
                 await self._do(work, group, queue, name)
             except WIRE_ERRORS as error:
                 problem = _for_receiver(error)
-            for callback in self._running.pop(key):
+            for callback in self._running.pop(job):
                 callback(problem)
 
-        if key not in self._running:
-            self._running[key] = []
+        if job not in self._running:
+            self._running[job] = []
             self._calls.spawn(run())
         if done is not None:
-            self._running[key].append(done)
+            self._running[job].append(done)
 
     async def prepare(self, group: Group, queue: QueueId, name: str) -> None:
-        """For a receiver that creates no subscription: wait until it may be served. Raises: RaftqError."""
+        """Wait until a receiver that must not create its subscription may be served. Raises: RaftqError."""
         work = self.needs(group, queue, name)
         if work is None or not self.is_queue_wide or not _holding(group, queue, name):
             return
+        if work == "create":
+            work = "complete"  # That adds missing copies, but never brings a subscription back.
         outcome = Signal[RaftqError | None](loop=self._context.loop)
-        self.start("complete" if work == "create" else work, group, queue, name, outcome.set)
-        if error := await outcome:
+        self.start(work, group, queue, name, outcome.set)
+        error = await outcome
+        if error is not None:
             raise error
-        if any(token_of(p, name) for p in _holding(group, queue, name)):
+        # Another change may have begun during the wait (rule 3).
+        if any(token_of(partition, name) for partition in _holding(group, queue, name)):
             raise Busy(f"subscription {name!r} of queue {queue} is being created or deleted")
 
     async def renew(self, group: Group, queue: QueueId, name: str) -> None:
@@ -168,7 +220,8 @@ class SubscriptionUpkeep:
 
     def _do(self, work: Work, group: Group, queue: QueueId, name: str) -> Coroutine[Any, Any, Any]:
         if work == "tidy":
-            numbers: list[int] = [each.number for each in machine_of(group).partitions_of(queue)]
+            partitions = machine_of(group).partitions_of(queue)
+            numbers: list[int] = [partition.number for partition in partitions]
             request = ops.DROP_MARKERS(group=group.group, queue=queue, partitions=numbers)
             return self._calls.gather([request])
         if work == "renew":
@@ -180,120 +233,172 @@ class SubscriptionUpkeep:
 
     def is_idle(self, group: Group, queue: QueueId, name: str) -> bool:
         """Whether the subscription may expire, as far as this group knows."""
-        held = _holding(group, queue, name)
-        copies = [each.subscriptions[name] for each in held]
-        if not all(each.expires_us and not each.check_at for each in copies):
-            return False
+        for partition in _holding(group, queue, name):
+            if not partition.subscriptions[name].expires_us or _has_old_timer(partition, name):
+                return False
         use = self._use(group, queue, name)
-        is_due = self._context.now() >= use.idle_at and not use.is_lasting
+        is_due = self._context.now() >= use.idle_at and not use.may_be_in_use
         return is_due and not self._is_used(group, queue, name)
 
     def _is_used(self, group: Group, queue: QueueId, name: str) -> bool:
-        if (
-            self._waiters(group.group, queue, name)
-            or (group, queue, name, "renew") in self._running
-        ):
+        """Return whether the subscription is in use right now, even if no new receive has come."""
+        if self._waiters(group.group, queue, name):
             return True
-        held = ((each.subscriptions[name], each.config) for each in _holding(group, queue, name))
-        return any(each.is_busy or each.is_joining or config.paused for each, config in held)
+        if _Job("renew", group, queue, name) in self._running:
+            return True  # A receive may be waiting for that record.
+        for partition in _holding(group, queue, name):
+            subscription = partition.subscriptions[name]
+            # While it is joining or its queue is paused, even live consumers get nothing from it.
+            if subscription.is_busy or subscription.is_joining or partition.config.paused:
+                return True
+        return False
 
     def _use(self, group: Group, queue: QueueId, name: str) -> _Use:
-        """Times count from when this leader sees a new record, so that a slow commit uses none of them."""
-        now, led = self._context.now(), self._leadership(group)
-        use = led.queues.setdefault(queue, _Watched()).uses.setdefault(name, _Use())
-        held = _holding(group, queue, name)
-        used = max(each.subscriptions[name].used for each in held)
-        expires = max(each.subscriptions[name].expires_us for each in held)
-        partitions = tuple((each.number, each.arrival) for each in held)
-        if expires != use.expires:  # It is new, or was created anew.
-            use.expires, use.idle_at, use.partitions = expires, 0, ()
-        if partitions != use.partitions:  # Another leader may have served the last use.
-            age = group.raft.log_time() - used
-            left = expires + use.interval + _TICK_SLACK_MICROS - age
-            use.keep_until(now + min(expires, left if left > 0 else _GRACE_MICROS_MAX))
-            use.keep_until(led.since + _GRACE_MICROS_MIN)
-            use.renew_at = now - age + use.interval
-        elif used != use.used:
-            use.keep_until(now + expires)
+        """Return what is known of a subscription's use, brought up to date with the applied state."""
+        now = self._context.now()
+        leadership = self._leadership(group)
+        watched = leadership.queues.setdefault(queue, _Watched())
+        use = watched.uses.setdefault(name, _Use())
+        holding = _holding(group, queue, name)
+        recorded = max(partition.subscriptions[name].used for partition in holding)
+        expires_micros = max(partition.subscriptions[name].expires_us for partition in holding)
+        partitions = tuple((partition.number, partition.arrival) for partition in holding)
+        if expires_micros != use.expires_micros:
+            # It is new to this leader, or was created anew, so the former times do not apply.
+            use.expires_micros = expires_micros
+            use.idle_at = 0
+            use.partitions = ()
+        if partitions != use.partitions:
+            # Another leader may have served the last use, up to an interval after the record (rule 2).
+            record_age = group.raft.log_time() - recorded
+            time_left = expires_micros + use.interval + _TICK_SLACK_MICROS - record_age
+            if time_left <= 0:
+                time_left = _GRACE_MICROS_MAX  # Its receivers may have had no leader to turn to.
+            use.keep_until(now + min(expires_micros, time_left))
+            use.keep_until(leadership.since + _GRACE_MICROS_MIN)
+            use.renew_at = now - record_age + use.interval
+        elif recorded != use.recorded:
+            # Times count from when this leader sees a new record, so that a slow commit uses none of them.
+            use.keep_until(now + expires_micros)
             use.renew_at = now + use.interval
-        use.used, use.partitions = used, partitions
+        use.recorded = recorded
+        use.partitions = partitions
         return use
 
-    def _leadership(self, group: Group) -> _Led:
-        if group not in self._led:
-            self._led[group] = _Led(self._context.now(), unseen=list(machine_of(group).queues()))
-        return self._led[group]
+    def _leadership(self, group: Group) -> _Leadership:
+        if group not in self._leaderships:
+            self._leaderships[group] = _Leadership(
+                since=self._context.now(), unseen=list(machine_of(group).queues())
+            )
+        return self._leaderships[group]
 
     def _tick(self, now: Micros) -> None:
-        for group in self._context.host.groups.values() if self.is_queue_wide else ():
+        if not self.is_queue_wide:  # Rule 5.
+            return
+        for group in self._context.host.groups.values():
             if not isinstance(group.machine, QueueMachine):
                 continue
+            # Followers take the changes too, so that they do not accumulate.
             changed = group.machine.take_changed("subscriptions")
             if not group.leading:
-                self._led.pop(group, None)  # A request can outlast the leadership.
+                # A request that has outlasted the leadership may have made an entry again.
+                self._leaderships.pop(group, None)
                 continue
-            led = self._leadership(group)
-            if changed is None:
-                led.unseen = list(group.machine.queues())
-            due = [queue for queue, watched in led.queues.items() if watched.due <= now]
-            unseen = led.unseen[-_SCANNED_PER_TICK:]
-            del led.unseen[-_SCANNED_PER_TICK:]
-            for queue in dict.fromkeys((*(changed or ()), *due, *unseen)):
-                self._visit(group, led, queue, now)
+            leadership = self._leadership(group)
+            if changed is None:  # The state machine cannot tell, so any queue may have changed.
+                changed = []
+                leadership.unseen = list(group.machine.queues())
+            due = [queue for queue, watched in leadership.queues.items() if watched.visit_at <= now]
+            unseen = leadership.unseen[-_SCANNED_PER_TICK:]
+            del leadership.unseen[-_SCANNED_PER_TICK:]
+            for queue in dict.fromkeys([*changed, *due, *unseen]):
+                self._visit(group, leadership, queue, now)
 
-    def _visit(self, group: Group, led: _Led, queue: QueueId, now: int) -> None:
+    def _visit(self, group: Group, leadership: _Leadership, queue: QueueId, now: int) -> None:
+        """Start whatever is due for a queue's subscriptions, and set the time of the next visit."""
         expiring: dict[str, None] = {}
-        interrupted: dict[str, Work] = {}
+        unfinished: dict[str, Work] = {}
         for partition in machine_of(group).partitions_of(queue):
             for name, subscription in partition.subscriptions.items():
                 if subscription.expires_us:
                     expiring[name] = None
                 if token_of(partition, name):
-                    interrupted[name] = "recover"
+                    unfinished[name] = "recover"
             if partition.cursors and orphaned_markers(partition):
-                interrupted[""] = "tidy"
-        if not (expiring or interrupted):
-            led.queues.pop(queue, None)
+                unfinished[""] = (
+                    "tidy"  # A marker's name is a hash, so its subscription is unknown.
+                )
+        if not (expiring or unfinished):
+            leadership.queues.pop(queue, None)
             return
-        watched = led.queues.setdefault(queue, _Watched())
+        watched = leadership.queues.setdefault(queue, _Watched())
         watched.uses = {name: use for name, use in watched.uses.items() if name in expiring}
-        times = [self._follow_use(group, queue, name, now) for name in expiring]
-        if not interrupted:
+        visit_times = [self._renew_or_expire(group, queue, name, now) for name in expiring]
+        if unfinished:
+            self._recover_if_due(group, queue, watched, unfinished, now)
+            visit_times.append(watched.recover_at)
+        else:
             watched.recover_at = 0
-        elif watched.recover_at <= now:
-            # At first sight the change is probably still running.
-            for name, work in interrupted.items() if watched.recover_at else ():
-                self.start(work, group, queue, name)
-            watched.recover_at = now + _RECOVERY_MICROS
-        watched.due = min([*times, watched.recover_at] if interrupted else times)
+        watched.visit_at = min(visit_times)
 
-    def _follow_use(self, group: Group, queue: QueueId, name: str, now: int) -> int:
-        """Renew or expire the subscription if that is due. Returns when to look again."""
-        held, use = _holding(group, queue, name), self._use(group, queue, name)
-        has_timer = any(each.subscriptions[name].check_at for each in held)  # From a lower level.
-        was_used, use.is_lasting = use.is_lasting, self._is_used(group, queue, name)
-        if was_used or use.is_lasting:
-            use.keep_until(now + use.expires)
-        if has_timer or (now >= use.renew_at and use.is_lasting):
+    def _recover_if_due(
+        self, group: Group, queue: QueueId, watched: _Watched, unfinished: dict[str, Work], now: int
+    ) -> None:
+        """Apply rule 4."""
+        if now < watched.recover_at:
+            return
+        # At first sight the change is probably still running, and a recovery would only get in its way.
+        is_first_sight = watched.recover_at == 0
+        if not is_first_sight:
+            for name, work in unfinished.items():
+                self.start(work, group, queue, name)
+        watched.recover_at = now + _RECOVERY_MICROS
+
+    def _renew_or_expire(self, group: Group, queue: QueueId, name: str, now: int) -> int:
+        """Renew or expire the subscription if that is due. Return when to look again."""
+        holding = _holding(group, queue, name)
+        use = self._use(group, queue, name)
+        has_old_timer = any(_has_old_timer(partition, name) for partition in holding)
+        is_in_use = self._is_used(group, queue, name)
+        if is_in_use or use.may_be_in_use:
+            # A use that has ended since the last look may have lasted until just now.
+            use.keep_until(now + use.expires_micros)
+        use.may_be_in_use = is_in_use
+        if has_old_timer or (is_in_use and now >= use.renew_at):
             self.start("renew", group, queue, name)
             return now
-        if use.is_lasting:
+        if is_in_use:
             return min(now + use.interval // _LOOKS_PER_INTERVAL, use.renew_at)
         if now >= max(use.idle_at, use.retry_at):
             use.retry_at = now + max(use.interval, SECOND)
-            if all(len(each.subscriptions) > 1 for each in held):
+            # A queue's last subscription cannot be deleted, because its messages would be nobody's.
+            if all(len(partition.subscriptions) > 1 for partition in holding):
                 self.start("expire", group, queue, name)
         return max(use.idle_at, use.retry_at)
 
 
+def _has_old_timer(partition: Partition, name: str) -> bool:
+    """Return whether a copy still has the state machine's timer, from a lower feature level (rule 5).
+
+    Its record of use was not kept by rule 1, so it proves no idleness. A renewal clears the timer.
+    """
+    return bool(partition.subscriptions[name].check_at)
+
+
 def _for_receiver(error: WireError) -> RaftqError:
-    """Another group's trouble must not read as that of the receiver's own. Nothing was delivered."""
+    """Turn the error of a job into one for the receives that waited for it.
+
+    Another group's trouble must not read as that of the receiver's own. Nothing was delivered, so a
+    retry is safe.
+    """
     if not isinstance(error, RaftqError):
         return Busy("the group has a new leader; retry", retry_after=RETRY_SOON_SECONDS)
     if isinstance(error, Busy | NoQuorum | ConnectionFailed):
         return Busy(str(error), retry_after=RETRY_SOON_SECONDS)
-    return error.with_traceback(None)
+    return error.with_traceback(None)  # The traceback would keep the job's frames in memory.
 
 
 def _holding(group: Group, queue: QueueId, name: str) -> list[Partition]:
-    return [each for each in machine_of(group).partitions_of(queue) if name in each.subscriptions]
+    """Return the queue's partitions in this group that have a copy of the subscription."""
+    partitions = machine_of(group).partitions_of(queue)
+    return [partition for partition in partitions if name in partition.subscriptions]
