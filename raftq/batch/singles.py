@@ -1,11 +1,16 @@
-"""Verifies and decodes a run of singles, which are batches of one message, in one loop.
+"""Verifies and decodes a run of *singles*, which are batches of one message, in one loop.
 
-A `Batch` costs several objects and dozens of calls, whatever its size. Here a single costs neither.
+Producers that send one message at a time fill a log with singles. Reading a batch through `Batch` costs
+several objects and dozens of calls, whatever its size. This fast path avoids both. A *run* is a series
+of singles with consecutive offsets in one partition. `format.py` has the layout of a batch.
+
+The loop in `read_singles` runs for every message that is read, so it is dense, and calls no helpers.
 
 Rules:
 
 1. A run accepts only what `Batch` accepts, and raises nothing. It ends before any other batch, and
-   `Batch` then reads that one or says what is wrong with it.
+   `Batch` then reads that one or says what is wrong with it. So each check here mirrors one in
+   `format.py`, and may be stricter, but never looser: a reader would get a damaged message.
 2. A message keeps its run in memory. So a run is short, and its bodies are returned separately.
 """
 
@@ -35,48 +40,88 @@ from raftq.errors import RaftqError
 from raftq.limits import FORMAT_VERSION, KIB, MAX_HEADERS_BYTES, MAX_KEY_BYTES, TIMESTAMP_MICROS_MAX
 
 Row = tuple[int, int, int, Buffer]
-"""A stored batch: its partition, base offset, log time and bytes."""
+"""A stored batch: its partition, base offset, log time and bytes.
+
+It is a plain tuple, because a named one would add a call for every message.
+"""
 
 _RUN_MESSAGES: Final = 128
 _RUN_BYTES: Final = 2 * KIB
-"""A run ends once its keys and headers take this much, with `_OBJECT_BYTES` for each pair."""
-_OBJECT_BYTES: Final = 48
-_SINGLE_BYTES: Final = MAX_HEADERS_BYTES
-"""Uncompressed. Larger singles are left to `Batch`, which copies them once less."""
+"""A run ends before its keys and headers take more memory than this (rule 2).
 
-# The shape (magic to count), payload_bytes, queue and partition, body_bytes, base_time, max_time,
-# the timers (delay to max_expire), key_bytes, the checksum, and the first body_length.
-_FIELDS: Final = Struct("<12sIQ12xI8xQQ48sI4xQI")
+Its first single is taken in any case, so that messages with large headers still use this path.
+"""
+_OBJECT_BYTES: Final = 48
+"""A message with a key or headers counts this much more, for the objects that hold them."""
+_SINGLE_BYTES: Final = MAX_HEADERS_BYTES
+"""The largest single, uncompressed. Larger ones are left to `Batch`, which copies them once less.
+
+It must not be higher: the loop has no other check that a message's headers are within their limit.
+"""
+
+_COUNT_LOW_BYTE: Final = 8
+_FIELDS: Final = Struct(
+    "<"
+    "12s"  # The *shape*: magic, version, codec, flags and count.
+    "I"  # payload_bytes
+    "Q"  # The *address*: the queue in the low half, and the partition in the high half.
+    "12x"  # producer and epoch
+    "I"  # body_bytes
+    "8x"  # sequence
+    "QQ"  # base_time and max_time. They are read as unsigned, so that a negative one is too large.
+    "48s"  # The *timers*: delay, ttl, min_due, max_due, min_expire and max_expire.
+    "I"  # key_bytes
+    "4x"  # priority and padding
+    "Q"  # checksum
+    "I"  # The only value of the first column, body_length.
+)
 _NO_TIMERS: Final = bytes(48)
-_LENGTHS: Final = {
-    KEYS: Struct("<136xI"),
-    HEADERS: Struct("<136xI"),
-    KEYS | HEADERS: Struct("<136xI12xI"),
-}
-"""By flags: the key_length and header_length that a single has."""
+"""Neighbours mostly have equal timers, so a run verifies them only when they change.
+
+It does not remember those of a single with rare columns. They may be the bounds of such a column,
+and invalid without it.
+"""
+# The header and the padded body_length take 136 bytes. The next column is key_length, or without a key
+# header_length. With both, 4 bytes of padding and the key_hash lie between them.
+_ONE_LENGTH: Final = Struct("<136xI")
+_BOTH_LENGTHS: Final = Struct("<136xI12xI")
 _CHECKED_FLAGS: Final = KEYS | HEADERS | DEDUP
 """Other columns are rare in a single, and are left to `verify`."""
-_SHAPES: Final = {
-    pack("<4sBBHI", MAGIC, FORMAT_VERSION, codec, flags, 1): (
-        codec,
-        flags & (KEYS | HEADERS),
-        flags & ~_CHECKED_FLAGS,
-        HEADER_BYTES + columns_bytes(flags, 1),
-    )
-    for codec, flags in product(CODECS.values(), range(ALL_FLAGS + 1))
-}
 _HEAD: Final = slice(CHECKED_BYTES)
 _PAYLOAD: Final = slice(HEADER_BYTES, None)
 
 
+class _Layout(msgspec.Struct, frozen=True, gc=False):
+    """What follows from a single's shape."""
+
+    codec: int
+    has_key: bool
+    has_headers: bool
+    has_rare_columns: bool
+    body_start: int
+
+
+_LAYOUTS: Final = {
+    pack("<4sBBHI", MAGIC, FORMAT_VERSION, codec, flags, 1): _Layout(
+        codec=codec,
+        has_key=bool(flags & KEYS),
+        has_headers=bool(flags & HEADERS),
+        has_rare_columns=bool(flags & ~_CHECKED_FLAGS),
+        body_start=HEADER_BYTES + columns_bytes(flags, 1),
+    )
+    for codec, flags in product(CODECS.values(), range(ALL_FLAGS + 1))
+}
+"""It has every valid shape of a single, so one lookup checks magic, version, codec, flags and count."""
+
+
 class Singles(msgspec.Struct, eq=False, gc=False):
-    """All but the bodies of singles with consecutive offsets, by position in the run."""
+    """A run without its bodies. Every field is indexed by a message's position in the run."""
 
     times: Sequence[int]
     """The producer's time, or else the log time."""
     log_times: Sequence[int]
     sizes: Sequence[int]
-    """Of each batch, uncompressed."""
+    """The bytes of each batch, uncompressed."""
     keys: dict[int, bytes]
     headers: dict[int, bytes]
 
@@ -87,55 +132,73 @@ def read_singles(
     queue: int,
     expand: Callable[[int, bytes, int], bytes] = decompress,
 ) -> tuple[Singles, list[bytes]] | None:
-    """The run that begins at `rows[start]`, and its bodies; None if that is no single of `queue`."""
-    partition, first, _, data = rows[start]
-    if not HEADER_BYTES < len(data) <= _SINGLE_BYTES or data[8] != 1:  # The count's low byte.
-        return None
+    """Return the run that begins at `rows[start]`, and its bodies; None if that is no single of `queue`."""
+    partition, first_offset, _, data = rows[start]
+    if not HEADER_BYTES < len(data) <= _SINGLE_BYTES or data[_COUNT_LOW_BYTE] != 1:
+        return None  # Most other batches are turned away here, before anything is allocated.
     bodies, times, log_times, sizes, keys, headers = [], [], [], [], {}, {}
-    own_place, known_shape, known_timers = queue | partition << 32, None, _NO_TIMERS
-    unpack, digest, room, offset = _FIELDS.unpack_from, xxh3_64_intdigest, _RUN_BYTES, first
+    own_address = queue | partition << 32
+    known_shape = None
+    valid_timers = _NO_TIMERS
+    room = _RUN_BYTES
+    offset = first_offset
     try:
-        for number, base, log_time, data in rows[start : start + _RUN_MESSAGES]:
-            if (size := len(data)) > _SINGLE_BYTES or base != offset or number != partition:
+        for row_partition, base_offset, log_time, data in rows[start : start + _RUN_MESSAGES]:
+            size = len(data)
+            if size > _SINGLE_BYTES or base_offset != offset or row_partition != partition:
                 break
-            shape, payload, place, length, time, latest, timers, key_bytes, checksum, listed = (
-                unpack(data)
-            )
+            (
+                shape, payload_bytes, address, body_bytes, time, max_time, timers, key_bytes,
+                checksum, body_length,
+            ) = _FIELDS.unpack_from(data)  # fmt: skip
             if shape != known_shape:
-                codec, extras, is_rare, body_at = _SHAPES[known_shape := shape]
+                layout = _LAYOUTS[shape]
+                body_start = layout.body_start
+                known_shape = shape
             if type(data) is not bytes:
-                data = bytes(data)
+                data = bytes(data)  # A slice of a view would keep the whole response in memory.
             if (
-                digest(data[_PAYLOAD], digest(data[_HEAD])) != checksum
-                or payload + HEADER_BYTES != size or place != own_place or listed != length
-                or not time == latest <= TIMESTAMP_MICROS_MAX
+                xxh3_64_intdigest(data[_PAYLOAD], xxh3_64_intdigest(data[_HEAD])) != checksum
+                or address != own_address  # An intact batch may be another partition's.
+                or payload_bytes + HEADER_BYTES != size or body_length != body_bytes
+                or time != max_time or time > TIMESTAMP_MICROS_MAX  # One message has one time.
             ):  # fmt: skip
                 break
-            if is_rare or timers != known_timers:
+            if layout.has_rare_columns or timers != valid_timers:
                 verify(data)
-                known_timers = _NO_TIMERS if is_rare else timers
-            end = key_at = body_at + length
-            if extras:
-                lengths = _LENGTHS[extras].unpack_from(data)
-                end += key_bytes + (extras & HEADERS and lengths[-1])
-                room -= end - key_at + _OBJECT_BYTES
-                is_valid = (extras & KEYS and lengths[0]) == key_bytes <= MAX_KEY_BYTES
-                if not is_valid or (room < 0 and offset > first):
+                valid_timers = _NO_TIMERS if layout.has_rare_columns else timers
+            key_start = body_start + body_bytes
+            full_size = key_start  # This becomes the batch's uncompressed size.
+            key_length = header_length = 0
+            if layout.has_key or layout.has_headers:
+                if not layout.has_headers:
+                    (key_length,) = _ONE_LENGTH.unpack_from(data)
+                elif not layout.has_key:
+                    (header_length,) = _ONE_LENGTH.unpack_from(data)
+                else:
+                    key_length, header_length = _BOTH_LENGTHS.unpack_from(data)
+                full_size += key_length + header_length
+                room -= key_length + header_length + _OBJECT_BYTES
+                if key_length > MAX_KEY_BYTES or (room < 0 and offset > first_offset):
                     break
-            elif key_bytes:
+            if key_bytes != key_length:
                 break
-            if codec and body_at < size < end <= _SINGLE_BYTES:
-                data = data[:body_at] + expand(codec, data[body_at:], end - body_at)
-            elif codec or end != size:
+            if layout.codec:
+                # Compression must have saved space, and a small batch must not expand without limit.
+                if size <= body_start or size >= full_size or full_size > _SINGLE_BYTES:
+                    break
+                expanded = expand(layout.codec, data[body_start:], full_size - body_start)
+                data = data[:body_start] + expanded
+            elif size != full_size:
                 break
             if key_bytes:
-                keys[offset - first] = data[key_at : key_at + key_bytes]
-            if extras > KEYS:
-                headers[offset - first] = data[key_at + key_bytes :]
-            bodies.append(data[body_at:key_at])
-            times.append(time or log_time)
+                keys[offset - first_offset] = data[key_start : key_start + key_bytes]
+            if layout.has_headers:
+                headers[offset - first_offset] = data[key_start + key_bytes :]
+            bodies.append(data[body_start:key_start])
+            times.append(time or log_time)  # A time of 0 means that the producer gave none.
             log_times.append(log_time)
-            sizes.append(end)
+            sizes.append(full_size)
             offset += 1
     except (KeyError, error, RaftqError):
         pass  # Rule 1: an unknown shape, too few bytes, or an invalid batch.
@@ -146,6 +209,16 @@ def read_singles(
 
 
 def verify_singles(rows: Sequence[Row], start: int, queue: int) -> int:
-    """The length of the run that begins at `rows[start]`. Like `verify`, it does not decompress."""
-    run = read_singles(rows, start, queue, lambda *_: b"")
-    return len(run[1]) if run else 0
+    """Return the length of the run that begins at `rows[start]`.
+
+    Like `verify`, it does not decompress: the checksum covers the compressed bytes.
+    """
+    result = read_singles(rows, start, queue, _skip_decompression)
+    if result is None:
+        return 0
+    _run, bodies = result
+    return len(bodies)
+
+
+def _skip_decompression(_codec: int, _compressed: bytes, _size: int) -> bytes:
+    return b""
