@@ -335,8 +335,8 @@ def test_a_trim_within_a_run_frees_its_rows(monkeypatch):
 def test_settled_messages_behind_a_dead_letter_cost_no_pages_and_no_rows(monkeypatch):
     sizes = Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024)
     tuning = Tuning(snapshot_entries=20, retention_micros=SECOND, sizes=sizes)
-    pages, real = [], read._fill
-    monkeypatch.setattr(read, "_fill", lambda *given: pages.append(real(*given)))
+    pages, real = [], read._fill_page
+    monkeypatch.setattr(read, "_fill_page", lambda *given: pages.append(real(*given)))
 
     async def work(client):
         await client.create_queue("log", index_keys=True, audit_retention=0, compression="none")

@@ -1,19 +1,32 @@
 """Keeps the key indexes of a node's replicas current, also on followers, which may have to lead.
 
+A *key index* maps the key hashes of one partition to their offsets (`storage/keys`). It is stored in
+*runs*: sorted files that each cover a range of offsets. It is derived from the log, and not replicated.
+
 Applying a publish does not touch an index. Applied batches are read back from the log in short steps,
 so a restart, a snapshot, a move and damage all take the same path: the index is behind, and catches up.
+
+Rules:
+
+1. An index skips offsets only if the state machine says that their messages need not be stored. Any
+   other gap is damage, and the index waits for its repair. Otherwise reads would silently miss messages.
+2. Runs from before a restart are checked against the log before their first use. A log that has lost
+   its end may since have stored other messages at the same offsets.
+3. Background work waits until a restarted replica has replayed its log. An old state lacks the newer
+   partitions, whose runs would be deleted, and needs messages that are rightly gone.
+4. A damaged run is dropped, with all later ones, and built again from the log.
 """
 
 from asyncio import TimerHandle
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq import levels
 from raftq.batch import read_header
 from raftq.errors import Corrupted
 from raftq.host import Group
 from raftq.host.identity import group_directory
-from raftq.ids import Micros, Offset, QueueId
+from raftq.ids import Micros, Offset
 from raftq.limits import KIB
 from raftq.observability.logs import logger
 from raftq.queue.administration.skipped import skipped
@@ -28,12 +41,14 @@ from raftq.storage.keys.runs import DamagedRun, Run, RunFiles
 _log = logger("raftq.server")
 
 _STEP_BYTES: Final = 128 * KIB
+"""One step reads about this much of the log."""
 _PAUSE_SECONDS: Final = 0.001
 _RUNS_MAX: Final = 64
-"""With more, merging goes first, so that a stream of publishes cannot starve it."""
+"""With more runs, indexing waits for merging, so that a stream of publishes cannot starve that."""
 
 
 def _key(partition: Partition) -> Key:
+    """Identify a partition's index. This is not a message key."""
     return Key(partition.queue, partition.number, partition.arrival)
 
 
@@ -42,85 +57,118 @@ class ReplicaIndexes:
 
     def __init__(self, group: Group, files: RunFiles) -> None:
         self._group = group
+        self._files = files
         stored: dict[Key, list[Run]] = {}
         for run in files.stored():
             stored.setdefault(run.key, []).append(run)
-        self._files = files
         self._indexes = {key: KeyIndex(files, key, runs) for key, runs in stored.items()}
         self._unverified = set(stored)
+        """The indexes that still await the check of rule 2."""
 
     def partition(self, key: Key) -> Partition | None:
-        """None unless it is in service here."""
-        partitions = () if self._group.stopped else machine_of(self._group).partitions_of(key[0])
-        return next((each for each in partitions if _key(each) == key), None)
+        """Return the partition of an index, or None unless it is in service on this replica."""
+        if self._group.stopped:
+            return None
+        for partition in machine_of(self._group).partitions_of(key.queue):
+            if _key(partition) == key:
+                return partition
+        return None
 
     def changed(self) -> list[Key]:
-        """The partitions that may have work."""
+        """Return the indexes that may have got work since the last call. Some may be listed twice."""
         machine = machine_of(self._group)
-        taken = machine.take_changed("key index")
-        queues: dict[QueueId, None] = dict.fromkeys(machine.queues() if taken is None else taken)
-        found = [key for key in self._indexes if taken is None or key[0] in queues]
+        changed_queues = machine.take_changed("key index")
+        # The existing indexes are listed too, so that those of partitions that have gone are deleted.
+        if changed_queues is None:  # The state machine cannot tell, so any queue may have changed.
+            queues = dict.fromkeys(machine.queues())
+            keys = list(self._indexes)
+        else:
+            queues = dict.fromkeys(changed_queues)
+            keys = [key for key in self._indexes if key.queue in queues]
         for queue in queues:
-            found += [_key(each) for each in machine.partitions_of(queue) if each.versions]
-        return found
+            for partition in machine.partitions_of(queue):
+                # It is None without `index_keys`, and empty until the first message with a key.
+                if partition.versions:
+                    keys.append(_key(partition))
+        return keys
 
     def batches(self, partition: Partition, start: int, stop: int) -> list[StoredBatch]:
+        """Read the first stored batches that have offsets in [start, stop), as many as one step may."""
         return self._group.log.batches(
             partition.queue, partition.number, Offset(start), Offset(stop), _STEP_BYTES
         )
 
     def advance(self, partition: Partition, stop: int) -> KeyIndex:
-        """The partition's index, after one step if it ends below `stop`."""
+        """Take one step toward indexing all offsets below `stop`, if any is missing. Return the index."""
         index = self._open(partition)
         if index.end >= stop:
             return index
         batches = self.batches(partition, index.end, stop)
+        if not batches:
+            _skip_to(index, partition, stop)
         for batch in batches:
             if batch.base_offset > index.end:
-                _skip(index, partition, batch.base_offset)
-            if index.add(batch):
-                break
-        if not batches:
-            _skip(index, partition, stop)
+                _skip_to(index, partition, batch.base_offset)
+            has_written_run = index.add(batch)
+            if has_written_run:
+                break  # The batch may be indexed only in part. The next step reads it again.
         return index
 
     def _open(self, partition: Partition) -> KeyIndex:
         key = _key(partition)
-        if (index := self._indexes.get(key)) is None:
-            index = self._indexes[key] = KeyIndex(self._files, key, ())
+        index = self._indexes.get(key)
+        if index is None:
+            index = KeyIndex(self._files, key, ())
+            self._indexes[key] = index
         index.retain_from(partition.earliest)
-        while key in self._unverified and index.runs and not self._fits(partition, index.runs[-1]):
-            index.drop_from(index.runs[-1].start)
-            index.retain_from(partition.earliest)
-        self._unverified.discard(key)
+        if key in self._unverified:  # Rule 2.
+            while index.runs and not self._matches_log(partition, index.runs[-1]):
+                index.drop_from(index.runs[-1].start)
+                index.retain_from(partition.earliest)
+            self._unverified.discard(key)
         return index
 
-    def _fits(self, partition: Partition, run: Run) -> bool:
-        """Whether a stored run was made from this log, which may have lost its end since."""
-        if batches := self.batches(partition, run.stop - 1, run.stop):
+    def _matches_log(self, partition: Partition, run: Run) -> bool:
+        """Return whether a stored run was made from this log, by the checksum of its last batch."""
+        batches = self.batches(partition, run.stop - 1, run.stop)
+        if batches:
             return read_header(batches[0].data).checksum == run.checksum
+        # There is nothing to compare. That is in order only if the message need not be stored any more.
         return _may_lack(partition, run.stop - 1, run.stop)
 
     def step(self, key: Key, reserve_bytes: int) -> bool:
-        """Returns whether work may be left."""
-        if (partition := self.partition(key)) is None:
-            transit = machine_of(self._group).transit(*key[:2])
-            may_return = transit and transit.export and _key(transit.export.partition) == key
-            if not may_return and (gone := self._indexes.pop(key, None)):
-                gone.drop_from(0)
+        """Merge and index a little, and return whether work may be left.
+
+        A merge starts only if it leaves `reserve_bytes` of the disk free.
+        """
+        partition = self.partition(key)
+        if partition is None:
+            if key in self._indexes and not self._is_moving_away(key):
+                self._indexes.pop(key).drop_from(0)
             return False
         index = self._open(partition)
         try:
+            # A merge drops the rows of messages that are gone: those below the earliest offset, and
+            # those in the folded ranges above it.
             is_merging = index.merge_step(partition.earliest, partition.folded, reserve_bytes)
         except DamagedRun as damage:
             rebuild(index, damage)
             return True
-        is_behind = index.end < partition.next_offset
-        if is_behind and not (is_merging and len(index.runs) > _RUNS_MAX):
-            count = len(index.runs)
-            self.advance(partition, partition.next_offset)
-            is_behind = index.end < partition.next_offset or len(index.runs) > count
-        return is_merging or is_behind
+        if index.end >= partition.next_offset:
+            return is_merging
+        if is_merging and len(index.runs) > _RUNS_MAX:
+            return True
+        runs_before = len(index.runs)
+        self.advance(partition, partition.next_offset)
+        has_new_run = len(index.runs) > runs_before  # That may make a merge due.
+        return is_merging or has_new_run or index.end < partition.next_offset
+
+    def _is_moving_away(self, key: Key) -> bool:
+        """If its move is aborted, such a partition is in service here again, and needs its index."""
+        transit = machine_of(self._group).transit(key.queue, key.partition)
+        if transit is None or transit.export is None:
+            return False
+        return _key(transit.export.partition) == key
 
     def close(self) -> None:
         for index in self._indexes.values():
@@ -128,18 +176,33 @@ class ReplicaIndexes:
 
 
 def _may_lack(partition: Partition, start: int, stop: int) -> bool:
-    return all(partition.may_lack(*each) for each in skipped(partition).missing(start, stop))
+    """Return whether an intact replica may store no message in [start, stop).
+
+    That holds for messages that are gone or known to be lost, and for the offsets that a recovery or
+    a promotion has skipped.
+    """
+    not_skipped = skipped(partition).missing(start, stop)
+    return all(partition.may_lack(low, high) for low, high in not_skipped)
 
 
-def _skip(index: KeyIndex, partition: Partition, stop: int) -> None:
+def _skip_to(index: KeyIndex, partition: Partition, stop: int) -> None:
+    """Move the index's end over offsets for which the log has no batch (rule 1)."""
     if not _may_lack(partition, index.end, stop):
         raise Corrupted(f"offsets {index.end} to {stop - 1} are missing from this replica")
     index.end = stop
 
 
 def rebuild(index: KeyIndex, damage: DamagedRun) -> None:
+    """Set the index back to before a damaged run. Later steps build the rest again (rule 4)."""
     _log.warning("rebuilding a key index", reason=str(damage))
     index.drop_from(damage.run.start)
+
+
+class _Work(NamedTuple):
+    """An index that may need a step."""
+
+    group: Group
+    key: Key
 
 
 class KeyIndexer:
@@ -148,55 +211,64 @@ class KeyIndexer:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._replicas: dict[Group, ReplicaIndexes] = {}
-        self._due: dict[tuple[Group, Key], None] = {}
-        self._postponed: dict[tuple[Group, Key], None] = {}
-        """Until the next tick."""
+        self._due: dict[_Work, None] = {}
+        """An ordered set, which serves as a queue."""
+        self._postponed: dict[_Work, None] = {}
+        """This work becomes due at the next tick."""
         self._timer: TimerHandle | None = None
         context.events.tick.listen(self._tick)
         context.events.closing.listen(self._close)
 
     def of(self, group: Group) -> ReplicaIndexes:
-        """Raises: OSError."""
+        """Return a replica's indexes. The first call lists their files. Raises: OSError."""
         if group not in self._replicas:
             files = RunFiles(self._context.environment.disk, group_directory(group.group))
             self._replicas[group] = ReplicaIndexes(group, files)
         return self._replicas[group]
 
     def postpone(self, group: Group, key: Key) -> None:
-        self._postponed[group, key] = None
+        """Have an index worked on after the next tick, even if its queue does not change."""
+        self._postponed[_Work(group, key)] = None
 
     def _tick(self, _now: Micros) -> None:
-        for group in [each for each in self._replicas if each.stopped]:
+        stopped = [group for group in self._replicas if group.stopped]
+        for group in stopped:
             self._replicas.pop(group).close()
         for group in self._context.host.groups.values():
             machine = group.machine
-            is_possible = isinstance(machine, QueueMachine) and levels.KEY_INDEX.at(machine.level)
-            if is_possible and not group.stopped and group.log.below.is_replayed():
-                with suppress(OSError):
-                    self._due |= {(group, key): None for key in self.of(group).changed()}
-        self._due, self._postponed = self._due | self._postponed, {}
-        self._arm()
+            # Below this feature level, no queue of the group can have `index_keys`.
+            may_have_keys = isinstance(machine, QueueMachine) and levels.KEY_INDEX.at(machine.level)
+            if may_have_keys and not group.stopped and group.log.below.is_replayed():  # Rule 3.
+                with suppress(OSError):  # The next tick tries again.
+                    for key in self.of(group).changed():
+                        self._due[_Work(group, key)] = None
+        self._due |= self._postponed
+        self._postponed = {}
+        self._schedule_step()
 
-    def _arm(self) -> None:
+    def _schedule_step(self) -> None:
         if self._due and self._timer is None:
             self._timer = self._context.loop.call_later(_PAUSE_SECONDS, self._step)
 
     def _step(self) -> None:
         self._timer = None
-        group, key = work = next(iter(self._due))
+        work = next(iter(self._due))
         del self._due[work]
-        if not group.stopped:
+        if not work.group.stopped:
+            # Indexes must not push the disk to where the log has to give up history.
+            reserve_bytes = self._context.config.tuning.sizes.pressed_bytes
+            # A log that cannot be read needs time for its repair, and retrying at once would only spin.
             try:
-                if group.log.condition is not Condition.OK:
-                    self.postpone(*work)
-                elif self.of(group).step(key, self._context.config.tuning.sizes.pressed_bytes):
+                if work.group.log.condition is not Condition.OK:
+                    self._postponed[work] = None
+                elif self.of(work.group).step(work.key, reserve_bytes):
                     self._due[work] = None
             except (Corrupted, OSError):
-                self.postpone(*work)
-        self._arm()
+                self._postponed[work] = None
+        self._schedule_step()
 
     def _close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        for each in self._replicas.values():
-            each.close()
+        for indexes in self._replicas.values():
+            indexes.close()
