@@ -137,7 +137,7 @@ def test_folding_takes_steps_that_a_restored_replica_continues(monkeypatch):
             3, CHAIN, (PastBound(QUEUE, partition=0, offset=0, passed=99, arrival=0),)
         )
     )
-    assert world.machine.passing == Passing(0, world.index)
+    assert world.machine.passing == Passing(kept_after=0, since=world.index)
     assert world.machine.kept_of(QUEUE, 0).passed == 49
     began = world.index
     while world.machine.next_deadline() == 0:

@@ -39,13 +39,41 @@ def test_a_queue_machine_says_what_it_keeps():
     client = Client(world)
     client.ack(client.take(3), (0, 1))
     assert sorted(world.machine.kept()) == [
-        Kept(QUEUE, 0, 0, 0, None, None),
-        Kept(QUEUE, 1, 1, 0, None, None, end=3),
+        Kept(
+            QUEUE, partition=0, needed_from=0, audit_micros=0, expire_micros=None, expire_bytes=None
+        ),
+        Kept(
+            QUEUE,
+            partition=1,
+            needed_from=1,
+            audit_micros=0,
+            expire_micros=None,
+            expire_bytes=None,
+            end=3,
+        ),
     ]
     world.update(retain_seconds=1.5, retain_bytes=7, audit_retention=None)
-    assert tuple(world.machine.expiring()) == (Kept(QUEUE, 1, 1, 0, 1_500_000, 3, end=3),)
+    assert tuple(world.machine.expiring()) == (
+        Kept(
+            QUEUE,
+            partition=1,
+            needed_from=1,
+            audit_micros=0,
+            expire_micros=1_500_000,
+            expire_bytes=3,
+            end=3,
+        ),
+    )
     assert tuple(settled_world(retain="log").machine.kept()) == (
-        Kept(QUEUE, 0, 0, DAY, None, None, end=10),
+        Kept(
+            QUEUE,
+            partition=0,
+            needed_from=0,
+            audit_micros=DAY,
+            expire_micros=None,
+            expire_bytes=None,
+            end=10,
+        ),
     )
 
 
@@ -57,7 +85,7 @@ def test_a_release_is_in_the_state_with_its_chain_and_its_outcomes():
     world = settled_world()
     world.publish(2)
     world.operate(commands.encode_purge)
-    header = world.machine.release_command(4, CHAIN, (Bound(QUEUE, 0, 11),))
+    header = world.machine.release_command(4, CHAIN, (Bound(QUEUE, partition=0, offset=11),))
     verdict = world.admission.admit(header, b"", world.index + 1, NOON)
     assert verdict == Admitted(header)
     assert world.apply(header) == HistoryReleased(4, 11)
@@ -69,7 +97,7 @@ def test_a_release_is_in_the_state_with_its_chain_and_its_outcomes():
         OutcomeCount("default", "settled", 10),
         OutcomeCount("default", "purged", 1),
     )
-    again = decode(world.machine.release_command(9, CHAIN, (Bound(QUEUE, 0, 12),)))
+    again = decode(world.machine.release_command(9, CHAIN, (Bound(QUEUE, partition=0, offset=12),)))
     assert (again.after, again.chain_after) == (4, CHAIN)
     assert again.ranges[0].outcomes == (OutcomeCount("default", "purged", 1),)
     assert copy_of(world.machine).released == (4, CHAIN)
@@ -77,7 +105,7 @@ def test_a_release_is_in_the_state_with_its_chain_and_its_outcomes():
 
 def test_the_same_release_is_not_applied_twice():
     world = settled_world()
-    header = world.machine.release_command(3, CHAIN, (Bound(QUEUE, 0, 5),))
+    header = world.machine.release_command(3, CHAIN, (Bound(QUEUE, partition=0, offset=5),))
     assert world.apply(header).messages == 5
     assert isinstance(world.apply(header), InvalidArgument)
 
@@ -95,7 +123,9 @@ def test_the_same_release_is_not_applied_twice():
 def test_a_release_that_does_not_follow_the_last_one_is_refused(change):
     world = settled_world()
     assert world.index == 5
-    command = decode(world.machine.release_command(3, CHAIN, (Bound(QUEUE, 0, 5),)))
+    command = decode(
+        world.machine.release_command(3, CHAIN, (Bound(QUEUE, partition=0, offset=5),))
+    )
     before = world.machine.digest()
     reply = world.apply(encode_release_history(command._replace(**change)))
     assert isinstance(reply, InvalidArgument)
@@ -116,7 +146,7 @@ def test_a_release_that_does_not_follow_the_last_one_is_refused(change):
 def test_a_release_that_is_not_exactly_right_changes_no_partition(change):
     world = settled_world()
     world.configure(queue=QUEUE + 1)
-    bounds = (Bound(QUEUE, 0, 5), Bound(QUEUE + 1, 0, 0))
+    bounds = (Bound(QUEUE, partition=0, offset=5), Bound(QUEUE + 1, partition=0, offset=0))
     command = decode(world.machine.release_command(3, CHAIN, bounds))
     second, first = command.ranges[1], command.ranges[0]._replace(**change)
     before = world.machine.digest()
@@ -128,7 +158,7 @@ def test_a_release_that_is_not_exactly_right_changes_no_partition(change):
 def test_what_was_in_flight_when_a_release_was_made_does_not_change_it():
     world = settled_world()
     world.publish(5)
-    header = world.machine.release_command(3, CHAIN, (Bound(QUEUE, 0, 10),))
+    header = world.machine.release_command(3, CHAIN, (Bound(QUEUE, partition=0, offset=10),))
     client = Client(world)
     delivery = client.take(5)
     client.ack(delivery, (10, 12))
@@ -141,7 +171,13 @@ def test_partitions_that_are_closed_or_unknown_stop_no_release():
     world = settled_world(partitions=2)
     world.publish(2, partition=1)
     header = world.machine.release_command(
-        3, CHAIN, (Bound(QUEUE + 1, 0, 9), Bound(QUEUE, 1, 0), Bound(QUEUE, 0, 7))
+        3,
+        CHAIN,
+        (
+            Bound(QUEUE + 1, partition=0, offset=9),
+            Bound(QUEUE, partition=1, offset=0),
+            Bound(QUEUE, partition=0, offset=7),
+        ),
     )
     assert [row.partition for row in decode(header).ranges] == [0, 1, 0]
     world.apply(commands.encode_drop(QUEUE, 0, force=True))
@@ -174,7 +210,7 @@ def test_a_release_past_a_dead_letter_waits_until_it_is_purged():
 def test_a_checker_can_be_checked():
     world = World()
     world.publish(5)
-    header = world.machine.release_command(2, CHAIN, (Bound(QUEUE, 0, 4),))
+    header = world.machine.release_command(2, CHAIN, (Bound(QUEUE, partition=0, offset=4),))
     meta = Meta(3, 1, NOON, 0)
     assert world.machine.apply(meta, header, b"").reply == HistoryReleased(2, 4)
     assert world.machine._state.partitions[QUEUE, 0].released == 4
@@ -209,7 +245,7 @@ def test_an_unsubscription_lets_a_release_go_further_and_makes_an_older_one_wron
     client = Client(world)
     client.ack(client.take(2))
     world.operate(commands.encode_purge, subscription="billing")
-    header = world.machine.release_command(3, CHAIN, (Bound(QUEUE, 0, 12),))
+    header = world.machine.release_command(3, CHAIN, (Bound(QUEUE, partition=0, offset=12),))
     world.operate(commands.encode_unsubscribe, subscription="billing")
     assert isinstance(world.apply(header), InvalidArgument)
     assert world.release((0, 12)).messages == 12
@@ -408,7 +444,7 @@ def test_many_ranges_are_released_in_a_moment():
         machine._state.partitions[QUEUE, 0].finish(subscription, start, start + 1)
         subscription.settled += 1
     machine._state.partitions[QUEUE, 0].trim()
-    header = machine.release_command(2, CHAIN, (Bound(QUEUE, 0, 39_999),))
+    header = machine.release_command(2, CHAIN, (Bound(QUEUE, partition=0, offset=39_999),))
     assert machine.apply(Meta(9, 1, NOON, 0), header, b"").reply.messages == 39_999
     assert subscription.released == {"settled": 19_999, "odd": 20_000}
     assert subscription.discarded_ranges == {}
