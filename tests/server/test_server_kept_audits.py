@@ -197,7 +197,7 @@ def recovered(tmp_path_factory):
 def test_an_accepted_loss_is_not_taken_for_retention(recovered):
     assert verify([recovered / "data"]).verdict(allow_partial=False) == "passed"
     group = read_history(plan([recovered / "data"])).groups[-1]
-    assert [each[2:] for each in group.unkept] == [(1, 2), (3, 4)]
+    assert [(lost.start, lost.stop) for lost in group.unkept] == [(1, 2), (3, 4)]
 
 
 def test_a_backup_is_intact_without_an_accepted_loss_but_a_ledger_shows_it(recovered):

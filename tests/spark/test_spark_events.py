@@ -319,7 +319,9 @@ def test_event_sequences_wherever_intervals_end(kinds, expected):
     for cuts in combinations(range(len(events) + 1), 2):
         joined = EventSummary(1)
         for after, last in pairwise((0, *cuts, len(events))):
-            part = EventSummary(1, after, last, b"same", b"same")
+            part = EventSummary(
+                1, after=after, last=last, first_digest=b"same", last_digest=b"same"
+            )
             part.check(events[after:last])
             joined.append(part)
         assert joined.tally.violations == expected, cuts

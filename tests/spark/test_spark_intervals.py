@@ -83,7 +83,7 @@ def join(parts, ledger=None):
     checked = [(each, Summary.decode(check_interval(each).encode())) for each in parts]
     ledgers = ledger and read_ledgers([ledger])
     joined = audit_intervals(
-        checked, IN_PROCESS, list(AUDITS), ledgers and LedgerCheck(ledgers, True)
+        checked, IN_PROCESS, list(AUDITS), ledgers and LedgerCheck(ledgers, is_complete=True)
     )
     return {each.name: each for each in joined.audits}, joined.activity.rows({})
 
@@ -146,8 +146,17 @@ def test_a_late_subscription_counts_for_the_time_in_queue():
 
 
 def test_imported_messages_count_for_the_time_in_queue():
-    imported = LogEvent("imported", QUEUE, 0, 0, 5, 1, 9000, published_at=2000)
-    delivered = LogEvent("delivered", QUEUE, 0, 0, 5, 3, 10_000, "default", delivery_count=1)
+    imported = LogEvent(
+        "imported", QUEUE, 0, offset=0, count=5, index=1, log_time=9000, published_at=2000
+    )
+    delivered = imported._replace(
+        event="delivered",
+        index=3,
+        log_time=10_000,
+        subscription="default",
+        delivery_count=1,
+        published_at=None,
+    )
     joined = Activity()
     for event in imported, imported, delivered:
         part = Activity()
@@ -244,7 +253,7 @@ def test_a_nack_revives_nothing_and_a_redrive_ends_no_delivery(between, violatio
     events = [LogEvent(kind, QUEUE, 0, 0, 1, index, 0, "default") for index, kind in kinds]
     joined = EventSummary(1)
     for after, last in pairwise((0, boundary, len(events))):
-        part = EventSummary(1, after, last, b"state", b"state")
+        part = EventSummary(1, after=after, last=last, first_digest=b"state", last_digest=b"state")
         part.check(events[after:last])
         joined.append(part)
     assert joined.tally.violations.total() == violations

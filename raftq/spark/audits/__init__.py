@@ -1,12 +1,14 @@
 """The audits; `docs/reference/audit.md` lists them, and decision 0034 explains their design.
 
-A task checks one interval of a group's log and returns a summary, and the driver joins the summaries.
-`stored` does that for what the entries hold, and `lifecycle` for what a replay makes of them.
-`acknowledged`, `moves` and the suspects of `sequences` need a shuffle.
+An *interval* is a range of consecutive entries of one group's log. A task checks one interval and returns
+a *summary*, and the driver *joins* the summaries in log order, which checks the boundaries between them.
+`stored` does that for what the entries hold, and `lifecycle` for the events that a replay makes of them.
+A check that compares data from different intervals sends it through a *shuffle*, which brings items with
+equal keys to one task: `acknowledged`, `copied_batches` and `sequences` do that.
 
-`log_audit` measures and scans replicas, and `runner` audits them. `cuts` divides them into intervals and the
-spans of `replays`. `intervals` audits a log archive. `history` finds what compaction has removed,
-and `html_report` renders the result.
+`log_audit` measures and scans the replicas of a cluster, and `runner` audits them. `cuts` divides them into
+the intervals that `replica_intervals` checks and the spans that `replays` runs. `intervals` audits a log archive
+instead. `history` finds what compaction has removed, and `html_report` renders the result.
 
-A finding is a violation or a note. Only violations change the verdict.
+A *finding* is a violation or a note. Only violations change the verdict.
 """

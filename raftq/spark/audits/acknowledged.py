@@ -1,29 +1,34 @@
 """Checks that every acknowledged message is in the log, or was settled before it was compacted.
 
-The log is compared with the clients' ledgers. There are five outcomes:
+A client writes a *row* to its *ledger* for each acknowledged send: the offsets, the index and chain value
+of the entry that stored them, and optionally the group and a digest of the bodies. A shuffle brings the rows
+and the stored batches of one *bucket*, a fixed range of a partition's offsets, to one task. Each message gets
+one of five outcomes:
 
-    present    The message is in the acknowledged entry, which the chain value identifies. The entry may
-               be past the commit mark, as the newest are when nodes were killed.
-    released   The acknowledged entry has a digest in place of the body, which was settled and compacted.
-    unchecked  No log has the entry, and none has to: it was truncated, or lies outside an archive. The
-               offsets may have gone to other messages after a loss, so this does not count as checked.
-    missing    The message is absent, is in another entry, has another body, or has an offset that was
-               also acknowledged to another sender. This is a violation. So is a message that an archive shows
-               to have been lost, as in a restore.
-    phantom    The message is in the log and not in the ledger, although its producer is. If the ledger
-               names no producers for a queue, every message of that queue counts.
+    present    It is in the acknowledged entry, with its body. The entry may be past the commit mark, as the
+               newest are when nodes were killed.
+    released   It is in the acknowledged entry, but compaction has replaced its batch with a digest.
+    unchecked  No log has the entry, and none has to: it was truncated, or lies outside an archive.
+    missing    It is absent, is in another entry, has another body, or has an offset that was acknowledged
+               twice. This is a violation.
+    phantom    It is in the log and in no row, although the ledger records its producer. A ledger that names
+               no producer of a queue is taken to record all of them.
 
-The ledger has a digest of the bodies and the log has one of the whole batch, so they cannot be compared.
-But the acknowledged chain value covers the batch, which proves that a compacted batch is what was sent.
+Rules:
 
-A batch in a kept file has no chain value. It is present if it has the acknowledged offsets and bodies.
-
-A receipt names the entry in the group that had the partition then. If that entry or its body is gone, the
-imported copy is compared with the ledger. A retry after a move gets a receipt that names the entry in which
-the new group loaded the partition's state.
-
-A send with an unknown outcome may be in the log, and is in no ledger. So a phantom is a violation only
-if the user declares the ledger complete, meaning that every send was acknowledged.
+1. An entry is identified by its chain value. After a loss, the same index and offsets go to other messages,
+   which would pass for the lost ones. For the same reason, an unchecked message does not count as checked.
+2. A row's digest is compared with the bodies wherever they are still stored. The digest that compaction
+   leaves is of the whole batch, so it is of no use here; but the acknowledged chain value covers it.
+3. A batch in a kept file (a copy of messages that outlived their truncated entry) has no chain value. It is
+   matched by its offsets and bodies alone.
+4. A row names an entry of the group that had the partition at the time. If the partition has moved, and that
+   entry or its body is gone, the row is compared with the copy that the new group imported.
+5. A send that is retried after a move is not stored again. The new group acknowledges it with the entry that
+   loaded the partition's state, which holds no batch. Such a row is redirected to the batch at its offset,
+   or it would count as missing.
+6. A send with an unknown outcome may be in the log, and is in no ledger. So a phantom is only a note, unless
+   the user declares the ledger *complete*, meaning that every send was acknowledged.
 """
 
 from bisect import bisect_left
@@ -31,19 +36,22 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits.buckets import BatchRecord
 from raftq.spark.audits.history import CompactionBound
-from raftq.spark.audits.stored import StoredSummary
-from raftq.spark.audits.tally import Tally
+from raftq.spark.audits.stored import StateLoad, StoredSummary
+from raftq.spark.audits.tally import Tally, violation
 from raftq.spark.ledger import Row, Survey
 from raftq.spark.logs.offset_buckets import offsets_of
 from raftq.spark.report import Finding
 from raftq.spark.shuffle import Key, Shuffle
 
 NAME: Final = "acknowledged"
+UNKNOWN_GROUP: Final = -1
+"""The group of a row that names none."""
 
 _UNRECORDED: Final = (
     "{} messages are in the log without being in the ledger, the first here: they were sent later, "
@@ -58,6 +66,10 @@ _UNCHECKED: Final = (
     "neither that they were stored nor that they were lost"
 )
 
+_receipt_of: Final = attrgetter("offset", "count", "index", "chain")
+"""The fields of a row that say what was acknowledged. The others describe the sender or the bodies."""
+_position_of: Final = attrgetter("index", "offset")
+
 
 class LogEnd(NamedTuple):
     """The last entry that an archive has of a group. A `term` of 0 is unknown."""
@@ -68,20 +80,20 @@ class LogEnd(NamedTuple):
 
 @dataclass(frozen=True)
 class LogExtent:
-    """Which entries the logs hold, and which may rightly be absent."""
+    """Which entries the audited logs hold, and which may rightly be absent."""
 
     held: Mapping[int, RangeSet]
-    """The committed indexes that some replica has, by group."""
-    loads: Collection[tuple[Any, ...]]
-    """As in `StoredSummary`."""
-    bounds: Mapping[tuple[int, int], Sequence[tuple[int, int, int]]]
-    """By queue and partition: a group, and the last index and the end offset that it may lack."""
+    """By group, the committed indexes that some replica has."""
+    loads: Collection[StateLoad]
+    """The entries in which a group loaded the state of a partition that moved to it (rule 5)."""
+    bounds: Mapping[tuple[int, int], Sequence[CompactionBound]]
+    """By queue and partition, how far each group was allowed to truncate its log."""
     unkept: Mapping[tuple[int, int], RangeSet]
-    """The offsets that are needed and have no copy."""
-    lasts: Mapping[int, Sequence[int]] = field(default_factory=dict)
-    """For a timeline: the last index of each interval, by group."""
+    """By queue and partition, the offsets that should be in a kept file but are in none."""
+    interval_ends: Mapping[int, Sequence[int]] = field(default_factory=dict)
+    """By group, the last index of each interval of an archive, ascending."""
     ends: Mapping[int, LogEnd] | None = None
-    """For an archive: where it ends, by group."""
+    """By group, where an archive ends. It is None in an audit of replicas."""
 
     @classmethod
     def of(
@@ -91,59 +103,92 @@ class LogExtent:
         unkept: Mapping[tuple[int, int], RangeSet],
     ) -> "LogExtent":
         held: dict[int, RangeSet] = {}
-        for each in logs:
-            held[each.group] = union([*held.get(each.group, ()), *map(tuple, each.held)])
-        by_partition: dict[tuple[int, int], list[tuple[int, int, int]]] = {}
-        for group, queue, partition, index, end in bounds:
-            by_partition.setdefault((queue, partition), []).append((group, index, end))
-        return cls(
-            held, {tuple(load) for each in logs for load in each.loads}, by_partition, unkept
-        )
+        for log in logs:
+            held[log.group] = union([*held.get(log.group, ()), *log.held])
+        by_partition: dict[tuple[int, int], list[CompactionBound]] = {}
+        for bound in bounds:
+            by_partition.setdefault((bound.queue, bound.partition), []).append(bound)
+        loads = {load for log in logs for load in log.loads}
+        return cls(held=held, loads=loads, bounds=by_partition, unkept=unkept)
 
     def holds(self, group: int, index: int) -> bool:
         return group in self.held and self.held[group].overlaps(index, index + 1)
 
+    def bounds_of(self, row: Row) -> Sequence[CompactionBound]:
+        return self.bounds.get((row.queue, row.partition), ())
+
     def intervals_at(self, groups: Iterable[int], index: int) -> Iterator[tuple[int, int]]:
+        """The group and last index of each archived interval that holds this index.
+
+        The report's timeline shows such an interval as failed if a violation concerns that index.
+        """
         for group in groups:
-            if (lasts := self.lasts.get(group)) and self.holds(group, index):
-                yield group, lasts[bisect_left(lasts, index)]
+            ends = self.interval_ends.get(group)
+            if ends and self.holds(group, index):
+                yield group, ends[bisect_left(ends, index)]
 
-    def excuses(self, row: Row) -> bool:
-        return any(
-            (row.group < 0 or row.group == group)
-            and row.index <= index
-            and row.offset + row.count <= end
-            and not self.holds(group, row.index)
-            for group, index, end in self.bounds.get(row[:2], ())
-        )
+    def may_lack_entry(self, row: Row) -> bool:
+        """Whether the row's entry may rightly be gone. A row without a group may be from any group."""
+        for bound in self.bounds_of(row):
+            is_its_group = row.group < 0 or row.group == bound.group
+            is_truncated = row.index <= bound.released_index
+            # Truncated entries held no higher offsets, so a row with those is from a lost entry.
+            has_truncated_offsets = row.offset + row.count <= bound.released
+            # If a replica still has an entry at that index, the batch must be in it.
+            is_gone = not self.holds(bound.group, row.index)
+            if is_its_group and is_truncated and has_truncated_offsets and is_gone:
+                return True
+        return False
 
-    def ends_before(self, row: Row) -> bool:
-        """Whether the row's entry is newer than the archive."""
+    def is_newer_than_archive(self, row: Row) -> bool:
         if self.ends is None:
             return False
-        bounds = self.bounds.get((row.queue, row.partition), ())
-        groups = [row.group] if row.group >= 0 else [group for group, _, _ in bounds]
-        return all(row.index > self.ends[each].index for each in groups if each in self.ends)
+        groups = [row.group] if row.group >= 0 else [bound.group for bound in self.bounds_of(row)]
+        return all(row.index > self.ends[group].index for group in groups if group in self.ends)
 
-    def has_overtaken(self, row: Row) -> bool:
-        """Terms never fall in a log. So an entry of an older term cannot follow its end, and is lost."""
+    def cannot_follow_archive(self, row: Row) -> bool:
+        """Whether the row's entry lies past the archive's end, but has an older term than that end.
+
+        Terms never fall in a log, so such an entry was lost, and is not merely waiting to be archived.
+        """
         end = self.ends.get(row.group) if self.ends else None
-        return end is not None and row.index > end.index and 0 < row.term < end.term
+        if end is None or row.term <= 0:
+            return False
+        return row.index > end.index and row.term < end.term
 
-    def has_lost(self, row: Row) -> bool:
-        lost = self.unkept.get(row[:2])
-        return lost is not None and lost.overlaps(row.offset, row.offset + row.count)
+    def has_unkept_offsets(self, row: Row) -> bool:
+        unkept = self.unkept.get((row.queue, row.partition))
+        return unkept is not None and unkept.overlaps(row.offset, row.offset + row.count)
+
+
+class _Topic(NamedTuple):
+    """What a note is about. All buckets of a partition share one note, and notes sort by these fields."""
+
+    group: int
+    queue: int
+    partition: int
+    template: str
+
+
+class _Messages(NamedTuple):
+    """Some messages of a partition, which need not be consecutive."""
+
+    first_offset: int
+    number: int
 
 
 @dataclass
 class _Result:
     tally: Tally = field(default_factory=Tally)
-    notes: dict[tuple[int, int, int, str], tuple[int, int]] = field(default_factory=dict)
-    """By group, queue, partition and text: the first offset, and the number of messages."""
+    notes: dict[_Topic, _Messages] = field(default_factory=dict)
 
-    def note(self, key: tuple[int, int, int, str], offset: int, count: int) -> None:
-        first, before = self.notes.get(key, (offset, 0))
-        self.notes[key] = min(first, offset), before + count
+    def note(self, topic: _Topic, messages: _Messages) -> None:
+        if (earlier := self.notes.get(topic)) is not None:
+            messages = _Messages(
+                first_offset=min(earlier.first_offset, messages.first_offset),
+                number=earlier.number + messages.number,
+            )
+        self.notes[topic] = messages
 
 
 def acknowledged(
@@ -151,198 +196,294 @@ def acknowledged(
 ) -> Tally:
     """Compare the rows and batches that were sent to `shuffle`."""
     total = _Result()
-    for result in shuffle.reduce(partial(_check, extent, ledger, is_complete)):
+    for result in shuffle.reduce(partial(_check_buckets, extent, ledger, is_complete)):
         total.tally.merge(result.tally)
-        for key, value in result.notes.items():
-            total.note(key, *value)
+        for topic, messages in result.notes.items():
+            total.note(topic, messages)
     tally = total.tally
-    if unchecked := tally.figures[NAME, "unchecked"]:
-        tally.add(Finding(NAME, True, None, None, None, None, None, _UNCHECKED.format(unchecked)))
-    for (group, queue, partition, text), (offset, count) in sorted(total.notes.items()):
-        tally.add(Finding(NAME, True, None, group, queue, partition, offset, text.format(count)))
+    unchecked = tally.figures[NAME, "unchecked"]
+    if unchecked:
+        tally.add(_note(_UNCHECKED.format(unchecked)))
+    for topic, messages in sorted(total.notes.items()):
+        note = _note(topic.template.format(messages.number))._replace(
+            group=topic.group,
+            queue=topic.queue,
+            partition=topic.partition,
+            offset=messages.first_offset,
+        )
+        tally.add(note)
     return tally
 
 
-def _check(
+def _note(detail: str) -> Finding:
+    return Finding(
+        audit=NAME,
+        is_note=True,
+        node=None,
+        group=None,
+        queue=None,
+        partition=None,
+        offset=None,
+        detail=detail,
+    )
+
+
+def _check_buckets(
     extent: LogExtent, ledger: Survey, is_complete: bool, buckets: Iterable[tuple[Key, list[Any]]]
 ) -> _Result:
     result = _Result()
     for (queue, partition, number), items in buckets:
-        # A row that was recorded twice must not be counted twice, or it could hide a missing message.
-        rows = list(map(Row._make, {item for is_row, item in items if is_row}))
-        rows.sort(key=lambda row: row[2:6])
-        stored = (BatchRecord._make(item) for is_row, item in items if not is_row)
+        # A row may have been recorded twice, or sent again after a task failed. It must count once, or it
+        # would look like a second acknowledgement of its offsets.
+        distinct_rows = {fields for is_row, fields in items if is_row}
+        rows = sorted(map(Row._make, distinct_rows), key=_receipt_of)
+        stored = [BatchRecord._make(fields) for is_row, fields in items if not is_row]
         bucket = _Bucket(offsets_of(number), stored, extent, result.tally)
         bucket.check(rows)
-        for batch, offset, count in bucket.unrecorded():
-            where = batch.group, queue, partition
+        for batch, messages in bucket.unrecorded():
+            topic = partial(_Topic, batch.group, queue, partition)
             if not ledger.speaks_for(queue, batch.producer):
+                # Other producers need no rows. A compacted batch has lost its producer, so nobody can tell.
                 if not batch.has_body and queue in ledger.queues:
-                    result.note((*where, _UNKNOWN_PRODUCER), offset, count)
+                    result.note(topic(_UNKNOWN_PRODUCER), messages)
             elif is_complete:
-                detail = (
-                    f"phantom: {count} of {batch.count} messages of producer "
-                    f"{'null' if batch.producer is None else batch.producer} in entry {batch.index} "
-                    "were never acknowledged"
-                )
-                result.tally.add(Finding(NAME, False, None, *where, offset, detail))
+                result.tally.add(_phantom(queue, partition, batch, messages))
                 result.tally.failed.update(extent.intervals_at([batch.group], batch.index))
             else:
-                result.note((*where, _UNRECORDED), offset, count)
+                result.note(topic(_UNRECORDED), messages)
     return result
 
 
-def _distinct(stored: Iterable[BatchRecord], extent: LogExtent) -> list[BatchRecord]:
-    """Each batch once, by index and offset. It has its body if any replica has that."""
-    ranked = sorted(stored, key=lambda b: (b[:4], b.has_body, b.is_marked, b.run is not None))
-    found = {b[:5]: b for b in ranked if b.chain or not extent.holds(b.group, b.index)}
-    return list(found.values())
+def _phantom(queue: int, partition: int, batch: BatchRecord, messages: _Messages) -> Finding:
+    producer = "null" if batch.producer is None else batch.producer
+    detail = (
+        f"phantom: {messages.number} of {batch.count} messages of producer {producer} "
+        f"in entry {batch.index} were never acknowledged"
+    )
+    return violation(NAME, batch.group, queue, partition, messages.first_offset, detail)
 
 
-def _shared(batch: BatchRecord, start: int, stop: int) -> int:
+def _distinct_batches(stored: Iterable[BatchRecord], extent: LogExtent) -> list[BatchRecord]:
+    """Each batch once, although every replica may have sent it, sorted by index and offset."""
+
+    def best_copy_last(batch: BatchRecord) -> tuple[int, ...]:
+        place = batch.index, batch.offset, batch.count, batch.group
+        return *place, batch.has_body, batch.is_marked, batch.run is not None
+
+    best: dict[object, BatchRecord] = {}
+    for batch in sorted(stored, key=best_copy_last):
+        # A kept batch matches any chain value. If a log still has its entry, only that copy counts;
+        # otherwise the messages would count twice, and a wrong chain value would go unnoticed.
+        if batch.chain or not extent.holds(batch.group, batch.index):
+            best[batch.index, batch.offset, batch.count, batch.group, batch.chain] = batch
+    return list(best.values())
+
+
+def _overlap(batch: BatchRecord, start: int, stop: int) -> int:
+    """How many of the batch's offsets lie in [start, stop)."""
     return max(min(stop, batch.offset + batch.count) - max(start, batch.offset), 0)
 
 
+@dataclass(slots=True)
+class _Match:
+    """What the batches at a row's index hold of the row's messages."""
+
+    at_index: int = 0
+    """How many are at that index, under any chain value."""
+    in_entry: int = 0
+    """How many of those are in the acknowledged entry."""
+    with_body: int = 0
+    """How many of those still have their bodies."""
+    is_marked: bool = True
+    """Whether the entry is at or below the commit mark."""
+    digests: set[int] = field(default_factory=set)
+    """The digests of the stored bodies. Only one over exactly the row's offsets can equal the row's."""
+
+
+def _match(row: Row, batches: list[BatchRecord]) -> _Match:
+    match = _Match()
+    for batch in batches:
+        overlap = _overlap(batch, row.offset, row.offset + row.count)
+        match.at_index += overlap
+        if batch.chain is not None and batch.chain != row.chain:
+            continue
+        match.in_entry += overlap
+        if batch.has_body:
+            match.with_body += overlap
+        if not batch.is_marked:
+            match.is_marked = False
+        run = batch.run
+        if batch.digest is not None and batch.offset == row.offset and batch.count == row.count:
+            match.digests.add(batch.digest)
+        elif run is not None and run.offset == row.offset and run.messages == row.count:
+            match.digests.add(run.digest)
+    return match
+
+
 class _Bucket:
-    """Judges the rows that begin in `offsets`, and the stored messages that lie in it."""
+    """Checks the rows that begin in `offsets`, and finds the stored messages there that no row covers.
+
+    A row or a batch that crosses a boundary is sent to both buckets. Only the bucket in which a row begins
+    gives it an outcome, so that it is counted once.
+    """
 
     def __init__(
-        self, offsets: range, stored: Iterable[BatchRecord], extent: LogExtent, tally: Tally
+        self, offsets: range, stored: Sequence[BatchRecord], extent: LogExtent, tally: Tally
     ) -> None:
-        self._offsets, self._extent, self._tally = offsets, extent, tally
-        stored = list(stored)
-        self._lost_entries = {(each.index, each.chain) for each in stored if each.is_lost}
-        self._batches = _distinct((each for each in stored if not each.is_lost), extent)
-        self._chosen = {each.offset: each for each in self._batches if each.is_chosen}
-        self._originals = {each.offset: each for each in self._batches if not each.is_imported}
-        self._widest: dict[int, int] = {}
-        for each in self._batches:
-            self._widest[each.index] = max(each.count, self._widest.get(each.index, 0))
-        self._recorded = Counter[BatchRecord]()
+        self._offsets = offsets
+        self._extent = extent
+        self._tally = tally
+        self._lost_entries = {(batch.index, batch.chain) for batch in stored if batch.is_lost}
+        self._batches = _distinct_batches((batch for batch in stored if not batch.is_lost), extent)
+        self._chosen = {batch.offset: batch for batch in self._batches if batch.is_chosen}
+        """By offset, the one copy that stands for a batch, of which moves may have made several."""
+        self._originals = {batch.offset: batch for batch in self._batches if not batch.is_imported}
+        self._largest_count: dict[int, int] = {}
+        """By index, the number of messages in the largest batch there."""
+        for batch in self._batches:
+            largest = self._largest_count.get(batch.index, 0)
+            self._largest_count[batch.index] = max(batch.count, largest)
+        self._covered = Counter[BatchRecord]()
+        """How many of each batch's messages in this bucket are in some row."""
 
     def check(self, rows: Iterable[Row]) -> None:
-        """`rows` are distinct, and sorted by offset."""
-        receipts: dict[tuple[Any, ...], list[Row]] = {}
-        reach = 0
+        """The rows must be distinct, and sorted by offset."""
+        # Rows for one receipt may differ in their optional fields, or become equal by redirection.
+        # Their messages count once, but the digest of each row is compared.
+        by_receipt: dict[object, list[Row]] = {}
+        acknowledged_until = 0
         for row in rows:
-            if self._offsets.start <= row.offset < reach:
+            begins_here = row.offset >= self._offsets.start
+            if begins_here and row.offset < acknowledged_until:
                 text = "an offset that was acknowledged before was acknowledged again"
-                self._missing(row, None, f"{text} in entry {row.index}")
-            reach = max(reach, row.offset + row.count)
-            named = self._redirected(row)
-            receipts.setdefault(named[:6], []).append(named)
-        for same in receipts.values():
-            batches = self._in_entry(same[0], same[0].index)
-            self._record(same[0], batches)
-            if same[0].offset in self._offsets:
-                self._judge(same[0], {each.digest for each in same} - {None}, batches)
+                self._report_missing(row, None, f"{text} in entry {row.index}")
+            acknowledged_until = max(acknowledged_until, row.offset + row.count)
+            redirected = self._redirected(row)
+            by_receipt.setdefault(_receipt_of(redirected), []).append(redirected)
+        for same_receipt in by_receipt.values():
+            row = same_receipt[0]
+            batches = self._batches_at(row.index, row)
+            self._mark_covered(row, batches)
+            if row.offset in self._offsets:
+                sent_digests = {same.digest for same in same_receipt if same.digest is not None}
+                self._check_row(row, sent_digests, batches)
 
-    def unrecorded(self) -> Iterator[tuple[BatchRecord, int, int]]:
-        """The originals with messages that no row covers, their first offset, and how many those are."""
-        start, stop = self._offsets.start, self._offsets.stop
-        for each in self._batches:
-            count = _shared(each, start, stop) - self._recorded[each]
-            if count > 0 and not each.is_imported:
-                yield each, max(each.offset, start), count
+    def unrecorded(self) -> Iterator[tuple[BatchRecord, _Messages]]:
+        """The batches with messages that no row covers. An imported copy was no send, and needs no row."""
+        for batch in self._batches:
+            in_bucket = _overlap(batch, self._offsets.start, self._offsets.stop)
+            uncovered = in_bucket - self._covered[batch]
+            if uncovered > 0 and not batch.is_imported:
+                first_offset = max(batch.offset, self._offsets.start)
+                yield batch, _Messages(first_offset=first_offset, number=uncovered)
 
-    def _names_a_move(self, row: Row) -> bool:
-        return (row.queue, row.partition, row.index, row.chain) in self._extent.loads
+    def _names_a_state_load(self, row: Row) -> bool:
+        if not self._extent.loads:
+            return False
+        load = StateLoad(queue=row.queue, partition=row.partition, index=row.index, chain=row.chain)
+        return load in self._extent.loads
 
     def _redirected(self, row: Row) -> Row:
-        """If no log has the batch of a retry, it was compacted before the move, or `moves` reports it."""
-        if self._names_a_move(row) and (batch := self._chosen.get(row.offset)):
-            return row._replace(
-                group=batch.group, index=batch.index, chain=batch.chain or row.chain
-            )
-        return row
+        """The row, naming the entry that holds its batch if it named a state load (rule 5)."""
+        if not self._names_a_state_load(row):
+            return row
+        batch = self._chosen.get(row.offset)
+        if batch is None:
+            # It was settled and compacted before the move, or else the audit `moves` reports it.
+            return row
+        chain = row.chain if batch.chain is None else batch.chain
+        return row._replace(group=batch.group, index=batch.index, chain=chain)
 
-    def _in_entry(self, row: Row, index: int) -> list[BatchRecord]:
+    def _batches_at(self, index: int, row: Row) -> list[BatchRecord]:
         """The batches at `index` that have some of the row's offsets."""
-        first = bisect_left(self._batches, (index, row.offset - self._widest.get(index, 0) + 1))
-        stop = bisect_left(self._batches, (index, row.offset + row.count), first)
-        return [each for each in self._batches[first:stop] if each.offset + each.count > row.offset]
+        # A batch that begins below this offset is too short to reach the row.
+        lowest_offset = row.offset - self._largest_count.get(index, 0) + 1
+        first = bisect_left(self._batches, (index, lowest_offset), key=_position_of)
+        stop = bisect_left(self._batches, (index, row.offset + row.count), first, key=_position_of)
+        candidates = self._batches[first:stop]
+        return [batch for batch in candidates if batch.offset + batch.count > row.offset]
 
-    def _record(self, row: Row, batches: list[BatchRecord]) -> None:
-        """A row that names a copy in another group also stands for the original."""
+    def _mark_covered(self, row: Row, batches: list[BatchRecord]) -> None:
         original = self._originals.get(row.offset)
-        if original and 0 <= row.group != original.group and row.index != original.index:
-            batches = batches + self._in_entry(row, original.index)
+        if original is not None and row.group >= 0:
+            # A row that names a copy also covers the original, which would otherwise be a phantom.
+            names_a_copy = row.group != original.group and row.index != original.index
+            if names_a_copy:
+                batches = batches + self._batches_at(original.index, row)
         start = max(row.offset, self._offsets.start)
         stop = min(row.offset + row.count, self._offsets.stop)
-        for each in batches:
-            self._recorded[each] += _shared(each, start, stop)
+        for batch in batches:
+            self._covered[batch] += _overlap(batch, start, stop)
 
     def _copy_digest(self, row: Row) -> int | None:
-        """Of the row's batch, if only an imported or kept copy has its body."""
-        copy = self._chosen.get(row.offset)
-        if copy and (copy.is_imported or copy.chain is None) and copy.count == row.count:
-            return copy.digest
-        return None
+        """The digest of the row's bodies, if only an imported or kept copy still has them."""
+        chosen = self._chosen.get(row.offset)
+        if chosen is None or chosen.count != row.count:
+            return None
+        is_kept = chosen.chain is None
+        return chosen.digest if chosen.is_imported or is_kept else None
 
     def _may_be_absent(self, row: Row, *, has_copy: bool) -> bool:
-        is_excused = self._extent.excuses(row) or self._names_a_move(row)
-        return is_excused and (has_copy or not self._extent.has_lost(row))
+        if not (self._extent.may_lack_entry(row) or self._names_a_state_load(row)):
+            return False
+        # A truncation may pass messages that are still needed, but then a copy of them must exist.
+        return has_copy or not self._extent.has_unkept_offsets(row)
 
-    def _was_lost(self, row: Row) -> bool:
-        return (row.index, row.chain) in self._lost_entries or self._extent.has_overtaken(row)
+    def _was_abandoned(self, row: Row) -> bool:
+        """Whether an archive shows that the cluster went on without the row's entry."""
+        is_archived_as_lost = (row.index, row.chain) in self._lost_entries
+        return is_archived_as_lost or self._extent.cannot_follow_archive(row)
 
-    def _judge(self, row: Row, sent: set[int | None], batches: list[BatchRecord]) -> None:
-        count, copy = row.count, self._copy_digest(row)
-        anywhere, known, present, is_marked, digests = _found(row, batches)
-        problem = None
-        if sent and digests and len(sent | digests) > 1:
-            problem = "the bodies are not those that were sent"
-        elif copy is not None and sent - {copy}:
-            problem = "the imported bodies are not those that were sent"
-        elif known < count and self._was_lost(row):
-            problem = "the cluster went on without that entry, as after a restore"
-        elif known < count and not self._may_be_absent(row, has_copy=copy is not None):
-            other = "the entry has another chain value than was acknowledged"
-            problem = other if anywhere >= count else f"{known} are there"
-        if problem:
-            group = max((each.group for each in batches), default=row.group)
+    def _problem(
+        self, row: Row, sent_digests: set[int], match: _Match, copy_digest: int | None
+    ) -> str | None:
+        """Why the row's messages are missing, or None if they are not."""
+        if sent_digests and match.digests and len(sent_digests | match.digests) > 1:
+            return "the bodies are not those that were sent"
+        if copy_digest is not None and any(sent != copy_digest for sent in sent_digests):
+            return "the imported bodies are not those that were sent"
+        if match.in_entry >= row.count:
+            return None
+        if self._was_abandoned(row):
+            return "the cluster went on without that entry, as after a restore"
+        if self._may_be_absent(row, has_copy=copy_digest is not None):
+            return None
+        if match.at_index >= row.count:
+            return "the entry has another chain value than was acknowledged"
+        return f"{match.in_entry} are there"
+
+    def _check_row(self, row: Row, sent_digests: set[int], batches: list[BatchRecord]) -> None:
+        count = row.count
+        copy_digest = self._copy_digest(row)
+        match = _match(row, batches)
+        if (problem := self._problem(row, sent_digests, match, copy_digest)) is not None:
+            group = max((batch.group for batch in batches), default=row.group)
             text = (
                 f"{count} messages from here on were acknowledged in entry {row.index}: {problem}"
             )
-            self._missing(row, group if group >= 0 else None, text)
+            self._report_missing(row, group if group >= 0 else None, text)
             self._tally.count(NAME, count, missing=count)
             return
-        known, present = (
-            (min(known, count), min(present, count)) if copy is None else (count, count)
-        )
+        has_copy = copy_digest is not None
+        checked = count if has_copy else min(match.in_entry, count)
+        present = count if has_copy else min(match.with_body, count)
+        has_stored_digest = has_copy or bool(match.digests)
         self._tally.count(
             NAME,
-            known,
+            checked,
             present=present,
-            released=known - present,
-            unchecked=count - known,
-            unmarked=0 if is_marked else count,
-            bodies_compared=count if sent and (digests or copy is not None) else 0,
+            released=checked - present,
+            unchecked=count - checked,
+            unmarked=0 if match.is_marked else count,
+            bodies_compared=count if sent_digests and has_stored_digest else 0,
         )
-        if known < count and self._extent.ends_before(row):
-            self._tally.count(NAME, 0, beyond_end=count - known)
+        if checked < count and self._extent.is_newer_than_archive(row):
+            # The report names these apart, because the archive may just not have caught up with them.
+            self._tally.count(NAME, 0, beyond_end=count - checked)
 
-    def _missing(self, row: Row, group: int | None, text: str) -> None:
-        self._tally.add(Finding(NAME, False, None, group, *row[:3], f"missing: {text}"))
-        groups = (g for g, *_ in self._extent.bounds.get(row[:2], ()) if row.group in (g, -1))
+    def _report_missing(self, row: Row, group: int | None, text: str) -> None:
+        detail = f"missing: {text}"
+        self._tally.add(violation(NAME, group, row.queue, row.partition, row.offset, detail))
+        bounds = self._extent.bounds_of(row)
+        groups = (bound.group for bound in bounds if row.group in (bound.group, UNKNOWN_GROUP))
         self._tally.failed.update(self._extent.intervals_at(groups, row.index))
-
-
-def _found(row: Row, batches: list[BatchRecord]) -> tuple[int, int, int, bool, set[int]]:
-    """How many of a row's messages are at its index, in its entry, and there with their bodies;
-    whether that entry is marked as committed; and the digests that cover exactly the row.
-    """
-    anywhere = known = present = 0
-    is_marked, digests = True, set[int]()
-    for each in batches:
-        shared = _shared(each, row.offset, row.offset + row.count)
-        anywhere += shared
-        if each.chain in (None, row.chain):
-            known += shared
-            present += shared * each.has_body
-            is_marked &= each.is_marked
-            if each.digest is not None and each[1:3] == row[2:4]:
-                digests.add(each.digest)
-            elif each.run and each.run[:2] == row[2:4]:
-                digests.add(each.run[2])
-    return anywhere, known, present, is_marked, digests

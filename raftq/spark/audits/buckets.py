@@ -1,4 +1,8 @@
-"""Sends stored batches to the buckets in which they meet the rows of ledgers."""
+"""Sends stored batches to the shuffle in which the audit `acknowledged` compares them with ledgers.
+
+A *bucket* is a fixed range of one partition's offsets. A *run* is a sequence of batches of one partition
+with consecutive offsets in one entry. One row of a ledger may cover a whole run, so a run has a digest too.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -13,24 +17,35 @@ from raftq.spark.logs.rows import bodies_of
 from raftq.spark.shuffle import Output
 
 
+class Run(NamedTuple):
+    """The first offset of a run, its number of messages, and the digest of all their bodies."""
+
+    offset: int
+    messages: int
+    digest: int
+
+
 class BatchRecord(NamedTuple):
-    """What a ledger is compared with. Batches that fail verification have none."""
+    """What a ledger is compared with. A batch that fails verification has none, and so is missing."""
 
     index: int  # type: ignore[assignment]  # Shadows tuple.index.
     offset: int
     count: int  # type: ignore[assignment]  # Shadows tuple.count.
     group: int
     chain: bytes | None
-    """None in a kept file."""
+    """The chain value of its entry. A batch in a kept file has None."""
     has_body: bool
     is_marked: bool
+    """Its entry is at or below the replica's commit mark."""
     is_imported: bool
-    """In a kept file: whether it may have been."""
+    """A move copied it here. A kept file does not record that, so there it means that a move may have."""
     is_chosen: bool
+    """Of all copies that moves have made of the batch, this one stands for its messages."""
     producer: int | None
     digest: int | None
-    run: tuple[int, int, int] | None
-    """The offset, count and digest of its entry's consecutive batches, if there are several."""
+    """The digest of its bodies. Like `producer`, it is None once the batch is compacted."""
+    run: Run | None
+    """Its run, if that has several batches, and all of them have their bodies."""
     is_lost: bool = False
     """An archive has it, but the cluster went on without it."""
 
@@ -45,43 +60,65 @@ def send_batches(
     is_marked: bool,
     is_lost: bool = False,
 ) -> None:
-    """A row may cover a whole run, so a batch also goes to the buckets of those before it."""
     chain = None if read.entry is None else read.entry.chain
     for run in _runs(batches):
-        first, whole = run[0].stamp.base_offset, _whole(run) if len(run) > 1 else None
-        for stamp, data, header, is_compacted, _ in run:
-            queue, partition, offset, count = stamp[:4]
-            record = (
-                *(read.index, offset, count, group, chain, not is_compacted, is_marked),
-                stamp.is_imported if chain else stamp.arrival > 0,
-                choice.includes(group, stamp),
-                header and signed(header.producer),
-                header and signed(xxh3_64_intdigest(bodies_of(data, header))),
-                whole,
-                is_lost,
+        run_offset = run[0].stamp.base_offset
+        run_record = _run_record(run) if len(run) > 1 else None
+        for batch in run:
+            stamp = batch.stamp
+            producer = None
+            digest = None
+            if batch.header is not None:
+                producer = signed(batch.header.producer)
+                digest = signed(xxh3_64_intdigest(bodies_of(batch.data, batch.header)))
+            record = BatchRecord(
+                index=read.index,
+                offset=stamp.base_offset,
+                count=stamp.count,
+                group=group,
+                chain=chain,
+                has_body=not batch.is_compacted,
+                is_marked=is_marked,
+                is_imported=stamp.is_imported if chain else stamp.arrival > 0,
+                is_chosen=choice.includes(group, stamp),
+                producer=producer,
+                digest=digest,
+                run=run_record,
+                is_lost=is_lost,
             )
-            for bucket in buckets_of(first, offset + count):
-                output.add((queue, partition, bucket), (False, record))
+            # The flag tells batches from a ledger's rows. A plain tuple is faster to pickle.
+            is_row = False
+            item = is_row, tuple(record)
+            # A row is checked in the bucket where it begins, which may be where the run begins.
+            for bucket in buckets_of(run_offset, stamp.base_offset + stamp.count):
+                output.add((stamp.queue, stamp.partition, bucket), item)
 
 
 def _runs(batches: Iterable[Decoded]) -> Iterator[list[Decoded]]:
+    """Divide the valid batches of an entry, in which partitions may alternate, into runs."""
     by_end: dict[tuple[int, int, int], list[Decoded]] = {}
-    for each in batches:
-        if each.is_valid:
-            queue, partition, offset, count = each.stamp[:4]
-            run = by_end.pop((queue, partition, offset), [])
-            run.append(each)
-            if overlapping := by_end.get((queue, partition, offset + count)):
-                yield overlapping
-            by_end[queue, partition, offset + count] = run
+    for batch in batches:
+        if not batch.is_valid:
+            continue
+        stamp = batch.stamp
+        run = by_end.pop((stamp.queue, stamp.partition, stamp.base_offset), [])
+        run.append(batch)
+        end = stamp.queue, stamp.partition, stamp.base_offset + stamp.count
+        if end in by_end:
+            # The entry gives offsets twice. The earlier run must not be dropped for this one.
+            yield by_end[end]
+        by_end[end] = run
     yield from by_end.values()
 
 
-def _whole(run: Sequence[Decoded]) -> tuple[int, int, int] | None:
+def _run_record(run: Sequence[Decoded]) -> Run | None:
     hasher = xxh3_64()
-    for each in run:
-        if each.header is None:
+    for batch in run:
+        if batch.header is None:
             return None
-        hasher.update(bodies_of(each.data, each.header))
-    count = sum(each.stamp.count for each in run)
-    return run[0].stamp.base_offset, count, signed(hasher.intdigest())
+        hasher.update(bodies_of(batch.data, batch.header))
+    return Run(
+        offset=run[0].stamp.base_offset,
+        messages=sum(batch.stamp.count for batch in run),
+        digest=signed(hasher.intdigest()),
+    )

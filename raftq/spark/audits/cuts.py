@@ -1,7 +1,16 @@
-"""Divides the logs of a group's replicas into intervals, and checks one on all of them.
+"""Divides the logs of a group's replicas into the work of tasks.
 
-One replica is decoded. The others only recompute their hashes, and share its summary if those are equal.
-A replica that differs, by damage or by compaction, is decoded too.
+A *cut* is an index at which one task ends and the next begins. Cuts are placed so that tasks cost about the
+same. Between two cuts, the log is divided further into *intervals* wherever a replica starts, ends or has its
+commit mark. So each replica holds an interval either whole or not at all, and either committed or not:
+
+    cuts        |                 |                 |
+    node a      |=================|==========m====  |      m is the commit mark
+    node b      |        =========|==========m      |
+    intervals   |   1   |    2    |     3    | 4 |
+
+A replay can begin only at a snapshot, so it has its own division into *spans*, each from the first snapshot
+at or after a cut to the next such snapshot.
 """
 
 from bisect import bisect_left, bisect_right
@@ -13,168 +22,144 @@ from raftq.errors import Corrupted
 from raftq.limits import MIB
 from raftq.past.directory import start_of
 from raftq.past.record import Start
-from raftq.raft.entry import is_whole, replaced
-from raftq.spark.audits import replicas
-from raftq.spark.audits.buckets import send_batches
-from raftq.spark.audits.integrity import ReadEntry
-from raftq.spark.audits.stored import StoredCheck, StoredSummary
-from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.events import earliest_start
 from raftq.spark.logs.plan import Chunk, Planned, SegmentChunk, distinct_chunks, pack, within
-from raftq.spark.logs.rows import entry_rows, publishes
-from raftq.spark.shuffle import Output
 
 INTERVAL_BYTES: Final = 64 * MIB
 INTERVAL_ENTRIES: Final = 50_000
-_INTERVALS_MIN: Final = 8
-"""A short log gets smaller intervals, down to this fraction, so that it too runs in parallel."""
+"""A full task has reached one of these limits. Costs are measured in full tasks."""
+_TASKS_MIN: Final = 8
+"""A short log is cut into this many tasks, so that it too runs in parallel; but into fewer if they would
+each be below an eighth of a full task."""
+_REPLAY_TASK_COST: Final = 2
+"""A span costs about one full task, or somewhat more. This leaves room, so that it is rarely divided."""
 
 
 class ReplicaInterval(NamedTuple):
-    """A range of indexes that no replica's start, end or commit mark divides; or some kept batches."""
+    """An interval on all replicas that hold it; or some batches in one replica's kept files."""
 
     group: int
     chunks: dict[str, Sequence[Chunk]]
-    """By node. Nodes on which it is committed come first."""
+    """By node. Nodes on which the interval is committed come first, so that their copy is the one decoded."""
     bases: Sequence[int] = ()
+    """The index after which each replica's log starts."""
 
 
-class Compared(NamedTuple):
-    """The summary of each node's copy of an interval, and their differences."""
+class ReplayStart(NamedTuple):
+    """A state from which a replay can begin, and a replica that has it."""
 
-    copies: dict[str, StoredSummary]
-    comparison: replicas.Comparison
+    member: Planned
+    start: Start
 
 
 class ReplaySpan(NamedTuple):
-    """The entries from the last of `starts` up to `last`; or why a group cannot be replayed."""
+    """The entries after the last of `starts`, up to `last`; or the `problem` that prevents a group's replay."""
 
-    starts: Sequence[tuple[Planned, Start]] = ()
+    starts: Sequence[ReplayStart] = ()
+    """The earlier ones serve if a running node has deleted the span's own snapshot."""
     chunks: Sequence[SegmentChunk] = ()
     last: int = 0
     mark: int = 0
+    """The group's highest commit mark."""
     is_last: bool = True
     problem: str = ""
 
     @property
     def after(self) -> int:
-        return self.starts[-1][1].index
+        return self.starts[-1].start.index
 
     def task_end(self, index: int) -> int:
-        """Two intervals after `index`, so that a span of about one is not divided."""
+        """The last entry of a task that continues after `index`. No task crosses the span's start."""
         end = self.after if index < self.after else self.last
-        return next(_cuts(within(self.chunks, index, end), 2), end)
+        return next(_cuts(within(self.chunks, index, end), _REPLAY_TASK_COST), end)
 
 
 class GroupCuts(NamedTuple):
     """The tasks of one group, in log order."""
 
     stored: list[list[ReplicaInterval]]
+    """The intervals of each task that checks what is stored."""
     replays: list[ReplaySpan]
 
 
 def cut_group(members: Sequence[Planned], *, with_replays: bool) -> GroupCuts:
-    group, chunks = members[0].group, list(distinct_chunks(members))
+    group = members[0].group
+    chunks = list(distinct_chunks(members))
     cuts = sorted(set(_cuts(chunks)))
-    ranked = sorted(members, key=lambda one: -one.marked_through)
-    own = {one.node: list(one.chunks()) for one in ranked}
-    bases = [one.replica.base.index for one in members]
-    ends = (index for one in members for index in (one.marked_through, one.replica.last_index))
+    highest_mark_first = sorted(members, key=lambda member: -member.marked_through)
+    chunks_by_node = {member.node: list(member.chunks()) for member in highest_mark_first}
+    bases = [member.replica.base.index for member in members]
+    marks = [member.marked_through for member in members]
+    ends = [member.replica.last_index for member in members]
     tasks: dict[int, list[ReplicaInterval]] = {}
-    for after, last in pairwise(sorted({0, *cuts, *bases, *ends})):
-        parts: dict[str, Sequence[Chunk]] = {
-            node: part for node, each in own.items() if (part := within(each, after, last))
-        }
-        tasks.setdefault(bisect_right(cuts, after), []).append(ReplicaInterval(group, parts, bases))
-    kept = [
-        [ReplicaInterval(group, {one.node: portion})]
-        for one in members
-        for portion in pack(map(one.kept_chunk, one.kept.ranges))
+    for after, last in pairwise(sorted({0, *cuts, *bases, *marks, *ends})):
+        held: dict[str, Sequence[Chunk]] = {}
+        for node, node_chunks in chunks_by_node.items():
+            part = within(node_chunks, after, last)
+            if part:
+                held[node] = part
+        task_number = bisect_right(cuts, after)
+        tasks.setdefault(task_number, []).append(ReplicaInterval(group, held, bases))
+    # Kept batches come first, because they are older than the log.
+    kept_tasks = [
+        [ReplicaInterval(group, {member.node: portion})]
+        for member in members
+        for portion in pack(map(member.kept_chunk, member.kept.ranges))
     ]
-    return GroupCuts(
-        [*kept, *tasks.values()], _replays(members, chunks, cuts) if with_replays else []
-    )
+    replays = _replay_spans(members, chunks, cuts) if with_replays else []
+    return GroupCuts(stored=[*kept_tasks, *tasks.values()], replays=replays)
 
 
-def _cuts(chunks: Sequence[SegmentChunk], intervals: int = 0) -> Iterator[int]:
-    """The indexes that end intervals of about equal cost, or each run of this many full ones."""
-    costs = [
-        (each.only, max(each.size / each.rows / INTERVAL_BYTES, 1 / INTERVAL_ENTRIES))
-        for each in chunks
-        if each.only
-    ]
-    total = sum(len(indexes) * cost for indexes, cost in costs)
-    room = limit = intervals or min(max(total, 1) / _INTERVALS_MIN, 1)
-    for indexes, cost in costs:
-        index = indexes.start - 1
-        while (following := index + max(round(room / cost), 1)) < indexes.stop:
-            index, room = following, limit
-            yield index
-        room -= (indexes.stop - 1 - index) * cost
+def _entry_cost(chunk: SegmentChunk) -> float:
+    return max(chunk.size / chunk.rows / INTERVAL_BYTES, 1 / INTERVAL_ENTRIES)
 
 
-def _replays(
+def _cuts(chunks: Sequence[SegmentChunk], task_cost: float | None = None) -> Iterator[int]:
+    """The last index of each task but the final one. By default, their cost follows the log's length."""
+    costs = [(chunk.only, _entry_cost(chunk)) for chunk in chunks if chunk.only]
+    if task_cost is None:
+        total = sum(len(indexes) * entry_cost for indexes, entry_cost in costs)
+        task_cost = min(max(total, 1) / _TASKS_MIN, 1)
+    room = task_cost
+    for indexes, entry_cost in costs:
+        taken_through = indexes.start - 1
+        while True:
+            cut = taken_through + max(round(room / entry_cost), 1)
+            if cut >= indexes.stop:
+                break
+            yield cut
+            taken_through = cut
+            room = task_cost
+        room -= (indexes.stop - 1 - taken_through) * entry_cost
+
+
+def _replay_spans(
     members: Sequence[Planned], chunks: Sequence[SegmentChunk], cuts: Iterable[int]
 ) -> list[ReplaySpan]:
-    """A replay begins at the first snapshot from each cut on."""
     try:
-        first = earliest_start(members)
+        first = ReplayStart(*earliest_start(members))
     except Corrupted as error:
         return [ReplaySpan(problem=str(error))]
-    offered = {
-        each.index: (one, start_of(each.meta))
-        for one in members
-        for each in one.replica.snapshots
-        if each.meta and first[1].index < each.index < one.marked_through
+    snapshots = {
+        snapshot.index: ReplayStart(member, start_of(snapshot.meta))
+        for member in members
+        for snapshot in member.replica.snapshots
+        if snapshot.meta and first.start.index < snapshot.index < member.marked_through
     }
-    indexes = sorted(offered)
-    chosen = sorted({bisect_left(indexes, cut) for cut in cuts} - {len(indexes)})
-    starts = [first, *(offered[indexes[at]] for at in chosen)]
-    lasts = [*(start.index for _, start in starts[1:]), max(m.replica.last_index for m in members)]
-    mark = max(one.marked_through for one in members)
+    indexes = sorted(snapshots)
+    positions = sorted({bisect_left(indexes, cut) for cut in cuts})
+    later = [snapshots[indexes[position]] for position in positions if position < len(indexes)]
+    starts = [first, *later]
+    end = max(member.replica.last_index for member in members)
+    lasts = [*(following.start.index for following in later), end]
+    mark = max(member.marked_through for member in members)
     return [
-        ReplaySpan(starts[:count], chunks, last, mark, count == len(starts))
-        for count, last in enumerate(lasts, 1)
+        ReplaySpan(
+            starts=starts[:number],
+            chunks=chunks,
+            last=last,
+            mark=mark,
+            is_last=number == len(starts),
+        )
+        for number, last in enumerate(lasts, 1)
     ]
-
-
-def read_chunks(chunks: Iterable[Chunk]) -> Iterator[ReadEntry]:
-    for chunk in chunks:
-        for row in entry_rows(chunk):
-            if row.found is None:
-                yield ReadEntry(row.index, None, row.chain_ok, row.error, publishes(row))
-            else:
-                yield ReadEntry(row.index, row.found.entry, row.chain_ok)
-
-
-def check_copies(
-    interval: ReplicaInterval, choice: Choice, output: Output | None, *, has_moves: bool
-) -> Compared:
-    """With `output`, the batches are also sent to meet a ledger."""
-    group, copies, committed = interval.group, {}, {}
-    decoded: list[tuple[replicas.Hashes, StoredSummary]] = []
-    for node, chunks in interval.chunks.items():
-        mark = chunks[0].marked_through
-        hashes: replicas.Hashes = {}
-        errors = [read.error for read in _hashed(chunks, hashes) if read.error] if decoded else []
-        same = None if errors else next((each for each in decoded if each[0] == hashes), None)
-        if same is None:
-            check = StoredCheck(group, choice, has_moves=has_moves)
-            for read in _hashed(chunks, hashes):
-                if (batches := check.add(read)) and output:
-                    send_batches(output, group, read, batches, choice, is_marked=read.index <= mark)
-            same = hashes, check.finish()
-            # Equal chain values prove equal bytes only where they verify.
-            if not same[1].tally.violations and all(each[1] for each in hashes.values()):
-                decoded.append(same)
-        copies[node] = same[1]
-        if hashes and next(iter(hashes)) <= mark:
-            committed[node] = same[0]
-    return Compared(copies, replicas.compare(committed, interval.bases))
-
-
-def _hashed(chunks: Iterable[Chunk], hashes: replicas.Hashes) -> Iterator[ReadEntry]:
-    for read in read_chunks(chunks):
-        if (entry := read.entry) is not None:
-            hashes[read.index] = entry.chain, read.chain_ok, is_whole(entry) or replaced(entry)
-        yield read

@@ -1,14 +1,18 @@
 """Finds what compaction has removed from the logs, and checks with a state machine that it was allowed.
 
-Compaction truncates the start of a log, and replaces the bodies of batches with their digests. Truncation
-must be authorized by a RELEASE command, and a body may go only when its messages are settled. To check
-both, one replica of each compacted group is replayed from its newest snapshot to the commit mark. That
-state is valid for all replicas of the group, because neither a release nor a settlement is ever undone.
+Compaction removes the start of a log, and replaces the bodies of batches with their digests. A group decides
+to *truncate* its log up to an index with a RELEASE command. A truncation *passes* the messages up to there that
+are still needed, if it has any: each replica then copies them to its *kept files*.
 
-A replica compacts what it has applied, but records a commit only with its next write. So whatever fails
-the check at the commit mark is checked again at the end of the log.
+Rules:
 
-This module does not import Spark.
+1. A replica may remove entries only up to the truncation point, and a body only when its messages are settled.
+   To check both, one replica of each compacted group is replayed from its newest snapshot to the commit mark.
+   That state is valid for all replicas, because neither a truncation nor a settlement is ever undone.
+2. A replica compacts what it has applied, but records a commit only with its next write. So whatever fails
+   the check at the commit mark is checked again at the end of the log, or a lawful compaction would be reported.
+
+The result also tells the other audits what may rightly be absent. This module does not import Spark.
 """
 
 from collections import defaultdict
@@ -25,7 +29,7 @@ from raftq.past.directory import Chains
 from raftq.past.kept_checks import needed_gaps
 from raftq.past.moves import EVERYTHING, state_of
 from raftq.queue.commands import layout
-from raftq.queue.commands.losses import read_discard_lost
+from raftq.queue.commands.losses import LostRange, read_discard_lost
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import RangeSet, union
 from raftq.raft.entry import commands
@@ -36,9 +40,13 @@ from raftq.spark.report import Finding
 from raftq.spark.tasks import IN_PROCESS, Tasks
 
 AUDIT: Final = "released"
+NO_START: Final = (
+    "history begins at entry {}, and no valid snapshot covers what was compacted, so the "
+    "compaction cannot be verified"
+)
 
 Partitions = Sequence[tuple[int, int]]
-_Arrival = tuple[QueueId, Partition, int]
+"""Pairs of a queue and a partition number."""
 _finding = partial(Finding.about, AUDIT)
 
 
@@ -51,7 +59,7 @@ class LogStart(NamedTuple):
     until: str | None
     """When the last truncated entry was written; None if that is unknown or nothing was truncated."""
     is_released: bool
-    """The replica truncated its log. Otherwise it started from a snapshot of another replica."""
+    """The replica compacted the start of its log. Otherwise it started from another replica's snapshot."""
     bodies_released: int
     """How many retained messages have had their body compacted."""
 
@@ -77,17 +85,19 @@ class LogStart(NamedTuple):
 
 
 class CompactionBound(NamedTuple):
-    """For one partition: the entries up to `released_index` held exactly the offsets below `released`,
-    and all of those are settled. `released` is EVERYTHING if the partition was dropped, or has moved since.
+    """What a group's truncated entries held of one partition.
 
-    In a group with kept files they held only offsets below it, which are settled, kept or `unkept`.
+    Without kept files, they held exactly the offsets below `released`, and all of those are settled. With kept
+    files, they held only offsets below it, each of which is settled, kept, or in `GroupHistory.unkept`.
     """
 
     group: int
     queue: int
     partition: int
     released_index: int
+    """The group's truncation point."""
     released: int
+    """It is EVERYTHING if the partition was dropped or has moved since, because any offset may then be gone."""
 
 
 class GroupHistory(NamedTuple):
@@ -96,56 +106,13 @@ class GroupHistory(NamedTuple):
     group: int
     bounds: tuple[CompactionBound, ...]
     findings: tuple[Finding, ...]
-    unkept: Sequence[tuple[int, int, int, int]] | None = None
-    """(queue, partition, start, stop) of the passed messages that are needed, but in no replica's kept
-    files, or that a recovery gave up. None if the group has passed nothing."""
-
-
-def _unkept(machine: QueueMachine, members: list[Planned]) -> Iterator[tuple[int, int, int, int]]:
-    ranges = (each for one in members for each in one.kept.ranges)
-    for (queue, number, _), start, stop in needed_gaps(machine, ranges):
-        if state := state_of(machine, queue, number):
-            for part in state.gone(start, stop).missing(start, stop):
-                yield queue, number, *part
-    for kept in machine.kept():
-        if state := state_of(machine, kept.queue, kept.partition):
-            yield from ((kept.queue, kept.partition, *each) for each in state.lost)
-
-
-def _given_up(chunks: Iterable[Chunk]) -> list[tuple[int, int, int, int]]:
-    """The state records a loss until its offsets are released, and the log until its entry is."""
-    found: list[tuple[int, int, int, int]] = []
-    for row in (row for chunk in chunks for row in entry_rows(chunk)):
-        if row.found and row.chain_ok and KINDS[row.found.entry.kind] == "commands":
-            for header, _ in commands(row.found.entry):
-                if header and header[0] == layout.DISCARD_LOST:
-                    found += read_discard_lost(header).ranges
-    return found
-
-
-def _bounds(
-    group: int, machine: QueueMachine, partitions: Partitions
-) -> tuple[CompactionBound, ...]:
-    """For the group's partitions, and for those among `partitions` that were dropped or have left."""
-    through = machine.released[0]
-    found = []
-    # `kept` has the partitions that are moving, but leaves out most of those at rest.
-    keys = [each[:2] for each in machine.partitions()] + [each[:2] for each in machine.kept()]
-    for queue_id, number in dict.fromkeys(keys):
-        state = state_of(machine, queue_id, number)
-        released = EVERYTHING if state is None else state.released
-        if machine.passing and (kept := machine.kept_of(queue_id, number)):
-            released = max(released, kept.passed)
-        found.append(CompactionBound(group, queue_id, number, through, released))
-    known = {(bound.queue, bound.partition) for bound in found}
-    for queue, partition in sorted(set(partitions) - known):
-        if machine.is_settled(QueueId(queue), Partition(partition), Offset(0), EVERYTHING):
-            found.append(CompactionBound(group, queue, partition, through, EVERYTHING))
-    return tuple(found)
+    unkept: Sequence[LostRange] | None = None
+    """The passed messages that are needed but in no replica's kept files, or that a recovery gave up.
+    It is None if the group's truncations have passed nothing."""
 
 
 class CompactionHistory(NamedTuple):
-    """Covers every compacted replica and group; empty if nothing was compacted."""
+    """The history of every compacted replica and group. It is empty if nothing was compacted."""
 
     beginnings: tuple[LogStart, ...]
     groups: tuple[GroupHistory, ...]
@@ -158,28 +125,29 @@ class CompactionHistory(NamedTuple):
 
     @property
     def passing(self) -> list[int]:
-        """The groups whose releases pass needed messages."""
-        return [each.group for each in self.groups if each.unkept is not None]
+        """The groups whose truncations pass needed messages."""
+        return [history.group for history in self.groups if history.unkept is not None]
 
     def bounds_after(
         self, activations: Mapping[int, Mapping[tuple[int, int], int]]
     ) -> list[CompactionBound]:
         """The bounds, given by group the index at which each moved partition last arrived.
 
-        Entries before an arrival hold only messages that the move has carried, or that were settled.
+        If a partition arrived after the truncation point, its state says nothing about the truncated entries.
+        They hold only messages that the move has carried, or that were settled, so any of them may be gone.
         """
-        return [
-            bound._replace(released=EVERYTHING)
-            if activations.get(bound.group, {}).get(bound[1:3], 0) > bound.released_index
-            else bound
-            for bound in self.bounds
-        ]
+        bounds = []
+        for bound in self.bounds:
+            arrived_at = activations.get(bound.group, {}).get((bound.queue, bound.partition), 0)
+            has_arrived_since = arrived_at > bound.released_index
+            bounds.append(bound._replace(released=EVERYTHING) if has_arrived_since else bound)
+        return bounds
 
     def limits(self, audit: str) -> list[Finding]:
         """One note for each group, which says what `audit` could not check."""
         return [
-            _limit(audit, [found for found in self.beginnings if found.group == group])
-            for group in sorted({found.group for found in self.beginnings})
+            _limit(audit, [start for start in self.beginnings if start.group == group])
+            for group in sorted({start.group for start in self.beginnings})
         ]
 
     @property
@@ -188,18 +156,28 @@ class CompactionHistory(NamedTuple):
         return [finding for group in self.groups for finding in group.findings] + notes
 
 
-def _limit(audit: str, begun: list[LogStart]) -> Finding:
+def _limit(audit: str, beginnings: list[LogStart]) -> Finding:
     parts = []
     late = [
-        f"at entry {found.first_index} on {found.node}" for found in begun if found.first_index > 1
+        f"at entry {start.first_index} on {start.node}"
+        for start in beginnings
+        if start.first_index > 1
     ]
     if late:
         parts.append(f"history begins {', '.join(late)}")
-    most = max(found.bodies_released for found in begun)
+    most = max(start.bodies_released for start in beginnings)
     if most:
         parts.append(f"the bodies of up to {most} messages on a node were compacted")
     detail = f"checked only in the retained history: {'; '.join(parts)}"
-    return _finding(None, begun[0].group, detail, is_note=True)._replace(audit=audit)
+    return Finding.about(audit, None, beginnings[0].group, detail, is_note=True)
+
+
+class _Arrival(NamedTuple):
+    """One stay of a partition in a group. Each time that it moves there, it has a higher `number`."""
+
+    queue: QueueId
+    partition: Partition
+    number: int
 
 
 @dataclass
@@ -211,33 +189,51 @@ class _GoneBodies:
 
     @classmethod
     def read(cls, chunks: Iterable[Chunk]) -> "_GoneBodies":
-        found = cls()
+        gone = cls()
         for stamp in _stamps_without_body(chunks):
-            found.messages += stamp.count
-            offsets = found.offsets[stamp.queue, stamp.partition, stamp.arrival]
-            offsets.include(stamp.base_offset, stamp.base_offset + stamp.count)
-        return found
+            gone.messages += stamp.count
+            arrival = _Arrival(stamp.queue, stamp.partition, stamp.arrival)
+            gone.offsets[arrival].include(stamp.base_offset, stamp.base_offset + stamp.count)
+        return gone
 
     def merge(self, other: "_GoneBodies") -> None:
         self.messages += other.messages
-        for key, ranges in other.offsets.items():
-            for each in ranges:
-                self.offsets[key].include(*each)
+        for arrival, offsets in other.offsets.items():
+            for start, stop in offsets:
+                self.offsets[arrival].include(start, stop)
+
+    def unsettled(self, machine: QueueMachine) -> Iterator[LostRange]:
+        """The messages among these that the state machine still needs."""
+        for arrival, offsets in self.offsets.items():
+            for start, stop in offsets:
+                for low, high in _unsettled_parts(machine, arrival, Offset(start), Offset(stop)):
+                    yield LostRange(arrival.queue, arrival.partition, low, high)
 
     def are_settled(self, machine: QueueMachine) -> bool:
-        return not any(
-            _needed(machine, key, *each) for key, own in self.offsets.items() for each in own
-        )
+        return next(self.unsettled(machine), None) is None
 
 
-def _needed(machine: QueueMachine, key: _Arrival, start: int, stop: int) -> list[tuple[int, int]]:
-    queue, partition, arrival = key
-    state, offsets = state_of(machine, queue, partition), (Offset(start), Offset(stop))
-    current = machine.transit(queue, partition) or state
-    if (current and arrival < current.arrival) or machine.is_settled(queue, partition, *offsets):
+def _unsettled_parts(
+    machine: QueueMachine, arrival: _Arrival, start: Offset, stop: Offset
+) -> list[tuple[int, int]]:
+    queue = arrival.queue
+    partition = arrival.partition
+    state = state_of(machine, queue, partition)
+    transit = machine.transit(queue, partition)
+    current = state if transit is None else transit
+    # A later arrival has imported its own copies of the messages that it needs.
+    is_superseded = current is not None and arrival.number < current.arrival
+    if is_superseded or machine.is_settled(queue, partition, start, stop):
         return []
-    gone = state.gone(*offsets) if state else union(machine.settled(queue, partition, *offsets))
-    return list(gone.missing(*offsets)) or [offsets]
+    if state is None:
+        settled = union(machine.settled(queue, partition, start, stop))
+    else:
+        settled = state.gone(start, stop)
+    parts = list(settled.missing(start, stop))
+    # `is_settled` decides, and the rest only narrows its answer down. If it cannot, the whole range counts.
+    if not parts:
+        parts.append((start, stop))
+    return parts
 
 
 def read_history(
@@ -250,61 +246,101 @@ def read_history(
     compacted = {
         group: members
         for group, members in by_group(planned).items()
-        if group != METADATA_GROUP and any(one.replica.replayed_from for one in members)
+        if group != METADATA_GROUP and any(member.replica.replayed_from for member in members)
     }
-    gone = {group: {one.node: _GoneBodies() for one in own} for group, own in compacted.items()}
-    work = [each for own in compacted.values() for one in own for each in pack(_not_whole(one))]
-    results = tasks.stream([partial(_GoneBodies.read, each) for each in work])
-    for portion, bodies in zip(work, results, strict=True):
-        gone[portion[0].group][portion[0].node].merge(bodies)
-    found = tasks.run(
-        [partial(_examine, own, gone[group], partitions) for group, own in compacted.items()]
+    gone = _read_gone_bodies(compacted, tasks)
+    examined = tasks.run(
+        [
+            partial(_examine, members, gone[group], partitions)
+            for group, members in compacted.items()
+        ]
     )
-    beginnings = tuple(each for shorter, _ in found for each in shorter)
-    groups = _with_losses([group for _, group in found if group is not None], compacted, tasks)
-    return CompactionHistory(beginnings, groups, sum(each.bodies_released for each in beginnings))
-
-
-def _with_losses(
-    groups: Sequence[GroupHistory], members: Mapping[int, list[Planned]], tasks: Tasks
-) -> tuple[GroupHistory, ...]:
-    unkept = {each.group: set(each.unkept) for each in groups if each.unkept is not None}
-    work = [each for group in unkept for each in pack(distinct_chunks(members[group]))]
-    results = tasks.stream([partial(_given_up, each) for each in work])
-    for portion, lost in zip(work, results, strict=True):
-        unkept[portion[0].group].update(lost)
-    return tuple(
-        each._replace(unkept=sorted(unkept[each.group])) if each.group in unkept else each
-        for each in groups
+    beginnings = tuple(start for group_starts, _ in examined for start in group_starts)
+    histories = [history for _, history in examined if history is not None]
+    return CompactionHistory(
+        beginnings=beginnings,
+        groups=_with_losses(histories, compacted, tasks),
+        checked=sum(start.bodies_released for start in beginnings),
     )
 
 
-def _examine(
-    members: list[Planned], gone: dict[str, _GoneBodies], partitions: Partitions
-) -> tuple[list[LogStart], GroupHistory | None]:
-    begun = [_log_start(one, gone[one.node]) for one in members]
-    shorter = [found for found in begun if found.first_index > 1 or found.bodies_released]
-    return shorter, _verify_group(members, gone, partitions) if shorter else None
-
-
-def _not_whole(one: Planned) -> Iterator[Chunk]:
-    return (chunk for chunk in one.chunks() if chunk.live.not_whole)
+def _read_gone_bodies(
+    groups: Mapping[int, list[Planned]], tasks: Tasks
+) -> dict[int, dict[str, _GoneBodies]]:
+    """The result is by group and node."""
+    gone: dict[int, dict[str, _GoneBodies]] = {}
+    portions = []
+    for group, members in groups.items():
+        gone[group] = {member.node: _GoneBodies() for member in members}
+        for member in members:
+            portions += pack(chunk for chunk in member.chunks() if chunk.live.not_whole)
+    results = tasks.stream([partial(_GoneBodies.read, portion) for portion in portions])
+    for portion, bodies in zip(portions, results, strict=True):
+        first_chunk = portion[0]
+        gone[first_chunk.group][first_chunk.node].merge(bodies)
+    return gone
 
 
 def _stamps_without_body(chunks: Iterable[Chunk]) -> Iterator[Stamp]:
     for chunk in chunks:
         for row in entry_rows(chunk):
-            yield from (each.stamp for each in batch_rows(row, check=False) if each.body_released)
+            yield from (
+                batch.stamp for batch in batch_rows(row, check=False) if batch.body_released
+            )
 
 
-def _log_start(one: Planned, gone: _GoneBodies) -> LogStart:
-    base = one.replica.base
+def _with_losses(
+    histories: Sequence[GroupHistory], members: Mapping[int, list[Planned]], tasks: Tasks
+) -> tuple[GroupHistory, ...]:
+    """Add to `unkept` the losses that the logs record.
+
+    The state forgets a loss once its offsets are truncated, but the log may still have the command.
+    """
+    unkept = {
+        history.group: set(history.unkept) for history in histories if history.unkept is not None
+    }
+    portions = [portion for group in unkept for portion in pack(distinct_chunks(members[group]))]
+    results = tasks.stream([partial(_given_up, portion) for portion in portions])
+    for portion, lost in zip(portions, results, strict=True):
+        unkept[portion[0].group].update(lost)
+    return tuple(
+        history._replace(unkept=sorted(unkept[history.group]))
+        if history.group in unkept
+        else history
+        for history in histories
+    )
+
+
+def _given_up(chunks: Iterable[Chunk]) -> list[LostRange]:
+    """The messages that the DISCARD_LOST commands in these chunks name."""
+    lost: list[LostRange] = []
+    for row in (row for chunk in chunks for row in entry_rows(chunk)):
+        if row.found and row.chain_ok and KINDS[row.found.entry.kind] == "commands":
+            for header, _ in commands(row.found.entry):
+                if header and header[0] == layout.DISCARD_LOST:
+                    lost += read_discard_lost(header).ranges
+    return lost
+
+
+def _examine(
+    members: list[Planned], gone: dict[str, _GoneBodies], partitions: Partitions
+) -> tuple[list[LogStart], GroupHistory | None]:
+    """The replicas of a group that lack something, and the group's history if there are any."""
+    log_starts = [_log_start(member, gone[member.node]) for member in members]
+    compacted = [start for start in log_starts if start.first_index > 1 or start.bodies_released]
+    if not compacted:
+        return [], None
+    return compacted, _verify_group(members, gone, partitions)
+
+
+def _log_start(member: Planned, gone: _GoneBodies) -> LogStart:
+    base = member.replica.base
     return LogStart(
-        node=one.node,
-        group=one.group,
-        first_index=one.replica.first_index,
+        node=member.node,
+        group=member.group,
+        first_index=member.replica.first_index,
         until=_timestamp(base.log_time) if base.index and base.log_time else None,
-        is_released=bool(base.index) and one.replica.released == base.index,
+        is_released=base.index > 0 and member.replica.released == base.index,
         bodies_released=gone.messages,
     )
 
@@ -319,75 +355,115 @@ def _verify_group(
     """Verify all replicas with the first that can be replayed, trying the highest commit mark first."""
     group = members[0].group
     problems: list[Finding] = []
-    for one in sorted(members, key=lambda one: one.marked_through, reverse=True):
-        begins = [start for start in starts(one.directory, one.replica) if start <= _end(one)]
-        if not begins:
-            problems.append(_finding(one.node, group, NO_START.format(one.replica.first_index)))
+    for member in sorted(members, key=lambda member: member.marked_through, reverse=True):
+        replica = member.replica
+        end = max(member.marked_through, replica.last_index)
+        usable_starts = [start for start in starts(member.directory, replica) if start <= end]
+        if not usable_starts:
+            problems.append(_finding(member.node, group, NO_START.format(replica.first_index)))
             continue
         try:
-            return _verify_with(one, begins[-1], members, gone, partitions)
+            return _verify_with(member, usable_starts[-1], members, gone, partitions)
         except (Busy, FileNotFoundError):
-            raise
-        except Exception as error:
-            problems.append(_finding(one.node, group, f"the log cannot be replayed: {error}"))
-    return GroupHistory(group, (), tuple(problems))
-
-
-NO_START: Final = (
-    "history begins at entry {}, and no valid snapshot covers what was compacted, so the "
-    "compaction cannot be verified"
-)
-
-
-def _end(one: Planned) -> int:
-    return max(one.marked_through, one.replica.last_index)
+            raise  # A running node has deleted a file. That is no finding; the audit can be run again.
+        except Exception as error:  # Any other failure of the state machine is a finding.
+            problems.append(_finding(member.node, group, f"the log cannot be replayed: {error}"))
+    return GroupHistory(group, bounds=(), findings=tuple(problems))
 
 
 def _verify_with(
-    one: Planned,
+    replayed: Planned,
     start: int,
     members: list[Planned],
     gone: dict[str, _GoneBodies],
     partitions: Partitions,
 ) -> GroupHistory:
     """Verify with the state of one replica at its commit mark, and after a failure at its last entry."""
-    mark = max(start, min(one.marked_through, one.replica.last_index))
-    end = max(mark, one.replica.last_index)
-    found: list[Finding] = []
-    for index, machine in states(one.directory, one.replica, start=start, stop=end):
-        if index == end or (index == mark and all(g.are_settled(machine) for g in gone.values())):
-            found = [
-                finding
-                for member in members
-                for finding in _unauthorized(machine, member, gone[member.node])
-            ]
-            if not found or index == end:
-                bounds = _bounds(one.group, machine, partitions)
-                unkept = list(_unkept(machine, members)) if machine.passing else None
-                return GroupHistory(one.group, bounds, tuple(found), unkept)
+    replica = replayed.replica
+    mark = max(start, min(replayed.marked_through, replica.last_index))
+    end = max(mark, replica.last_index)
+    for index, machine in states(replayed.directory, replica, start=start, stop=end):
+        is_last_chance = index == end
+        if not is_last_chance:
+            if index != mark:
+                continue
+            if not all(bodies.are_settled(machine) for bodies in gone.values()):
+                continue
+        findings = tuple(
+            finding
+            for member in members
+            for finding in _unauthorized(machine, member, gone[member.node])
+        )
+        if not findings or is_last_chance:
+            bounds = _bounds(replayed.group, machine, partitions)
+            unkept = list(_unkept(machine, members)) if machine.passing else None
+            return GroupHistory(replayed.group, bounds, findings, unkept)
     raise AssertionError("states end at their stop, or raise")
 
 
-def _unauthorized(machine: QueueMachine, one: Planned, gone: _GoneBodies) -> Iterator[Finding]:
+def _unauthorized(machine: QueueMachine, member: Planned, gone: _GoneBodies) -> Iterator[Finding]:
     """A finding for everything that a replica has compacted without being allowed to."""
+    finding = partial(_finding, member.node, member.group)
     through, chain = machine.released
-    base = one.replica.released
+    base = member.replica.released
     if base > through:
-        detail = f"has truncated entries up to {base}, but that was authorized only up to {through}"
-        yield _finding(one.node, one.group, detail)
-    held = Chains(one.directory, one.replica).at(through) if through else None
-    if held is not None and held != chain and through <= one.marked_through:
-        detail = (
+        yield finding(
+            f"has truncated entries up to {base}, but that was authorized only up to {through}"
+        )
+    stored_chain = Chains(member.directory, member.replica).at(through) if through else None
+    # Past its commit mark, a replica may rightly have another entry.
+    if stored_chain is not None and stored_chain != chain and through <= member.marked_through:
+        yield finding(
             f"the truncation up to entry {through} names a different chain value than the log has"
         )
-        yield _finding(one.node, one.group, detail)
-    needed: dict[tuple[QueueId, Partition], tuple[int, int]] = {}
-    for key, ranges in gone.offsets.items():
-        for start, stop in (part for each in ranges for part in _needed(machine, key, *each)):
-            first, count = needed.get(key[:2], (start, 0))
-            needed[key[:2]] = min(first, start), count + stop - start
-    for (queue, partition), (first, count) in sorted(needed.items()):
+    by_partition: dict[tuple[QueueId, Partition], list[LostRange]] = {}
+    for lost in gone.unsettled(machine):
+        by_partition.setdefault((lost.queue, lost.partition), []).append(lost)
+    for (queue, partition), ranges in sorted(by_partition.items()):
+        first_offset = min(lost.start for lost in ranges)
+        count = sum(lost.stop - lost.start for lost in ranges)
         detail = f"the bodies of {count} messages, the first here, are gone, and were not settled"
-        yield _finding(one.node, one.group, detail)._replace(
-            queue=queue, partition=partition, offset=first
+        yield finding(detail)._replace(queue=queue, partition=partition, offset=first_offset)
+
+
+def _bounds(
+    group: int, machine: QueueMachine, partitions: Partitions
+) -> tuple[CompactionBound, ...]:
+    """The bounds of the group's partitions, and of those among `partitions` that were dropped or have left."""
+    truncation_point, _ = machine.released
+    # `kept` has the partitions that are moving, but leaves out most of those at rest.
+    own = [(queue, number) for queue, number, _ in machine.partitions()]
+    own += [(kept.queue, kept.partition) for kept in machine.kept()]
+    ends: dict[tuple[int, int], int] = {}
+    for queue_id, number in dict.fromkeys(own):
+        state = state_of(machine, queue_id, number)
+        end = EVERYTHING if state is None else state.released
+        if machine.passing and (kept := machine.kept_of(queue_id, number)) is not None:
+            end = max(end, kept.passed)
+        ends[queue_id, number] = end
+    for queue, partition in sorted(set(partitions) - ends.keys()):
+        if machine.is_settled(QueueId(queue), Partition(partition), Offset(0), EVERYTHING):
+            ends[queue, partition] = EVERYTHING
+    return tuple(
+        CompactionBound(
+            group=group,
+            queue=queue,
+            partition=partition,
+            released_index=truncation_point,
+            released=released,
         )
+        for (queue, partition), released in ends.items()
+    )
+
+
+def _unkept(machine: QueueMachine, members: list[Planned]) -> Iterator[LostRange]:
+    """The needed messages that no replica has kept, and those that the state records as lost."""
+    kept_ranges = (kept for member in members for kept in member.kept.ranges)
+    for (queue, number, _), gap_start, gap_stop in needed_gaps(machine, kept_ranges):
+        if (state := state_of(machine, queue, number)) is not None:
+            for start, stop in state.gone(gap_start, gap_stop).missing(gap_start, gap_stop):
+                yield LostRange(queue, number, start, stop)
+    for kept in machine.kept():
+        if (state := state_of(machine, kept.queue, kept.partition)) is not None:
+            for start, stop in state.lost:
+                yield LostRange(kept.queue, kept.partition, start, stop)

@@ -13,11 +13,19 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from raftq.past.record import utc
-from raftq.spark.report import ACTIVITY_COLUMNS, AuditReport, activity_cells, queue_label
+from raftq.spark.report import (
+    ACTIVITY_COLUMNS,
+    AuditReport,
+    AuditSummary,
+    activity_cells,
+    queue_label,
+)
 
 _QUEUES_PLOTTED: Final = 8
 _ROWS_MAX: Final = 2_000
+_BAR_HOURS_MAX: Final = 6
 _HOUR: Final = timedelta(hours=1)
+_AUDIT_COLUMNS: Final = ("audit", "result", "checked", "violations", "question")
 _COLORS: Final = {"audited": "#1a7f37", "gap": "#eac54f", "lost": "#8250df", "failed": "#cf222e"}
 
 _STYLE: Final = """
@@ -35,35 +43,40 @@ img { max-width: 100% } li, p { overflow-wrap: anywhere }
 
 def render_html(report: AuditReport) -> str:
     """The complete page for `report`."""
-    audits = [
-        (
-            each.name,
-            "skipped" if each.skipped else "passed" if each.passed else "FAILED",
-            each.skipped or f"{each.checked:,} {each.unit}",
-            each.violations,
-            each.question,
-        )
-        for each in report.audits
-    ]
     lines = report.finding_lines()
+    violations = [line for line in lines if not line.startswith("note ")]
+    notes = [line.removeprefix("note ") for line in lines if line.startswith("note ")]
+    # A backup has no log, and so no events.
+    activity = [] if report.backup else ["<h2>Activity</h2>", *_activity(report.activity)]
     parts = [
         '<!doctype html><html lang="en"><head><meta charset="utf-8">',
         '<meta name="viewport" content="width=device-width, initial-scale=1">',
         f"<title>raftq audit: {report.verdict}</title><style>{_STYLE}</style></head><body>",
         f'<h1>raftq audit: <span class="{report.verdict}">{report.verdict}</span></h1>',
         f"<p>{escape(report.summary_line())}<br>Source: {escape(', '.join(report.directories))}</p>",
-        _list("Findings", [line for line in lines if not line.startswith("note ")]),
+        _list("Findings", violations),
         *_timeline(report),
         "<h2>Audits</h2>",
-        _table(("audit", "result", "checked", "violations", "question"), audits, range(3, 4)),
-        *(() if report.backup else ("<h2>Activity</h2>", *_activity(report.activity))),
-        _list("Notes", [line.removeprefix("note ") for line in lines if line.startswith("note ")]),
+        _table(_AUDIT_COLUMNS, map(_audit_cells, report.audits), numeric=["violations"]),
+        *activity,
+        _list("Notes", notes),
         "</body></html>\n",
     ]
     return "\n".join(parts)
 
 
+def _audit_cells(audit: AuditSummary) -> Sequence[object]:
+    if audit.skipped:
+        result = "skipped"
+        checked = audit.skipped
+    else:
+        result = "passed" if audit.passed else "FAILED"
+        checked = f"{audit.checked:,} {audit.unit}"
+    return audit.name, result, checked, audit.violations, audit.question
+
+
 def _timeline(report: AuditReport) -> list[str]:
+    """For a log archive, a bar for each group that shows the state of each period."""
     if report.archive is None or not report.archive.spans:
         return []
     rows = [
@@ -80,7 +93,10 @@ def _timeline(report: AuditReport) -> list[str]:
     legend = " ".join(
         f'<b style="color:{color}">&#9632;</b> {state}' for state, color in _COLORS.items()
     )
-    facts = [*(report.proven_lines() or ["Nothing is proven."]), *report.archive.identity_lines()]
+    proven = report.proven_lines()
+    if not proven:
+        proven = ["Nothing is proven."]
+    facts = [*proven, *report.archive.identity_lines()]
     return [
         f"<h2>Timeline</h2><p>{'<br>'.join(map(escape, facts))}</p>",
         '<div class="timeline">',
@@ -97,6 +113,7 @@ def _list(title: str, lines: Sequence[str]) -> str:
 def _activity(rows: Sequence[dict[str, Any]]) -> list[str]:
     if not rows:
         return ["<p>The logs hold no message events, or no audit on events was selected.</p>"]
+    _queue, _hour, *figure_columns = ACTIVITY_COLUMNS
     newest = sorted(rows, key=lambda row: row["hour"])[-_ROWS_MAX:]
     return [
         (
@@ -104,20 +121,24 @@ def _activity(rows: Sequence[dict[str, Any]]) -> list[str]:
             "from publish to first delivery.</p>"
         ),
         _plots(rows),
-        _table(ACTIVITY_COLUMNS, map(activity_cells, newest), range(2, len(ACTIVITY_COLUMNS))),
+        _table(ACTIVITY_COLUMNS, map(activity_cells, newest), numeric=figure_columns),
         "<p>Earlier hours are in the JSON report.</p>" if len(rows) > len(newest) else "",
     ]
 
 
-def _table(columns: Sequence[str], rows: Iterable[Sequence[object]], numbers: range) -> str:
-    def line(tag: str, cells: Sequence[object]) -> str:
-        return "".join(
-            f'<{tag} class="{"number" if at in numbers else "text"}">{escape(str(cell))}</{tag}>'
-            for at, cell in enumerate(cells)
-        )
+def _table(columns: Sequence[str], rows: Iterable[Sequence[object]], numeric: Sequence[str]) -> str:
+    """The columns named in `numeric` are aligned to the right."""
+    classes = ["number" if column in numeric else "text" for column in columns]
 
-    lines = [line("th", columns), *(line("td", row) for row in rows)]
-    return "<table>" + "\n".join(f"<tr>{each}</tr>" for each in lines) + "</table>"
+    def table_row(tag: str, cells: Sequence[object]) -> str:
+        elements = (
+            f'<{tag} class="{css_class}">{escape(str(cell))}</{tag}>'
+            for css_class, cell in zip(classes, cells, strict=True)
+        )
+        return f"<tr>{''.join(elements)}</tr>"
+
+    lines = [table_row("th", columns), *(table_row("td", row) for row in rows)]
+    return "<table>" + "\n".join(lines) + "</table>"
 
 
 def _plots(rows: Sequence[dict[str, Any]]) -> str:
@@ -137,29 +158,36 @@ def _plots(rows: Sequence[dict[str, Any]]) -> str:
     }
     for number, (name, title) in enumerate(panels.items(), 1):
         _panel(figure.add_subplot(2, 2, number, title=title), queues, name)
-    first = figure.axes[0]
-    handles: Any = first.containers or first.lines
-    labels = [queue_label(each[0]) for each in queues]
+    first_panel = figure.axes[0]
+    handles: Any = first_panel.containers
+    if not handles:  # The panel has lines instead of bars.
+        handles = first_panel.lines
+    labels = [queue_label(queue_rows[0]) for queue_rows in queues]
     figure.legend(handles, labels, loc="outside lower center", ncols=4, frameon=False)
     image = io.BytesIO()
+    # Without these two fields, the image names neither the library nor the time.
     figure.savefig(image, format="svg", metadata=dict.fromkeys(("Creator", "Date")))
     data = base64.b64encode(image.getvalue()).decode()
     return f'<img alt="{"; ".join(panels.values())}" src="data:image/svg+xml;base64,{data}">'
 
 
 def _panel(axes: Axes, queues: list[list[dict[str, Any]]], name: str) -> None:
-    """Bars for a few hours, lines for many."""
+    """Plot the figure `name` from the rows of each queue: as bars for a few hours, and as lines for many."""
     times = [datetime.fromisoformat(row["hour"]) for rows in queues for row in rows]
     first = min(times)
     hours = range((max(times) - first) // _HOUR + 1)
-    is_count = name in queues[0][0]
+    first_row = queues[0][0]
+    is_count = name in first_row  # Otherwise it is a percentile of the time in queue.
     width = 0.8 / len(queues)
     for number, rows in enumerate(queues):
+        # An hour without deliveries has no wait, so it gets a gap and not a zero.
         values = [0.0 if is_count else float("nan")] * len(hours)
         for row in rows:
-            if source := row if is_count else row["time_in_queue_ms"]:
-                values[(datetime.fromisoformat(row["hour"]) - first) // _HOUR] = source[name]
-        if len(hours) > 6:
+            figures = row if is_count else row["time_in_queue_ms"]
+            if figures:
+                hour = (datetime.fromisoformat(row["hour"]) - first) // _HOUR
+                values[hour] = figures[name]
+        if len(hours) > _BAR_HOURS_MAX:
             axes.plot(hours, values, marker=".", markersize=3, linewidth=1)
         else:
             axes.bar([hour - 0.4 + number * width for hour in hours], values, width, align="edge")

@@ -15,7 +15,7 @@ from raftq.batch import Header, Stamp
 from raftq.errors import RaftqError
 from raftq.queue.structures.ranges import RangeSet
 from raftq.raft.entry import Entry
-from raftq.spark.audits.tally import Tally
+from raftq.spark.audits.tally import Tally, violation
 from raftq.spark.logs.plan import Planned
 from raftq.spark.logs.rows import Publish, entry_publishes, verify_batch
 from raftq.spark.report import Finding
@@ -24,7 +24,11 @@ NAME: Final = "integrity"
 
 
 class ReadEntry(NamedTuple):
-    """Without `entry`, either only its `kept` batches are left, or `error` says why it is unreadable."""
+    """One index of a log, as it was read.
+
+    If `entry` is None, either the entry was truncated and only its `kept` batches are left, or `error` says
+    why it is unreadable. `chain_ok` is None if the previous chain value is unknown, so that it was not verified.
+    """
 
     index: int  # type: ignore[assignment]  # Shadows tuple.index.
     entry: Entry | None
@@ -34,6 +38,7 @@ class ReadEntry(NamedTuple):
 
 
 Reader = Callable[[], Iterable[ReadEntry]]
+"""Reads an interval of a log again. It can be pickled."""
 
 
 class Decoded(NamedTuple):
@@ -44,36 +49,47 @@ class Decoded(NamedTuple):
     header: Header | None
     is_compacted: bool
     is_valid: bool
+    """Its checksum verifies; or, if it is compacted, the chain value of its entry does."""
 
 
 def decode(group: int, read: ReadEntry, tally: Tally) -> list[Decoded]:
     """The batches of an entry, decompressed. Damage is added to `tally`."""
-    index, entry, chain_ok, error, found = read
-    try:
-        found = found if entry is None else entry_publishes(entry)
-    except RaftqError as failure:
-        error = str(failure)
-    if error or chain_ok is False:
-        detail = f"entry {index}: {error or 'its hash chain does not verify'}"
+    error = read.error
+    publishes = read.kept
+    if read.entry is not None:
+        try:
+            publishes = entry_publishes(read.entry)
+        except RaftqError as failure:
+            error = str(failure)
+    if error:
+        tally.add(Finding.about(NAME, None, group, f"entry {read.index}: {error}"))
+    elif read.chain_ok is False:
+        detail = f"entry {read.index}: its hash chain does not verify"
         tally.add(Finding.about(NAME, None, group, detail))
     batches = []
-    for stamp, stored, is_compacted in found:
+    for stamp, stored, is_compacted in publishes:
         if is_compacted:
-            batches.append(Decoded(stamp, stored, None, True, bool(chain_ok)))
-            continue
-        data, header, checksum_ok, problem = verify_batch(stamp, stored, check=True, contents=True)
-        if problem:
-            tally.add(Finding(NAME, False, None, group, *stamp[:3], f"entry {index}: {problem}"))
-        batches.append(Decoded(stamp, data, header, False, bool(checksum_ok)))
+            data = stored
+            header = None
+            is_valid = read.chain_ok
+        else:
+            data, header, is_valid, problem = verify_batch(stamp, stored, check=True, contents=True)
+            if problem:
+                detail = f"entry {read.index}: {problem}"
+                tally.add(
+                    violation(NAME, group, stamp.queue, stamp.partition, stamp.base_offset, detail)
+                )
+        batches.append(Decoded(stamp, data, header, is_compacted, bool(is_valid)))
     return batches
 
 
-def check_replica(one: Planned, held: RangeSet) -> Iterator[Finding]:
-    """What the scan found, and the entries that the replica should have but that are not `held`."""
-    for problem in one.replica.problems:
-        yield Finding.about(NAME, one.node, one.group, f"damaged: {problem}")
-    for hole in holes(one.group, held, one.replica.first_index, one.replica.last_index):
-        yield hole._replace(node=one.node)
+def check_replica(member: Planned, held: RangeSet) -> Iterator[Finding]:
+    """Report the damage that the scan found, and the replica's entries that are not among those `held`."""
+    replica = member.replica
+    for problem in replica.problems:
+        yield Finding.about(NAME, member.node, member.group, f"damaged: {problem}")
+    for hole in holes(member.group, held, replica.first_index, replica.last_index):
+        yield hole._replace(node=member.node)
 
 
 def holes(group: int, held: RangeSet, first: int, last: int) -> Iterator[Finding]:

@@ -1,14 +1,23 @@
-"""The audit `moves` for logs that come in intervals. As in a running cluster, any log may go on."""
+"""Runs the audit `moves` on logs that come in intervals, as in a log archive.
+
+A saved summary has the steps of the moves in its interval, and the offsets that they imported. It has no
+digests of batches, because it cannot know which of them a later move will copy. So the join reads those
+intervals again that hold a copied batch, whether the original or the copy.
+
+Each group is archived by itself, so any log may go on after its last interval, as in a running cluster.
+A step that is absent at the end of a log is therefore no violation.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
+from raftq.batch import Stamp
 from raftq.errors import RaftqError
 from raftq.ids import METADATA_GROUP
 from raftq.past.moves import MoveStep, steps_in
@@ -16,8 +25,9 @@ from raftq.queue.commands.move import ABORT, ACTIVATE, BEGIN, DEPART, FENCE, FOL
 from raftq.queue.structures.ranges import RangeSet
 from raftq.raft.entry import Entry
 from raftq.spark.audits import moves
-from raftq.spark.audits.copied_batches import send_digests
+from raftq.spark.audits.copied_batches import compare_copies, send_digests
 from raftq.spark.audits.integrity import Decoded
+from raftq.spark.audits.move_replay import Replayed
 from raftq.spark.audits.offsets import Spans
 from raftq.spark.audits.tally import Tally
 from raftq.spark.logs.copies import GroupCopies, Series, Stored, note
@@ -26,6 +36,7 @@ from raftq.spark.shuffle import Output, Shuffle
 from raftq.spark.tasks import Tasks
 
 _DECISIVE: Final = frozenset((ABORT, ACTIVATE, BEGIN, DEPART, FENCE, FOLLOW, UNFENCE))
+"""The steps that a summary keeps. Most others carry data, and would make it grow with the partition."""
 
 _Entries = Callable[[], Iterable[Entry]]
 _Offsets = dict[tuple[int, int], RangeSet]
@@ -34,24 +45,32 @@ _Offsets = dict[tuple[int, int], RangeSet]
 
 @dataclass
 class MoveSummary:
-    """The moves in an interval."""
+    """The moves in an interval. A log archive saves it under these field names."""
 
     group: int
-    replayed: moves.Replayed = field(default_factory=moves.Replayed)
+    replayed: Replayed = field(default_factory=Replayed)
     steps: list[MoveStep] = field(default_factory=list)
     imported: dict[Series, list[tuple[int, int]]] = field(default_factory=dict)
+    """The ranges [start, stop) of the imported offsets."""
 
     def add(self, entry: Entry, batches: Iterable[Decoded]) -> None:
         if self.group == METADATA_GROUP:
             return
         with suppress(RaftqError):  # `integrity` or the replay reports it.
-            self.steps += (each for each in steps_in(entry) if each.command.action in _DECISIVE)
+            self.steps += (step for step in steps_in(entry) if step.command.action in _DECISIVE)
         for batch in batches:
-            if (stamp := batch.stamp).is_imported:
-                ranges = self.imported.setdefault(Series.of(self.group, stamp), [])
-                is_next = ranges and ranges[-1][1] == stamp.base_offset
-                start = ranges.pop()[0] if is_next else stamp.base_offset
-                ranges.append((start, stamp.base_offset + stamp.count))
+            if batch.stamp.is_imported:
+                self._add_imported(batch.stamp)
+
+    def _add_imported(self, stamp: Stamp) -> None:
+        ranges = self.imported.setdefault(Series.of(self.group, stamp), [])
+        stop = stamp.base_offset + stamp.count
+        if ranges:
+            last_start, last_stop = ranges[-1]
+            if last_stop == stamp.base_offset:
+                ranges[-1] = last_start, stop
+                return
+        ranges.append((stamp.base_offset, stop))
 
     def plain(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -61,67 +80,106 @@ class MoveSummary:
         return msgspec.msgpack.decode(data, type=cls)
 
 
+class _Interval(NamedTuple):
+    group: int
+    entries: _Entries
+    packed_offsets: bytes
+    """A queue, a partition, a start and a stop for each span of offsets that it stores. The driver holds
+    these for every interval, so they are packed."""
+
+
 class MoveJoin:
-    """Takes the intervals by group and index, and reads those again that hold a copied batch."""
+    """Takes the summaries of all intervals, in the order of group and index, and then checks the moves."""
 
     def __init__(self) -> None:
-        self._logs: list[tuple[GroupCopies, moves.Replayed]] = []
-        self._intervals: list[tuple[int, _Entries, bytes]] = []
+        self._logs: list[moves.MoveLog] = []
+        """Each gap begins a new one, so that an import is checked only where all of it is known."""
+        self._intervals: list[_Interval] = []
 
     def append(self, entries: _Entries, spans: Spans, later: MoveSummary, *, follows: bool) -> None:
+        """Add an interval. `follows` says that it begins where the previous one ended."""
         if not follows:
-            self._logs.append((GroupCopies(later.group, {}, [], None), moves.Replayed()))
-        log, replayed = self._logs[-1]
-        log.steps.extend(later.steps)
-        replayed.append(later.replayed)
+            self._logs.append(moves.MoveLog(_no_copies(later.group), Replayed()))
+        log = self._logs[-1]
+        log.copies.steps.extend(later.steps)
+        log.replayed.append(later.replayed)
         for series, ranges in later.imported.items():
-            stored = log.series.setdefault(series, Stored(0, range(0)))
-            for part in ranges:
-                stored.whole.include(*part)
-        offsets = msgspec.msgpack.encode([(*key[:2], *span[1:]) for key, span in spans.items()])
-        self._intervals.append((later.group, entries, offsets))
+            stored = log.copies.series.setdefault(series, Stored(move=0, indexes=range(0)))
+            for start, stop in ranges:
+                stored.whole.include(start, stop)
+        offsets = [(key.queue, key.partition, span.start, span.stop) for key, span in spans.items()]
+        self._intervals.append(_Interval(later.group, entries, msgspec.msgpack.encode(offsets)))
 
     def check(self, tasks: Tasks) -> Tally:
-        steps = moves.steps_by_move(log for log, _ in self._logs)
-        steps_of, copied = defaultdict[int, list[MoveStep]](list), _Offsets()
-        for log, replayed in self._logs:
-            steps_of[log.group] += log.steps
-            for key, arrival, offsets in replayed.needs:
-                # The originals of an import from another cluster are not here.
-                if not any(command.is_external for _, command in steps.get(key, {}).values()):
-                    stored = log.series.get(Series(log.group, *key[1:], arrival, True))
-                    for part in stored.whole if stored else offsets:
-                        copied.setdefault(key[1:], RangeSet()).include(*part)
-        work = (
-            partial(_digests, group, entries, wanted)
-            for group, entries, offsets in self._intervals
-            if (wanted := _within(copied, offsets))
-        )
+        steps_by_group = defaultdict[int, list[MoveStep]](list)
+        for log in self._logs:
+            steps_by_group[log.copies.group] += log.copies.steps
+        copied = self._copied_offsets()
+        work: list[Callable[[Output], GroupCopies]] = []
+        for interval in self._intervals:
+            wanted = _stored_in(interval, copied)
+            if wanted:
+                work.append(
+                    partial(_send_copied, interval.group, interval.entries, wanted, len(work))
+                )
         with closing(Shuffle(tasks)) as shuffle:
-            read = shuffle.stream(partial(each, part) for part, each in enumerate(work))
-            copies = [each._replace(steps=steps_of[each.group]) for each in read]
-            return moves.check_moves(self._logs, moves.check_batches(shuffle, copies), steps_of)
+            # Whether an import was activated may show only in a later interval, so each gets all steps.
+            copies = [
+                part._replace(steps=steps_by_group[part.group]) for part in shuffle.stream(work)
+            ]
+            compared = compare_copies(shuffle, copies)
+        return moves.check_moves(self._logs, compared, unknown_ends=steps_by_group.keys())
+
+    def _copied_offsets(self) -> _Offsets:
+        """The offsets that moves within this cluster have copied."""
+        steps = moves.steps_by_move(log.copies for log in self._logs)
+        copied: _Offsets = {}
+        for log in self._logs:
+            for needs in log.replayed.needs:
+                key = needs.key
+                # The originals of an import from another cluster are not here.
+                if any(step.command.is_external for step in steps.get(key, {}).values()):
+                    continue
+                stored = log.copies.series.get(needs.series(log.copies.group, is_imported=True))
+                # If the import lies in a gap or before the archive, what it needed stands in for it.
+                for start, stop in needs.offsets if stored is None else stored.whole:
+                    copied.setdefault((key.queue, key.partition), RangeSet()).include(start, stop)
+        return copied
 
 
-def _within(copied: _Offsets, stored: bytes) -> _Offsets:
-    return {
-        (queue, partition): offsets
-        for queue, partition, start, stop in msgspec.msgpack.decode(stored)
-        if (offsets := copied.get((queue, partition))) and offsets.overlaps(start, stop)
-    }
+def _no_copies(group: int) -> GroupCopies:
+    return GroupCopies(group=group, series={}, steps=[], moved=None)
 
 
-def _digests(
-    group: int, entries: _Entries, wanted: _Offsets, part: int, output: Output
+def _stored_in(interval: _Interval, copied: _Offsets) -> _Offsets:
+    """The items of `copied` of which the interval stores some offsets."""
+    wanted: _Offsets = {}
+    for queue, partition, start, stop in msgspec.msgpack.decode(interval.packed_offsets):
+        offsets = copied.get((queue, partition))
+        if offsets and offsets.overlaps(start, stop):
+            wanted[queue, partition] = offsets
+    return wanted
+
+
+def _send_copied(
+    group: int, entries: _Entries, wanted: _Offsets, log_number: int, output: Output
 ) -> GroupCopies:
-    def is_wanted(queue: int, partition: int, offset: int, count: int) -> bool:
-        offsets = wanted.get((queue, partition))
-        return offsets is not None and offsets.overlaps(offset, offset + count)
+    """Send the digests of an interval's batches at the `wanted` offsets, and return their series."""
 
-    found = GroupCopies(group, {}, [], None)
+    def is_wanted(stamp: Stamp) -> bool:
+        offsets = wanted.get((stamp.queue, stamp.partition))
+        stop = stamp.base_offset + stamp.count
+        return offsets is not None and offsets.overlaps(stamp.base_offset, stop)
+
+    copies = _no_copies(group)
     for entry in entries():
         with suppress(RaftqError):  # `integrity` reports it.
-            if batches := [each for each in entry_publishes(entry) if is_wanted(*each[0][:4])]:
-                note(found, entry.index, entry, batches)
-                send_digests(part, group, batches, output)
-    return found
+            batches = [
+                (stamp, body, is_compacted)
+                for stamp, body, is_compacted in entry_publishes(entry)
+                if is_wanted(stamp)
+            ]
+            if batches:
+                note(copies, entry.index, entry, batches)
+                send_digests(log_number, group, batches, output)
+    return copies

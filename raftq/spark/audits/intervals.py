@@ -1,7 +1,22 @@
 """Audits one copy of the committed logs that comes in intervals, such as a log archive.
 
-`check_interval` gives a summary that can be stored, and `audit_intervals` joins summaries. Both use the
-same checks as the audit of replicas.
+An *interval* is a range of consecutive entries of one group, usually with a snapshot of the state before it.
+
+    interval --check_interval--> Summary --+
+    interval --check_interval--> Summary --+--audit_intervals--> Joined
+    a Summary that an earlier audit saved -+
+
+`check_interval` reads one interval alone. `audit_intervals` *joins* the summaries in log order, which checks
+what crosses their boundaries. Both use the same checks as the audit of replicas.
+
+Rules:
+
+1. A summary depends only on its interval, and not on its neighbours or on a ledger. So it can be saved, and
+   a later audit need not read the interval again.
+2. A summary that is damaged, or was saved by another release, is not used. That release may have checked less.
+3. An interval that cannot be read gets no summary. Otherwise a failed read would be saved as a finding.
+4. Nothing is compared across a gap between intervals, because all that the gap holds would look lost. The
+   caller reports the gaps.
 """
 
 import time
@@ -31,6 +46,7 @@ from raftq.spark.audits.history import CompactionBound
 from raftq.spark.audits.integrity import ReadEntry
 from raftq.spark.audits.interval_moves import MoveJoin, MoveSummary
 from raftq.spark.audits.lifecycle import EventSummary
+from raftq.spark.audits.move_replay import Replayed
 from raftq.spark.audits.stored import StoredCheck, StoredSummary
 from raftq.spark.audits.tally import Tally, skipped
 from raftq.spark.ledger import Ledgers, Survey
@@ -43,10 +59,12 @@ from raftq.spark.tasks import Tasks
 from raftq.version import VERSION
 
 _FORMAT: Final = f"raftq-audit-summary 3 {VERSION}".encode()
-"""Part of a summary's checksum, because another release may check more."""
+"""This is hashed into a summary's checksum, so that another release's summary fails it (rule 2)."""
 _CHECKSUM_BYTES: Final = 16
-_NEED_NODES: Final = ("replicas", "released")
-_ORIGINALS: Final = choose(())
+_AUDITS_OF_NODES: Final = ("replicas", "released")
+_ONLY_ORIGINALS: Final = choose(())
+"""Counts a moved batch where it was published, and never its imported copy, which needs no other interval."""
+_NO_PRODUCER: Final = 0
 
 
 class Interval(Protocol):
@@ -69,85 +87,129 @@ class Interval(Protocol):
 
 
 class Summary(NamedTuple):
-    """What was found in an interval, and what its neighbours must agree with."""
+    """What was found in the entries after `after`, up to `last`, and what their neighbours must agree with."""
 
     group: int
     after: int
     last: int
     since: int
     until: int
+    """The log times at which the interval begins and ends."""
     first_chain: bytes
     last_chain: bytes
+    """The chain values at `after` and at `last`."""
     stored: StoredSummary
     events: EventSummary
     moves: MoveSummary
 
     def encode(self) -> bytes:
-        data = cbor2.dumps(
-            [*self[:-3], self.stored.plain(), self.events.plain(), self.moves.plain()]
-        )
+        """A checksum, followed by a CBOR array of the fields."""
+        fields = self._asdict()
+        fields["stored"] = self.stored.plain()
+        fields["events"] = self.events.plain()
+        fields["moves"] = self.moves.plain()
+        data = cbor2.dumps(list(fields.values()))
         return xxh3_128_digest(_FORMAT + data) + data
 
     @classmethod
     def decode(cls, data: bytes) -> "Summary | None":
-        """None if it is damaged, or was made by another release."""
-        checksum, data = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
-        if checksum != xxh3_128_digest(_FORMAT + data):
+        """Returns None if the data is damaged, or was made by another release."""
+        checksum = data[:_CHECKSUM_BYTES]
+        encoded = data[_CHECKSUM_BYTES:]
+        if checksum != xxh3_128_digest(_FORMAT + encoded):
             return None
-        *head, stored, events, moved = cbor2.loads(data)
-        head += StoredSummary.from_plain(stored), EventSummary.from_plain(events)
-        return cls._make([*head, MoveSummary.from_plain(moved)])
+        fields = dict(zip(cls._fields, cbor2.loads(encoded), strict=True))
+        fields["stored"] = StoredSummary.from_plain(fields["stored"])
+        fields["events"] = EventSummary.from_plain(fields["events"])
+        fields["moves"] = MoveSummary.from_plain(fields["moves"])
+        return cls(**fields)
 
 
 def _read(interval: Interval) -> Iterator[ReadEntry]:
     chain = interval.start.chain
     for entry in interval.entries():
-        yield ReadEntry(entry.index, entry, verify(entry, chain))
+        yield ReadEntry(entry.index, entry, chain_ok=verify(entry, chain))
         chain = entry.chain
 
 
-def check_interval(interval: Interval, past: EventSummary | None = None) -> Summary:
-    """Run all checks in one pass, with the replay into `past`. Raises what the interval's methods raise."""
-    group, start = interval.group, interval.start
-    check, failures = StoredCheck(group, _ORIGINALS), list[Corrupted]()
-    since, until, chain = start.log_time, start.log_time, start.chain
-    moved = MoveSummary(group)
+class _SinglePass:
+    """Checks what each entry stores while the replay takes it, so that the interval is read only once."""
 
-    def checked() -> Iterator[Entry]:
-        nonlocal since, until, chain
+    def __init__(self, interval: Interval) -> None:
+        start = interval.start
+        self._interval = interval
+        self.stored = StoredCheck(interval.group, _ONLY_ORIGINALS)
+        self.moves = MoveSummary(interval.group)
+        self.since = start.log_time
+        self.until = start.log_time
+        self.last_chain = start.chain
+        self.read_error: Corrupted | None = None
+
+    def intact_entries(self) -> Iterator[Entry]:
+        """Check all entries, and yield those before the first whose hash chain does not verify."""
         is_intact = True
         try:
-            for read in _read(interval):
+            for read in _read(self._interval):
                 entry = read.entry
                 assert entry is not None
-                moved.add(entry, check.add(read))
-                since, until, chain = since or entry.log_time, entry.log_time, entry.chain
-                if is_intact := is_intact and bool(read.chain_ok):
+                batches = self.stored.add(read)
+                self.moves.add(entry, batches)
+                if not self.since:  # The beginning of a log has no time.
+                    self.since = entry.log_time
+                self.until = entry.log_time
+                self.last_chain = entry.chain
+                if not read.chain_ok:
+                    is_intact = False
+                if is_intact:
                     yield entry
-        except Corrupted as error:  # The replay would take it for a finding.
-            failures.append(error)
+        except Corrupted as error:
+            # It is raised after the replay, which would take it for a finding (rule 3).
+            self.read_error = error
 
-    entries = checked()
-    events = EventSummary(group, start.index, start.index)
-    if group != METADATA_GROUP:
-        events = past or events
-        _replay(interval, entries, events, moved.replayed)
+
+def check_interval(interval: Interval, past: EventSummary | None = None) -> Summary:
+    """Run all checks of one interval. Raises what the interval's methods raise.
+
+    The events are checked with an empty model of the deliveries, or with that in `past` if it is given.
+    """
+    group = interval.group
+    start = interval.start
+    single_pass = _SinglePass(interval)
+    entries = single_pass.intact_entries()
+    events = EventSummary(group, after=start.index, last=start.index)
+    if group != METADATA_GROUP:  # That group has another state machine, and no messages.
+        if past is not None:
+            events = past
+        _replay(interval, entries, events, single_pass.moves.replayed)
+    # The entries that no replay has taken must still be checked.
     for _ in entries:
         pass
-    if failures:
-        raise failures[0]
-    stored = check.finish()
+    if single_pass.read_error is not None:
+        raise single_pass.read_error
+    stored = single_pass.stored.finish()
     stored.tally.extend(integrity.holes(group, union(stored.held), start.index + 1, interval.last))
     return Summary(
-        group, start.index, interval.last, since, until, start.chain, chain, stored, events, moved
+        group=group,
+        after=start.index,
+        last=interval.last,
+        since=single_pass.since,
+        until=single_pass.until,
+        first_chain=start.chain,
+        last_chain=single_pass.last_chain,
+        stored=stored,
+        events=events,
+        moves=single_pass.moves,
     )
 
 
 def _replay(
-    interval: Interval, entries: Iterator[Entry], events: EventSummary, moved: moves.Replayed
+    interval: Interval, entries: Iterator[Entry], events: EventSummary, moved: Replayed
 ) -> None:
+    """Replay up to the first compacted entry, and record the results in `events` and `moved`."""
     start = interval.start
-    if (slices := interval.snapshot() if start.index else ()) is not None:
+    # A log begins with the empty state, so its first interval needs no snapshot.
+    slices = interval.snapshot() if start.index else ()
+    if slices is not None:
         replay = Replay(QueueMachine(), start.index, start.log_time)
         if start.index:
             replay.machine.restore(iter(slices))
@@ -162,7 +224,7 @@ def _replay(
             f"entries {events.last + 1} to {interval.last} were not replayed: that needs a snapshot, "
             "and intact entries with their bodies"
         )
-        events.tell_all(detail, is_note=True)
+        events.report_in_each_audit(detail, is_note=True)
 
 
 class Joined(NamedTuple):
@@ -172,7 +234,11 @@ class Joined(NamedTuple):
     messages: int
     activity: Activity
     failed: set[tuple[int, int]]
-    """As in `Tally`."""
+    """The group and an index of each interval with a violation. The report's timeline marks these."""
+
+
+def _no_intervals() -> Iterable[Interval]:
+    return ()
 
 
 class LedgerCheck(NamedTuple):
@@ -180,10 +246,12 @@ class LedgerCheck(NamedTuple):
 
     ledgers: Ledgers
     is_complete: bool = False
+    """The user declares that every send is in a ledger, so any other stored message is a violation."""
     ends: Mapping[int, LogEnd] | None = None
-    """As in `LogExtent`."""
-    find_lost: Callable[[], Iterable[Interval]] = tuple
-    """Gives the entries that the cluster went on without. It is called after all intervals are joined."""
+    """By group, the last entry of the archive."""
+    find_lost: Callable[[], Iterable[Interval]] = _no_intervals
+    """Gives the entries that the cluster went on without, as after a restore. It is called after the join,
+    because the caller learns which of them can be read while it supplies the summaries."""
 
 
 def audit_intervals(
@@ -192,104 +260,172 @@ def audit_intervals(
     chosen: Sequence[str],
     against: LedgerCheck | None = None,
 ) -> Joined:
-    """Join intervals as they arrive, by group and index. The caller reports the gaps between them.
+    """Join intervals as they arrive, which must be in the order of group and index.
 
-    An interval is read again only to meet the ledgers, to compare the batches that a move copied, or to
-    locate a violation.
+    An interval is read again only to compare it with the ledgers, to compare the batches that a move
+    copied, or to locate a violation.
     """
-    begun, join, wanted = time.monotonic(), _Join(tasks, chosen), []
-    reasons = dict.fromkeys(_NEED_NODES, "needs the nodes' logs")
+    begun = time.monotonic()
+    join = _Join(tasks, chosen)
+    skip_reasons = dict.fromkeys(_AUDITS_OF_NODES, "needs the nodes' logs")
     if against is None or "acknowledged" not in chosen:
-        against, reasons["acknowledged"] = None, "no ledger was given"
+        against = None
+        skip_reasons["acknowledged"] = "no ledger was given"
+    needed_for_ledgers: list[Interval] = []
 
-    def noted() -> Iterator[tuple[Interval, Summary]]:
+    def arriving() -> Iterator[tuple[Interval, Summary]]:
+        # The choice is made in passing, because the driver must not hold all summaries.
         for interval, summary in checked:
-            if against and _concerns(against, summary.stored):
-                wanted.append(partial(_send, interval))
+            if against is not None and _concerns_ledgers(against, summary.stored):
+                needed_for_ledgers.append(interval)
             yield interval, summary
 
+    def group_of(part: tuple[Interval, Summary]) -> int:
+        interval, _ = part
+        return interval.group
+
     with closing(Shuffle(tasks)) as shuffle:
-        send_ledgers(shuffle, against.ledgers if against else None)
-        for group, parts in groupby(noted(), key=lambda each: each[0].group):
+        send_ledgers(shuffle, None if against is None else against.ledgers)
+        for group, parts in groupby(arriving(), key=group_of):
             join.add_group(group, parts)
-        tally, logs = join.tally, join.logs
-        if against:
-            wanted += (partial(_send, each, is_lost=True) for each in against.find_lost())
-            list(shuffle.stream(wanted))
-            survey = against.ledgers.survey
-            extent = replace(join.extent(survey), ends=against.ends)
-            tally.merge(acknowledged(shuffle, extent, survey, is_complete=against.is_complete))
-    tally.count(offsets.NAME, 0, partitions=len({key for each in logs for key in each.ends}))
+        if against is not None:
+            join.check_ledgers(shuffle, against, needed_for_ledgers)
+    tally = join.tally
+    partitions = {partition for log in join.logs for partition in log.ends}
+    tally.count(offsets.NAME, 0, partitions=len(partitions))
     if moves.NAME in chosen:
         tally.merge(join.moves.check(tasks))
     seconds = time.monotonic() - begun
-    audits = (skipped(n, reasons[n]) if n in reasons else tally.summary(n, seconds) for n in chosen)
-    return Joined(tuple(audits), sum(each.messages for each in logs), join.activity, tally.failed)
+    audits = tuple(
+        skipped(name, skip_reasons[name]) if name in skip_reasons else tally.summary(name, seconds)
+        for name in chosen
+    )
+    messages = sum(log.messages for log in join.logs)
+    return Joined(audits=audits, messages=messages, activity=join.activity, failed=tally.failed)
 
 
 class _Join:
+    """The joined summaries of the groups so far."""
+
     def __init__(self, tasks: Tasks, chosen: Sequence[str]) -> None:
-        self.tally, self.activity, self.moves = Tally(), Activity(), MoveJoin()
+        self.tally = Tally()
+        self.activity = Activity()
+        self.moves = MoveJoin()
         self.logs: list[StoredSummary] = []
-        self._lasts: dict[int, list[int]] = {}
-        self._tasks, self._chosen = tasks, chosen
+        self._interval_ends: dict[int, list[int]] = {}
+        self._tasks = tasks
+        self._chosen = chosen
 
     def add_group(self, group: int, parts: Iterable[tuple[Interval, Summary]]) -> None:
-        tally, producers = self.tally, sequences.Producers(group)
-        stored, events = StoredSummary(group, tally), EventSummary(group, tally=tally)
-        last, chain, base, replayed, covered = -1, b"", 0, 0, 0
-        for interval, part in parts:
-            before, spans = tally.violations.total(), part.stored.spans
-            if part.after != last:
-                stored.spans, base = {}, part.after
-            elif part.first_chain != chain:
-                detail = f"entry {last + 1}: its hash chain does not verify"
+        tally = self.tally
+        producers = sequences.Producers(group)
+        stored = StoredSummary(group, tally)
+        events = EventSummary(group, tally=tally)
+        last_index = -1
+        last_chain = b""
+        last_replayed = 0  # The number of entries that the previous interval replayed.
+        base = 0  # The intervals since the last gap begin after this index.
+        covered = 0
+        for interval, summary in parts:
+            violations_before = tally.violations.total()
+            follows = summary.after == last_index
+            if not follows:
+                # The offsets in the gap are unknown, so each partition starts afresh (rule 4).
+                stored.spans = {}
+                base = summary.after
+            elif summary.first_chain != last_chain:
+                detail = f"entry {last_index + 1}: its hash chain does not verify"
                 tally.add(Finding.about(integrity.NAME, None, group, detail))
-            new = {key: span for key, span in spans.items() if key not in stored.spans}
-            tally.extend(offsets.check_starts(group, new, base))
-            stored.append(part.stored)
-            producers.append(partial(_read, interval), part.stored.numbers, part.last)
-            covered += replayed * events.is_followed_by(part.events)
-            events.append(part.events, partial(self._again, interval))
-            self.moves.append(interval.entries, spans, part.moves, follows=part.after == last)
-            last, chain, replayed = part.last, part.last_chain, part.events.last - part.events.after
-            self._lasts.setdefault(group, []).append(last)
-            if tally.violations.total() > before:
-                tally.failed.add((group, last))
+            spans = summary.stored.spans
+            # A partition's first offset is known only if no gap precedes it, that is, if `base` is 0.
+            first_spans = {key: span for key, span in spans.items() if key not in stored.spans}
+            tally.extend(offsets.check_starts(group, first_spans, base))
+            stored.append(summary.stored)
+            producers.append(partial(_read, interval), summary.stored.numbers, summary.last)
+            if events.is_followed_by(summary.events):
+                # The audit `machine` covers the previous replay, because `append` now compares the
+                # state that it reached with this interval's snapshot.
+                covered += last_replayed
+            events.append(summary.events, partial(self._replay_again, interval))
+            self.moves.append(interval.entries, spans, summary.moves, follows=follows)
+            last_index = summary.last
+            last_chain = summary.last_chain
+            last_replayed = summary.events.last - summary.events.after
+            self._interval_ends.setdefault(group, []).append(last_index)
+            if tally.violations.total() > violations_before:
+                tally.failed.add((group, last_index))
         if group != METADATA_GROUP:
-            tally.count("machine", covered, covered=covered, unchecked=last - covered)
+            tally.count("machine", covered, covered=covered, unchecked=last_index - covered)
         if any(name in self._chosen for name in sequences.NAMES):
             tally.merge(producers.check(stored.numbers, self._tasks))
         self.activity.add_totals(events.activity)
+        # The producers' numbers have been checked, and would only fill the driver's memory.
         self.logs.append(replace(stored, numbers={}))
 
-    def _again(self, interval: Interval, past: EventSummary) -> EventSummary:
-        return self._tasks.run([partial(check_interval, interval, past)])[0].events
+    def _replay_again(self, interval: Interval, past: EventSummary) -> EventSummary:
+        [summary] = self._tasks.run([partial(check_interval, interval, past)])
+        return summary.events
 
-    def extent(self, survey: Survey) -> LogExtent:
-        """Any entry may be absent. A row without a group may be from any that had its partition."""
-        places = {(*key, each.group) for each in self.logs for key in each.ends}
-        known = {each[:2] for each in places}
-        places |= {each for each in survey.groups if each[2] >= 0 or each[:2] not in known}
-        bounds = (CompactionBound(group, q, p, EVERYTHING, EVERYTHING) for q, p, group in places)
-        return replace(LogExtent.of(self.logs, bounds, {}), lasts=self._lasts)
+    def check_ledgers(
+        self, shuffle: Shuffle, against: LedgerCheck, intervals: Iterable[Interval]
+    ) -> None:
+        """Compare the batches of these intervals with the rows that `shuffle` has already."""
+        work = [partial(_send_batches, interval) for interval in intervals]
+        work += [partial(_send_batches, lost, is_lost=True) for lost in against.find_lost()]
+        for _ in shuffle.stream(work):  # The tasks only fill the shuffle.
+            pass
+        survey = against.ledgers.survey
+        extent = LogExtent.of(self.logs, self._bounds(survey), unkept={})
+        extent = replace(extent, interval_ends=self._interval_ends, ends=against.ends)
+        self.tally.merge(acknowledged(shuffle, extent, survey, is_complete=against.is_complete))
+
+    def _bounds(self, survey: Survey) -> Iterator[CompactionBound]:
+        """Bounds that allow any entry to be absent, since an archive may begin late or have gaps.
+
+        Each group that stores a partition, or that a row names for it, gets one. So a row without a group
+        is compared with every group that had its partition.
+        """
+        places = {(*partition, log.group) for log in self.logs for partition in log.ends}
+        stored_partitions = {partition for log in self.logs for partition in log.ends}
+        for queue, partition, group in survey.groups:
+            # A bound for the unknown group excuses every row without a group, because no log holds its
+            # entries. That is right only for a partition of which the archive has nothing.
+            if group >= 0 or (queue, partition) not in stored_partitions:
+                places.add((queue, partition, group))
+        for queue, partition, group in places:
+            yield CompactionBound(
+                group=group,
+                queue=queue,
+                partition=partition,
+                released_index=EVERYTHING,
+                released=EVERYTHING,
+            )
 
 
-def _concerns(against: LedgerCheck, stored: StoredSummary) -> bool:
+def _concerns_ledgers(against: LedgerCheck, stored: StoredSummary) -> bool:
+    """Whether an interval may hold messages that a ledger names, or that a complete one should name."""
     ledger = against.ledgers.survey
-    for (queue, partition, *_), (_, first, _) in stored.spans.items():
-        start, stop = ledger.offsets.get((queue, partition), (0, 0))
-        lowest = 0 if stored.tally.violations[offsets.NAME] else first
-        if lowest < stop and start < stored.ends[queue, partition]:
+    # If offsets went back within the interval, a partition's first offset is not its lowest.
+    is_ordered = not stored.tally.violations[offsets.NAME]
+    for series, span in stored.spans.items():
+        partition = series.queue, series.partition
+        ledger_start, ledger_stop = ledger.offsets.get(partition, (0, 0))
+        stored_start = span.start if is_ordered else 0
+        if stored_start < ledger_stop and ledger_start < stored.ends[partition]:
             return True
-    senders = [(key[0], key[3]) for key in stored.numbers] + [(key[0], 0) for key in stored.ends]
-    return against.is_complete and any(ledger.speaks_for(*each) for each in senders)
+    if not against.is_complete:
+        return False
+    if any(ledger.speaks_for(producer.queue, producer.id) for producer in stored.numbers):
+        return True
+    # Batches without a producer have no numbers, so any queue in the interval may have some.
+    return any(ledger.speaks_for(queue, _NO_PRODUCER) for queue, _ in stored.ends)
 
 
-def _send(interval: Interval, output: Output, *, is_lost: bool = False) -> None:
-    reported = Tally()
+def _send_batches(interval: Interval, output: Output, *, is_lost: bool = False) -> None:
+    already_reported = Tally()  # `check_interval` has found the same damage.
     for read in _read(interval):
-        batches = integrity.decode(interval.group, read, reported)
+        batches = integrity.decode(interval.group, read, already_reported)
+        # Only committed entries are archived, so all of them count as marked.
         send_batches(
-            output, interval.group, read, batches, _ORIGINALS, is_marked=True, is_lost=is_lost
+            output, interval.group, read, batches, _ONLY_ORIGINALS, is_marked=True, is_lost=is_lost
         )

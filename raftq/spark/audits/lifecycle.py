@@ -1,9 +1,22 @@
 """The audits on the events of messages: `deliveries`, `settled` and `transactions`.
 
-A task replays one interval from a snapshot and checks its events. The checks keep their own model of the
-deliveries, which takes nothing from the snapshot: what depends on earlier intervals is left to the join.
-So a snapshot that has forgotten a delivery or an ack hides no violation. A partition that arrives brings
-its state, which the audit `moves` compares with the one that it left with.
+The log stores commands, so a task replays one interval of it from a snapshot to get the events. It checks them
+against its own *model* of each subscription: which messages a delivery *holds*, and which are *finished* (acked,
+dead-lettered or discarded). A delivery must not take a held or finished message, and only the delivery that holds
+a message may settle it.
+
+Rules:
+
+1. The model takes nothing from the snapshot, or a snapshot that has forgotten a delivery or an ack would hide a
+   violation. It starts empty, and records as *assumptions* what earlier intervals must have left behind. The
+   join checks those against the model at the end of the earlier intervals.
+2. If no replayed interval directly precedes, as after a truncation, the join has only the snapshot. It then
+   takes the open deliveries from there, or each of their acks would be a violation.
+3. A model is *reset* when its subscription is removed, or when its partition arrives from another group. Later
+   events assume nothing about earlier intervals. An arriving partition brings its state as events, and the audit
+   `moves` compares that state with the one that it left with.
+4. Assumptions are only ranges of offsets. So an interval that contradicts the earlier ones is replayed again
+   with their model, which names the entries, and gives the same findings wherever the intervals end.
 """
 
 from collections import defaultdict
@@ -12,7 +25,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq.errors import Corrupted
 from raftq.past.events import ARRIVED, DECLARED, FINISHED, HELD, LogEvent, changes, open_deliveries
@@ -20,7 +33,7 @@ from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits.activity import Activity
-from raftq.spark.audits.tally import Tally
+from raftq.spark.audits.tally import Tally, violation
 from raftq.spark.report import Finding
 
 NAMES: Final = ("deliveries", "settled", "transactions")
@@ -31,106 +44,158 @@ _FINISHES: Final = frozenset(("acked", "dead", "discarded", FINISHED))
 Again = Callable[["EventSummary"], "EventSummary"]
 """Replays an interval once more, into the given summary."""
 _Ranges = Iterable[tuple[int, int]]
-_Key = tuple[int, int, str | None]
+
+
+class _Key(NamedTuple):
+    """One subscription of a partition. Without a name, it stands for all of them."""
+
+    queue: int
+    partition: int
+    subscription: str | None
+
+    @classmethod
+    def of(cls, event: LogEvent) -> "_Key":
+        return cls(event.queue, event.partition, event.subscription)
+
+
+class _Conflict(NamedTuple):
+    """Offsets that were wrongly delivered, and the end of a sentence that says why."""
+
+    start: int
+    stop: int
+    text: str
 
 
 @dataclass
 class _Subscription:
-    """Which messages of a partition are held, by which delivery, and which are finished."""
+    """The model of one subscription of a partition."""
 
     held: RangeSet = field(default_factory=RangeSet)
     finished: RangeSet = field(default_factory=RangeSet)
     assumed_free: RangeSet = field(default_factory=RangeSet)
-    """Delivered, so earlier intervals must not have left them held."""
+    """These offsets were delivered, so earlier intervals must not have left them held."""
     assumed_unfinished: RangeSet = field(default_factory=RangeSet)
+    """These offsets were delivered, so earlier intervals must not have left them finished."""
     redriven: RangeSet = field(default_factory=RangeSet)
+    """These offsets were redriven, so they may be delivered even if earlier intervals finished them."""
     freed: RangeSet = field(default_factory=RangeSet)
-    """Taken from a delivery of an earlier interval."""
+    """A delivery of an earlier interval has ended for these offsets, so they may be delivered again."""
     deliveries: dict[int | None, RangeSet] = field(default_factory=dict)
+    """The offsets in `held`, by the delivery that holds them."""
     assumed_held: list[LogEvent] = field(default_factory=list)
-    """Settlements that need a delivery in an earlier interval."""
+    """The settlements that need a delivery in an earlier interval."""
 
-    def conflicts(self, free: _Ranges, unfinished: _Ranges) -> Iterator[tuple[int, int, str]]:
-        for each in free:
-            for part in self.held.covered(*each):
-                yield *part, "were delivered while an overlapping delivery still held them"
-        for each in unfinished:
-            for part in self.finished.covered(*each):
-                yield *part, "were delivered after they were acked, dead-lettered or discarded"
+    def conflicts(self, free: _Ranges, unfinished: _Ranges) -> Iterator[_Conflict]:
+        """The parts of `free` that are held, and the parts of `unfinished` that are finished."""
+        for start, stop in free:
+            for low, high in self.held.covered(start, stop):
+                text = "were delivered while an overlapping delivery still held them"
+                yield _Conflict(low, high, text)
+        for start, stop in unfinished:
+            for low, high in self.finished.covered(start, stop):
+                text = "were delivered after they were acked, dead-lettered or discarded"
+                yield _Conflict(low, high, text)
 
     def contradicts(self, later: "_Subscription") -> bool:
-        return any(self.conflicts(later.assumed_free, later.assumed_unfinished)) or any(
-            any(self.deliveries.get(each.delivery, RangeSet()).missing(each.offset, each.stop))
-            for each in later.assumed_held
-        )
+        """Whether an assumption of the next interval is false."""
+        if any(self.conflicts(later.assumed_free, later.assumed_unfinished)):
+            return True
+        for settlement in later.assumed_held:
+            delivered = self.deliveries.get(settlement.delivery, RangeSet())
+            if any(delivered.missing(settlement.offset, settlement.stop)):
+                return True
+        return False
 
     def hold(self, delivery: int | None, start: int, stop: int) -> None:
         self.held.include(start, stop)
         if delivery in self.deliveries:
             self.deliveries[delivery].include(start, stop)
         else:
-            self.deliveries[delivery] = own = RangeSet()
-            own.add(start, stop)
+            delivered = RangeSet()
+            delivered.add(start, stop)
+            self.deliveries[delivery] = delivered
 
     def settle(self, delivery: int | None, start: int, stop: int) -> list[tuple[int, int]]:
-        """Returns the parts that the delivery did not hold."""
-        if (own := self.deliveries.get(delivery)) is None:
+        """End a delivery for these offsets. Returns the parts of them that it did not hold."""
+        delivered = self.deliveries.get(delivery)
+        if delivered is None:
             return [(start, stop)]
-        taken = own.take(start, stop)
-        for part in taken:
-            self.held.take(*part)
-        if not own:
+        taken = delivered.take(start, stop)
+        for low, high in taken:
+            self.held.take(low, high)
+        if not delivered:
             del self.deliveries[delivery]
-        return [] if taken == [(start, stop)] else list(union(taken).missing(start, stop))
+        if taken == [(start, stop)]:  # This is the usual case, and needs no set.
+            return []
+        return list(union(taken).missing(start, stop))
 
     def append(self, later: "_Subscription") -> None:
-        for part in later.redriven:
-            self.finished.take(*part)
-        for part in later.finished:
-            self.finished.include(*part)
-        for delivery, own in later.deliveries.items():
-            for part in own:
-                self.hold(delivery, *part)
+        """Advance to the end of the next interval, whose `assumed_held` must have been settled already."""
+        for start, stop in later.redriven:
+            self.finished.take(start, stop)
+        for start, stop in later.finished:
+            self.finished.include(start, stop)
+        for delivery, delivered in later.deliveries.items():
+            for start, stop in delivered:
+                self.hold(delivery, start, stop)
 
     def plain(self) -> list[Any]:
-        assumed = self.assumed_free, self.assumed_unfinished
-        sets = map(list, (self.held, self.finished, *assumed, self.redriven, self.freed))
-        return [*sets, {key: list(own) for key, own in self.deliveries.items()}, self.assumed_held]
+        return [
+            list(self.held),
+            list(self.finished),
+            list(self.assumed_free),
+            list(self.assumed_unfinished),
+            list(self.redriven),
+            list(self.freed),
+            {delivery: list(offsets) for delivery, offsets in self.deliveries.items()},
+            self.assumed_held,
+        ]
 
     @classmethod
     def from_plain(cls, values: list[Any]) -> "_Subscription":
-        held, finished, free, unfinished, redriven, freed = map(union, values[:6])
-        deliveries = {key: union(own) for key, own in values[6].items()}
-        settled = list(map(LogEvent._make, values[7]))
-        return cls(held, finished, free, unfinished, redriven, freed, deliveries, settled)
+        held, finished, free, unfinished, redriven, freed, deliveries, settlements = values
+        return cls(
+            held=union(held),
+            finished=union(finished),
+            assumed_free=union(free),
+            assumed_unfinished=union(unfinished),
+            redriven=union(redriven),
+            freed=union(freed),
+            deliveries={delivery: union(offsets) for delivery, offsets in deliveries.items()},
+            assumed_held=[LogEvent._make(settlement) for settlement in settlements],
+        )
 
 
 @dataclass
 class EventSummary:
-    """The replay of the entries after `after`, up to `last`. Its size follows the live messages."""
+    """The replay of the entries after `after`, up to `last`. Its size follows the live messages.
+
+    A log archive saves it under these field names.
+    """
 
     group: int
     after: int = 0
     last: int = 0
     first_digest: bytes = b""
+    """The state machine's digest at `after`. It is empty if no replay began."""
     last_digest: bytes = b""
-    """Empty if the replay failed."""
+    """The state machine's digest at `last`. It is empty if the replay failed."""
     tally: Tally = field(default_factory=Tally)
     activity: Activity = field(default_factory=Activity)
     opening: list[LogEvent] = field(default_factory=list)
-    """The deliveries in the snapshot. They count only if no interval precedes this one."""
+    """The deliveries in the snapshot. They count only if no interval precedes this one (rule 2)."""
     subscriptions: dict[_Key, _Subscription] = field(default_factory=dict)
     before_reset: dict[_Key, _Subscription] = field(default_factory=dict)
-    """The subscriptions as they were when they first ended, or their partition first arrived."""
+    """The models as they were before their first reset. The join must still check their assumptions."""
     resets: set[_Key] = field(default_factory=set)
-    """Without a name, it stands for all subscriptions of the partition."""
     knows_past: bool = False
-    """It began with the subscriptions of all earlier intervals, and so needs no assumptions."""
+    """It began with the models of all earlier intervals, and so needs no assumptions (rule 4)."""
 
     def follow(self, replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]) -> None:
         """Check the next steps of a replay. Raises: Corrupted."""
         if not self.first_digest:
-            self.after, self.activity.since = replay.index, replay.log_time
+            self.after = replay.index
+            self.activity.since = replay.log_time
             self.first_digest = replay.machine.digest()
             self.opening = list(open_deliveries(replay))
         try:
@@ -140,8 +205,8 @@ class EventSummary:
         self.activity.finish(replay.log_time, _deliverable_from(replay.machine))
 
     def fail(self, error: Corrupted) -> None:
-        self.tell_all(f"the log cannot be replayed: {error}")
-        self.activity.finish(0, {})
+        self.report_in_each_audit(f"the log cannot be replayed: {error}")
+        self.activity.finish(until=0, waiting={})
 
     def check(self, events: Iterable[LogEvent]) -> None:
         """Check events that are in log order."""
@@ -151,28 +216,41 @@ class EventSummary:
                 _check_transaction(together, self)
             for event in together:
                 self.activity.add(event)
-                key = event.queue, event.partition, event.subscription
                 if event.event in {"unsubscribed", ARRIVED}:
-                    self._reset(key)
+                    self._reset(_Key.of(event))
                 elif event.subscription is not None:
-                    self._apply(key, event)
+                    self._apply(_Key.of(event), event)
 
     def _model(self, key: _Key) -> _Subscription:
-        return self.subscriptions.get(key) or self.subscriptions.setdefault(key, _Subscription())
+        if key not in self.subscriptions:
+            self.subscriptions[key] = _Subscription()
+        return self.subscriptions[key]
 
     def was_reset(self, key: _Key) -> bool:
-        return key in self.resets or (*key[:2], None) in self.resets
+        if not self.resets:
+            return False
+        return key in self.resets or key._replace(subscription=None) in self.resets
 
     def _reset(self, key: _Key) -> None:
-        for old in (
-            [key] if key[2] else [each for each in self.subscriptions if each[:2] == key[:2]]
-        ):
-            if (model := self.subscriptions.pop(old, None)) and not self.was_reset(old):
-                self.before_reset[old] = model
+        if key.subscription:
+            affected = [key]
+        else:
+            affected = [
+                other
+                for other in self.subscriptions
+                if other.queue == key.queue and other.partition == key.partition
+            ]
+        for affected_key in affected:
+            model = self.subscriptions.pop(affected_key, None)
+            if model is not None and not self.was_reset(affected_key):
+                self.before_reset[affected_key] = model
         self.resets.add(key)
 
     def _apply(self, key: _Key, event: LogEvent) -> None:
-        model, kind, start, stop = self._model(key), event.event, event.offset, event.stop
+        model = self._model(key)
+        kind = event.event
+        start = event.offset
+        stop = event.stop
         if kind == "delivered":
             self._check_delivery(model, event)
         if kind in {"delivered", HELD}:
@@ -187,69 +265,86 @@ class EventSummary:
             model.finished.include(start, stop)
 
     def _check_delivery(self, model: _Subscription, event: LogEvent) -> None:
-        offsets = event.offset, event.stop
         self.tally.checked["deliveries"] += event.count
-        for conflict in model.conflicts([offsets], [offsets]):
-            self.violation("deliveries", event, *conflict)
-        for part in model.freed.missing(*offsets):
-            model.assumed_free.include(*part)
-        for part in model.redriven.missing(*offsets):
-            model.assumed_unfinished.include(*part)
+        delivered = [(event.offset, event.stop)]
+        for conflict in model.conflicts(free=delivered, unfinished=delivered):
+            self.report_event("deliveries", event, conflict.start, conflict.stop, conflict.text)
+        for start, stop in model.freed.missing(event.offset, event.stop):
+            model.assumed_free.include(start, stop)
+        for start, stop in model.redriven.missing(event.offset, event.stop):
+            model.assumed_unfinished.include(start, stop)
 
     def _settle(self, key: _Key, model: _Subscription, event: LogEvent) -> None:
         for start, stop in model.settle(event.delivery, event.offset, event.stop):
-            if self.after and not self.knows_past and not self.was_reset(key):
+            has_unknown_past = self.after > 0 and not self.knows_past and not self.was_reset(key)
+            if has_unknown_past:
                 model.assumed_held.append(event._replace(offset=start, count=stop - start))
                 model.freed.include(start, stop)
             else:
                 text = f"were {event.event}, but delivery {event.delivery} did not hold them"
-                self.violation("settled", event, start, stop, text)
+                self.report_event("settled", event, start, stop, text)
 
-    def violation(self, audit: str, event: LogEvent, start: int, stop: int, text: str) -> None:
-        key = event.queue, event.partition, event.subscription
-        self._report(audit, key, start, f"entry {event.index}: {stop - start} messages {text}")
+    def report_event(self, audit: str, event: LogEvent, start: int, stop: int, text: str) -> None:
+        """Report a violation at the offsets [start, stop) of an event."""
+        detail = f"entry {event.index}: {stop - start} messages {text}"
+        self._report(audit, _Key.of(event), start, detail)
 
     def _report(self, audit: str, key: _Key, offset: int, detail: str) -> None:
-        detail += f" (subscription {key[2]})" if key[2] else ""
-        self.tally.add(Finding(audit, False, None, self.group, *key[:2], offset, detail))
+        if key.subscription:
+            detail += f" (subscription {key.subscription})"
+        self.tally.add(violation(audit, self.group, key.queue, key.partition, offset, detail))
 
-    def tell_all(self, detail: str, *, is_note: bool = False) -> None:
-        self.tally.extend(
-            Finding.about(n, None, self.group, detail, is_note=is_note) for n in NAMES
-        )
+    def report_in_each_audit(self, detail: str, *, is_note: bool = False) -> None:
+        for audit in NAMES:
+            self.tally.add(Finding.about(audit, None, self.group, detail, is_note=is_note))
 
     def is_followed_by(self, later: "EventSummary") -> bool:
-        return bool(self.last_digest and later.first_digest) and later.after == self.last
+        """Whether this replay reached the index at which the later one began."""
+        if not self.last_digest or not later.first_digest:
+            return False
+        return later.after == self.last
 
     def append(self, later: "EventSummary", again: Again | None = None) -> None:
-        """Check the boundary with a later interval, and include that. `self.after` must be 0.
+        """Check the boundary with a later interval, and include that interval.
 
-        A summary has only ranges of offsets, so `again` finds the entries behind a contradiction.
+        `self.after` must be 0, so that a false assumption is reported instead of being assumed again.
         """
         if self.is_followed_by(later):
             self._compare_states(later)
         else:
+            # The models say nothing about the state after a gap (rule 2).
             self.subscriptions.clear()
             self.activity.publishes.clear()
             self.check(later.opening)
         self.activity.merge(later.activity)
-        self.last, self.last_digest = later.last, later.last_digest
-        lasting = {key: own for key, own in later.subscriptions.items() if not later.was_reset(key)}
-        assumed = (lasting | later.before_reset).items()
-        if again and any(self._model(key).contradicts(own) for key, own in assumed):
-            known = deepcopy(self.subscriptions)
-            exact = again(EventSummary(self.group, subscriptions=known, knows_past=True))
-            if exact.tally.violations:  # A faulty state machine may not repeat itself.
+        self.last = later.last
+        self.last_digest = later.last_digest
+        assumptions = later.models_with_assumptions()
+        if again is not None and self._contradicts(assumptions):
+            models = deepcopy(self.subscriptions)
+            exact = again(EventSummary(self.group, subscriptions=models, knows_past=True))
+            # A faulty state machine may not repeat itself. The ranges are then reported below.
+            if exact.tally.violations:
                 self.tally.merge(exact.tally)
                 self.subscriptions = exact.subscriptions
                 return
         self.tally.merge(later.tally)
-        for key, own in assumed:
-            self._check_assumptions(key, own, f"entries {later.after + 1} to {later.last}")
+        for key, model in assumptions.items():
+            self._check_assumptions(key, model, f"entries {later.after + 1} to {later.last}")
         for key in list(filter(later.was_reset, self.subscriptions)):
             del self.subscriptions[key]
-        for key, own in later.subscriptions.items():
-            self._model(key).append(own)
+        for key, model in later.subscriptions.items():
+            self._model(key).append(model)
+
+    def models_with_assumptions(self) -> dict[_Key, _Subscription]:
+        """Each subscription's model at its first reset, or at the end if it had none (rule 3)."""
+        never_reset = {
+            key: model for key, model in self.subscriptions.items() if not self.was_reset(key)
+        }
+        return never_reset | self.before_reset
+
+    def _contradicts(self, assumptions: dict[_Key, _Subscription]) -> bool:
+        return any(self._model(key).contradicts(later) for key, later in assumptions.items())
 
     def _compare_states(self, later: "EventSummary") -> None:
         self.tally.count("machine", 0, digests_compared=1)
@@ -260,56 +355,67 @@ class EventSummary:
             )
             self.tally.add(Finding.about("machine", None, self.group, detail))
 
-    def _check_assumptions(self, key: _Key, later: _Subscription, where: str) -> None:
+    def _check_assumptions(self, key: _Key, later: _Subscription, entries: str) -> None:
         model = self._model(key)
-        for start, stop, text in model.conflicts(later.assumed_free, later.assumed_unfinished):
-            self._report("deliveries", key, start, f"{where}: {stop - start} messages {text}")
+        for conflict in model.conflicts(later.assumed_free, later.assumed_unfinished):
+            detail = f"{entries}: {conflict.stop - conflict.start} messages {conflict.text}"
+            self._report("deliveries", key, conflict.start, detail)
         for event in later.assumed_held:
             self._settle(key, model, event)
 
     def plain(self) -> dict[str, Any]:
+        """The summary as values that CBOR can encode."""
         return vars(self) | {
             "tally": self.tally.plain(),
             "activity": self.activity.plain(),
-            "subscriptions": {key: each.plain() for key, each in self.subscriptions.items()},
-            "before_reset": {key: each.plain() for key, each in self.before_reset.items()},
+            "subscriptions": {key: model.plain() for key, model in self.subscriptions.items()},
+            "before_reset": {key: model.plain() for key, model in self.before_reset.items()},
         }
 
     @classmethod
     def from_plain(cls, values: dict[str, Any]) -> "EventSummary":
-        decoded: dict[str, Any] = {
-            name: {key: _Subscription.from_plain(each) for key, each in values[name].items()}
-            for name in ("subscriptions", "before_reset")
+        records: dict[str, Any] = {
+            "tally": Tally.from_plain(values["tally"]),
+            "activity": Activity.from_plain(values["activity"]),
+            "opening": [LogEvent._make(event) for event in values["opening"]],
+            "subscriptions": _models_from_plain(values["subscriptions"]),
+            "before_reset": _models_from_plain(values["before_reset"]),
+            "resets": {_Key._make(key) for key in values["resets"]},
         }
-        decoded["tally"] = Tally.from_plain(values["tally"])
-        decoded["activity"] = Activity.from_plain(values["activity"])
-        decoded["opening"] = list(map(LogEvent._make, values["opening"]))
-        return cls(**values | decoded)
+        return cls(**(values | records))
+
+
+def _models_from_plain(values: dict[Any, Any]) -> dict[_Key, _Subscription]:
+    return {_Key._make(key): _Subscription.from_plain(model) for key, model in values.items()}
 
 
 def _deliverable_from(machine: QueueMachine) -> dict[tuple[int, int], int]:
-    """A later subscription may start at any retained message, and a moving partition may bring any."""
-    found: dict[tuple[int, int], int] = dict.fromkeys(machine.transits, 0)
-    for queue in {each[0] for each in machine.partitions()}:
+    """By queue and partition, the first offset that may still get a first delivery.
+
+    A later subscription may start at any retained message, and a moving partition may bring any.
+    """
+    firsts: dict[tuple[int, int], int] = dict.fromkeys(machine.transits, 0)
+    for queue in {queue for queue, _, _ in machine.partitions()}:
         for partition in machine.partitions_of(queue):
             if partition.needed_from < partition.next_offset:
-                found[queue, partition.number] = partition.needed_from
-    return found
+                firsts[queue, partition.number] = partition.needed_from
+    return firsts
 
 
 def _check_transaction(events: list[LogEvent], summary: EventSummary) -> None:
+    """A commit must publish and ack exactly the messages that it declares."""
     summary.tally.checked["transactions"] += 1
-    ranges = defaultdict[tuple[str, int, int, str | None], RangeSet](RangeSet)
+    offsets = defaultdict[tuple[str, _Key], RangeSet](RangeSet)
     for event in events:
-        ranges[event.event, event.queue, event.partition, event.subscription].include(
-            event.offset, event.stop
-        )
+        offsets[event.event, _Key.of(event)].include(event.offset, event.stop)
+
+    def require(kind: str, counterpart: str, text: str) -> None:
+        for event in events:
+            if event.event == kind:
+                matched = offsets[counterpart, _Key.of(event)]
+                for start, stop in matched.missing(event.offset, event.stop):
+                    summary.report_event("transactions", event, start, stop, text)
+
     for declared, effect in DECLARED.items():
-        for kind, counterpart, text in (
-            (declared, effect, f"of a committed transaction were not {effect} with it"),
-            (effect, declared, f"were {effect} in a transaction that does not name them"),
-        ):
-            for event in (each for each in events if each.event == kind):
-                other = ranges[counterpart, event.queue, event.partition, event.subscription]
-                for part in other.missing(event.offset, event.stop):
-                    summary.violation("transactions", event, *part, text)
+        require(declared, effect, f"of a committed transaction were not {effect} with it")
+        require(effect, declared, f"were {effect} in a transaction that does not name them")

@@ -21,7 +21,10 @@ SMALL_ENTRIES: Final = 200_000
 
 
 class LogAudit:
-    """`sources` names the nodes in the report. `logs` is a scan that the caller has made already."""
+    """One audit of some nodes' logs.
+
+    `sources` names the nodes in the report. `logs` is a scan that the caller has made already.
+    """
 
     def __init__(
         self,
@@ -63,25 +66,29 @@ class LogAudit:
                     yield from _log_sizes(node.directory / f"{GROUP_PREFIX}{group}")
 
     def run(self, tasks: Tasks, progress: Callable[[str, int, int], None]) -> AuditReport:
-        chosen = list(self._options.chosen)
-        steps = len(chosen) + 2
-        progress("reading headers", 1, steps)
-        logs = self._logs or read_logs(self._nodes, tasks)
+        """`progress` gets the name of each step as it begins, its number, and the number of steps."""
+        steps = ["reading headers", *self._options.chosen, "done"]
+
+        def begins(step: str) -> None:
+            progress(step, steps.index(step) + 1, len(steps))
+
+        begins("reading headers")
+        logs = read_logs(self._nodes, tasks) if self._logs is None else self._logs
         runner = AuditRunner(logs, self._options, tasks)
-        summaries = tuple(runner.run(lambda name: progress(name, chosen.index(name) + 2, steps)))
-        progress("done", steps, steps)
+        summaries = tuple(runner.run(begins))
+        begins("done")
         coverage = logs.evidence.coverage
-        if ledgers := self._options.ledgers:
+        if (ledgers := self._options.ledgers) is not None:
             coverage = coverage.plus(ledgers.coverage(logs.evidence.cluster_ids))
         return AuditReport(
             directories=self._sources,
-            nodes=tuple(sorted({one.node for one in logs.planned})),
-            groups=len({one.group for one in logs.planned}),
+            nodes=tuple(sorted({member.node for member in logs.planned})),
+            groups=len({member.group for member in logs.planned}),
             messages=runner.messages,
             copies=runner.copies,
             seconds=time.monotonic() - self._begun,
             audits=summaries,
-            history=tuple(found.to_map() for found in runner.history.beginnings),
+            history=tuple(start.to_map() for start in runner.history.beginnings),
             coverage=coverage,
             activity=runner.activity.rows(logs.evidence.catalog.names),
             queue_names=logs.evidence.catalog.names,

@@ -3,10 +3,14 @@
 Equal logs do not prove that: a state machine that iterates over a set depends on its process's hash
 seed. So executor tasks replay each node's logs in a child process with a seed of its own, and the
 state digests are compared at equal indexes. The audit covers the queue groups, up to the last entry that
-all replicas have, and at most `entries_max` entries of each.
+all replicas have committed, and at most `entries_max` entries of each.
 
-A compacted log is replayed from a snapshot that covers everything compacted. The comparison starts at
-the first index that all replicas soon reach, and a note says that earlier entries were not checked.
+A compacted log is replayed from a snapshot that covers everything compacted, and replicas have different
+snapshots. So the comparison begins at a *common* index, which each replica soon reaches from a start of its
+own. A note says that earlier entries were not checked.
+
+    node a    start ------- common ======================= stop
+    node b                  common ======================= stop
 """
 
 import json
@@ -14,7 +18,7 @@ import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -30,21 +34,67 @@ from raftq.spark.tasks import IN_PROCESS, Tasks
 NAME: Final = "machine"
 REPLAY: Final = ("-m", "raftq.spark.logs.machine_replay")
 """The arguments of the Python process that replays one node."""
+NOTHING_IN_COMMON: Final = (
+    "the replicas have nothing in common that can be replayed: one ends at entry {}, another begins "
+    "with its snapshot at {}"
+)
+NO_START: Final = "cannot be replayed: history begins at entry {}, and no valid snapshot covers what was compacted"
 
 _OWN_TASK_ENTRIES: Final = 10_000
+"""A longer replay gets a task of its own. A node's shorter ones share one, since each task starts a process."""
 _finding = partial(Finding.about, NAME)
+
+_Lines = list[dict[str, Any]]
+"""The JSON lines that `machine_replay` prints."""
 
 
 class MachineResult(NamedTuple):
-    """Findings, and how many entries were replayed on all nodes together."""
+    """The findings and figures of the audit."""
 
     findings: list[Finding]
     checked: int
+    """The entries that were replayed, on all nodes together."""
     compared: int
+    """The indexes at which digests were compared."""
     covered: int = 0
     """The committed entries, each counted once, that at least two replicas replayed."""
     unchecked: int = 0
     """All other committed entries, including compacted ones."""
+
+
+class _Replayable(NamedTuple):
+    """A replica, and the ascending indexes from which it can be replayed."""
+
+    member: Planned
+    starts: list[Index]
+
+    def can_reach(self, index: int, entries_max: int) -> bool:
+        """Whether a replay gets there within `entries_max` entries, and has committed ones after it."""
+        is_near = any(index - entries_max <= start <= index for start in self.starts)
+        return is_near and index < self.member.marked_through
+
+    def start_for(self, common: int, stop: int, entries_max: int) -> Index:
+        """The earliest start from which `stop` is within the limit, or else the nearest to `common`.
+
+        An earlier start checks more, because the replay must arrive at the other replicas' snapshots.
+        """
+        possible = [start for start in self.starts if start <= common]
+        return next((start for start in possible if stop - start <= entries_max), possible[-1])
+
+
+class _Request(NamedTuple):
+    """The replay of one replica. These are the keys of the JSON that `machine_replay` reads."""
+
+    group: int
+    scan: str
+    start: int
+    common: int
+    stop: int
+    every: int
+
+    @property
+    def entries(self) -> int:
+        return self.stop - self.start
 
 
 def machine(
@@ -58,145 +108,150 @@ def machine(
 
     Raises: OSError, subprocess.SubprocessError when a process cannot be started or dies.
     """
-    work: dict[str, list[dict[str, object]]] = {}
-    checked = 0
+    findings: list[Finding] = []
+    requests: dict[str, list[_Request]] = {}
     commons: dict[int, int] = {}
-    found: list[Finding] = []
-    groups = by_group(one for one in planned if one.group != METADATA_GROUP)
-    compacted = {
-        group: partial(_starts, members)
-        for group, members in groups.items()
-        if any(one.replica.replayed_from for one in members)
-    }
-    known = dict(zip(compacted, tasks.run(list(compacted.values())), strict=True))
+    groups = by_group(member for member in planned if member.group != METADATA_GROUP)
+    starts_by_group = _find_starts(groups, tasks)
     for group, members in groups.items():
-        possible = _possible(members, known.get(group, [[Index(0)]] * len(members)), found)
-        common = _common(possible, entries_max)
-        stop = min([common + entries_max, *(member.marked_through for member, _ in possible)])
+        replicas = _replayable(members, starts_by_group[group], findings)
+        common = _common_index(replicas, entries_max)
+        lowest_mark = min((replica.member.marked_through for replica in replicas), default=None)
+        if lowest_mark is None:
+            continue
+        stop = min(common + entries_max, lowest_mark)
         if stop <= common:
             if common:
                 detail = NOTHING_IN_COMMON.format(stop, common)
-                found.append(_finding(None, group, detail, is_note=True))
+                findings.append(_finding(None, group, detail, is_note=True))
             continue
         commons[group] = common
-        if stop < (end := min((member.marked_through for member, _ in possible), default=0)):
-            detail = f"covers entries {common + 1} to {stop} of {end}: the limit is {entries_max} per group"
-            found.append(_finding(None, group, detail, is_note=True))
-        for member, begins in possible:
-            # An earlier start checks more: the replay must arrive at the other replicas' snapshots.
-            begins = [at for at in begins if at <= common]
-            own_start = next((at for at in begins if stop - at <= entries_max), begins[-1])
-            item = {
-                "group": group,
-                "scan": pickle.dumps((member.directory, member.replica)).hex(),
-                "start": own_start,
-                "common": common,
-                "stop": stop,
-                "every": every,
-            }
-            work.setdefault(member.node, []).append(item)
-            checked += stop - own_start
-    compared = _compared(_replayed(work, tasks), found)
-    covered = sum(max(0, last - commons[group]) for group, last in dict(compared).items())
-    total = sum(max(one.marked_through for one in members) for members in groups.values())
-    return MachineResult(found, checked, len(compared), covered, total - covered)
+        if stop < lowest_mark:
+            detail = (
+                f"covers entries {common + 1} to {stop} of {lowest_mark}: "
+                f"the limit is {entries_max} per group"
+            )
+            findings.append(_finding(None, group, detail, is_note=True))
+        for replica in replicas:
+            member = replica.member
+            request = _Request(
+                group=group,
+                scan=pickle.dumps((member.directory, member.replica)).hex(),
+                start=replica.start_for(common, stop, entries_max),
+                common=common,
+                stop=stop,
+                every=every,
+            )
+            requests.setdefault(member.node, []).append(request)
+    compared = _compare_digests(_replay_all(requests, tasks), findings)
+    last_compared = dict(compared)
+    covered = sum(max(0, index - commons[group]) for group, index in last_compared.items())
+    committed = sum(max(member.marked_through for member in members) for members in groups.values())
+    return MachineResult(
+        findings=findings,
+        checked=sum(request.entries for of_node in requests.values() for request in of_node),
+        compared=len(compared),
+        covered=covered,
+        unchecked=committed - covered,
+    )
 
 
-NOTHING_IN_COMMON: Final = (
-    "the replicas have nothing in common that can be replayed: one ends at entry {}, another begins "
-    "with its snapshot at {}"
-)
+def _find_starts(groups: dict[int, list[Planned]], tasks: Tasks) -> dict[int, list[list[Index]]]:
+    """By group, the starts of each replica. Only a group that was compacted needs a task to find them."""
+    starts_by_group = {group: [[Index(0)] for _ in members] for group, members in groups.items()}
+    compacted = [
+        group
+        for group, members in groups.items()
+        if any(member.replica.replayed_from for member in members)
+    ]
+    results = tasks.run([partial(_starts_of, groups[group]) for group in compacted])
+    starts_by_group.update(zip(compacted, results, strict=True))
+    return starts_by_group
 
 
-def _common(possible: list[tuple[Planned, list[Index]]], entries_max: int) -> Index:
-    """The first start that each replica reaches within `entries_max` entries, or else at all."""
-    first = max((begins[0] for _, begins in possible), default=Index(0))
-    for start in sorted({at for _, begins in possible for at in begins}):
-        if all(
-            start < one.marked_through and any(0 <= start - at <= entries_max for at in begins)
-            for one, begins in possible
-        ):
-            return start
-    return first
-
-
-def _starts(members: list[Planned]) -> list[list[Index]]:
+def _starts_of(members: list[Planned]) -> list[list[Index]]:
     return [starts(member.directory, member.replica) for member in members]
 
 
-def _possible(
-    members: list[Planned], all_starts: list[list[Index]], found: list[Finding]
-) -> list[tuple[Planned, list[Index]]]:
-    """The replicas that can be replayed, and from which indexes. Adds findings about the others to `found`."""
-    possible = []
-    for member, begins in zip(members, all_starts, strict=True):
-        if not begins:
+def _replayable(
+    members: list[Planned], all_starts: list[list[Index]], findings: list[Finding]
+) -> list[_Replayable]:
+    """The replicas that can be replayed. Adds to `findings` what cannot be."""
+    replicas = []
+    for member, own_starts in zip(members, all_starts, strict=True):
+        if not own_starts:
             detail = NO_START.format(member.replica.first_index)
-            found.append(_finding(member.node, member.group, detail))
+            findings.append(_finding(member.node, member.group, detail))
             continue
-        possible.append((member, begins))
-        if begins[0]:
-            detail = f"can be replayed from its snapshot at entry {begins[0]} on; earlier entries were compacted"
-            found.append(_finding(member.node, member.group, detail, is_note=True))
-    return possible
+        replicas.append(_Replayable(member, own_starts))
+        earliest = own_starts[0]
+        if earliest:
+            detail = f"can be replayed from its snapshot at entry {earliest} on; earlier entries were compacted"
+            findings.append(_finding(member.node, member.group, detail, is_note=True))
+    return replicas
 
 
-NO_START: Final = "cannot be replayed: history begins at entry {}, and no valid snapshot covers what was compacted"
+def _common_index(replicas: list[_Replayable], entries_max: int) -> Index:
+    """The first start that each replica reaches within `entries_max` entries, or else at all."""
+    for index in sorted({start for replica in replicas for start in replica.starts}):
+        if all(replica.can_reach(index, entries_max) for replica in replicas):
+            return index
+    return max((replica.starts[0] for replica in replicas), default=Index(0))
 
 
-def _replayed(
-    work: dict[str, list[dict[str, Any]]], tasks: Tasks
-) -> dict[str, list[dict[str, Any]]]:
-    """The output by node. A node's short logs share one task, and a long log gets its own."""
-    shares = []
-    for seed, (node, items) in enumerate(work.items(), 1):
-        long = [item for item in items if item["stop"] - item["start"] > _OWN_TASK_ENTRIES]
-        short = [item for item in items if item not in long]
-        shares += [(node, seed, share) for share in (short, *([item] for item in long)) if share]
-    results = tasks.run([partial(_replay, seed, share) for _, seed, share in shares])
-    lines: dict[str, list[dict[str, Any]]] = {}
-    for (node, _, _), result in zip(shares, results, strict=True):
-        lines.setdefault(node, []).extend(result)
-    return lines
+def _replay_all(requests: dict[str, list[_Request]], tasks: Tasks) -> dict[str, _Lines]:
+    """Run the requests of each node with a hash seed of its own, and return the output by node."""
+    nodes = []
+    work = []
+    for seed, (node, of_node) in enumerate(requests.items(), 1):
+        short = [request for request in of_node if request.entries <= _OWN_TASK_ENTRIES]
+        shares = [short] if short else []
+        shares += [[request] for request in of_node if request.entries > _OWN_TASK_ENTRIES]
+        for share in shares:
+            nodes.append(node)
+            work.append(partial(_replay, seed, share))
+    output: dict[str, _Lines] = {}
+    for node, lines in zip(nodes, tasks.run(work), strict=True):
+        output.setdefault(node, []).extend(lines)
+    return output
 
 
-def _replay(seed: int, items: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """A new process, because Spark gives all its Python workers the same hash seed."""
-    variables = {"PYTHONHASHSEED": str(seed), "PYTHONPATH": python_path() or ""}
-    done = subprocess.run(  # noqa: S603 - our own interpreter and module.
+def _replay(seed: int, requests: Iterable[_Request]) -> _Lines:
+    """Replay in a new process, because Spark gives all its Python workers the same hash seed."""
+    path = python_path()
+    variables = {"PYTHONHASHSEED": str(seed), "PYTHONPATH": "" if path is None else path}
+    process = subprocess.run(  # noqa: S603 - our own interpreter and module.
         [sys.executable, *REPLAY],
-        input=json.dumps(items),
+        input=json.dumps([request._asdict() for request in requests]),
         stdout=subprocess.PIPE,
         text=True,
         check=True,
         env=os.environ | variables,
     )
-    lines = [json.loads(line) for line in done.stdout.splitlines()]
+    lines = [json.loads(line) for line in process.stdout.splitlines()]
     for line in lines:
-        if line.get("retriable"):
+        if line.get("retriable"):  # A running node has deleted a file, which is no finding.
             raise Busy(line["problem"])
     return lines
 
 
-def _compared(
-    output: dict[str, list[dict[str, Any]]], found: list[Finding]
-) -> list[tuple[int, int]]:
-    """The groups and indexes at which digests were compared, ascending."""
+def _compare_digests(output: dict[str, _Lines], findings: list[Finding]) -> list[tuple[int, int]]:
+    """Adds to `findings`, and returns each group and index at which digests were compared, ascending."""
     digests: dict[tuple[int, int], dict[str, str]] = {}
     for node, lines in output.items():
         for line in lines:
             if "problem" in line:
                 detail = f"the log cannot be replayed: {line['problem']}"
-                found.append(_finding(node, line["group"], detail))
+                findings.append(_finding(node, line["group"], detail))
             else:
                 place = (line["group"], line["index"])
                 digests.setdefault(place, {})[node] = line["digest"]
     diverged: set[int] = set()
     for (group, index), by_node in sorted(digests.items()):
         if len(set(by_node.values())) > 1 and group not in diverged:
-            # From here on all later ones differ too.
+            # The later states follow from this one, so only a group's first difference is reported.
             diverged.add(group)
             states = ", ".join(f"{node} has {digest}" for node, digest in sorted(by_node.items()))
             detail = f"the state machines differ at entry {index}, or before: {states}"
-            found.append(_finding(None, group, detail))
+            findings.append(_finding(None, group, detail))
     return sorted(place for place, by_node in digests.items() if len(by_node) > 1)

@@ -7,52 +7,69 @@ The first offset depends on how the log starts:
 
 - A complete log starts at 0, or at the first offset of its generation if the group was abandoned.
 - A truncated log starts, in each partition, at the lowest offset that the RELEASE command keeps. It may
-  start lower, if the replica has not yet truncated all that it may, or if the release passes messages.
-  Kept batches have gaps by design; the audit `integrity` checks those.
+  start lower, if the replica has not yet compacted all that it may, or if the truncation passed messages
+  that are still needed. Their copies in kept files have gaps by design; the audit `integrity` checks those.
 - A log that started from another replica's snapshot may start anywhere.
 
-Each arrival of a partition is checked by itself. An import leaves out compacted batches, so it may have
-gaps; the audit `moves` checks that nobody needed them.
+A partition that moves away and back stores its offsets again, so each *arrival* in a group is checked by
+itself. An import leaves out compacted batches, so it may have gaps; the audit `moves` checks that nobody
+needed them.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.ids import GENERATION_OFFSETS
 from raftq.past.moves import EVERYTHING
 from raftq.spark.audits.history import CompactionBound
-from raftq.spark.audits.tally import Tally
+from raftq.spark.audits.tally import Tally, violation
 from raftq.spark.report import Finding
 
 NAME: Final = "offsets"
 
-Series = tuple[int, int, int, bool]
-"""A queue, a partition, its arrival, and whether the batches were imported."""
-Span = tuple[int, int, int]
-"""Consecutive batches: the entry index and the offset of the first, and where the last ends."""
+
+class Series(NamedTuple):
+    """The batches of one arrival of a partition: either the imported ones, or those published here."""
+
+    queue: int
+    partition: int
+    arrival: int
+    is_imported: bool
+
+
+class Span(NamedTuple):
+    """Successive batches of a series. The first is in entry `first_index` and begins at offset `start`."""
+
+    first_index: int
+    start: int
+    stop: int
+    """The offset after the last batch."""
+
+
 Spans = dict[Series, Span]
 Ends = dict[tuple[int, int], int]
-"""The offset after the highest, by queue and partition."""
+"""By queue and partition, the offset after the highest."""
 
 
 def extend(group: int, spans: Spans, series: Series, span: Span, tally: Tally) -> None:
-    """Append a batch, or the span of a later interval."""
-    if (before := spans.get(series)) is None:
+    """Append a batch, or the span of a later interval, and report it if it does not follow."""
+    earlier = spans.get(series)
+    if earlier is None:
         spans[series] = span
         return
-    if span[1] < before[2] or (span[1] > before[2] and not series[3]):
-        tally.add(_unexpected(group, series, span, before[2]))
-    spans[series] = before[0], before[1], span[2]
+    goes_back = span.start < earlier.stop
+    leaves_gap = span.start > earlier.stop
+    if goes_back or (leaves_gap and not series.is_imported):
+        tally.add(_unexpected_start(group, series, span, expected=earlier.stop))
+    spans[series] = Span(earlier.first_index, earlier.start, span.stop)
 
 
-def _unexpected(group: int, series: Series, span: Span, expected: int) -> Finding:
-    index, offset, _ = span
-    detail = (
-        f"offsets {expected} to {offset - 1} are missing"
-        if offset > expected
-        else f"entry {index} gives offset {offset} again; {expected} was next"
-    )
-    return Finding(NAME, False, None, group, *series[:2], offset, detail)
+def _unexpected_start(group: int, series: Series, span: Span, expected: int) -> Finding:
+    if span.start > expected:
+        detail = f"offsets {expected} to {span.start - 1} are missing"
+    else:
+        detail = f"entry {span.first_index} gives offset {span.start} again; {expected} was next"
+    return violation(NAME, group, series.queue, series.partition, span.start, detail)
 
 
 def check_starts(
@@ -63,33 +80,47 @@ def check_starts(
     *,
     is_passing: bool = False,
 ) -> Iterator[Finding]:
-    """The first offsets of a log that starts after entry `base`."""
-    known = {each[:3]: each for each in bounds if each.released < EVERYTHING}
+    """Check the first offsets of a log that starts after entry `base`.
+
+    `is_passing` says that the group's truncations may pass messages that are still needed.
+    """
+    own_bounds = {
+        (bound.queue, bound.partition): bound
+        for bound in bounds
+        if bound.group == group and bound.released < EVERYTHING
+    }
     for series, span in spans.items():
-        queue, partition, arrival, is_imported = series
-        offset, bound = span[1], known.get((group, queue, partition))
-        if not base and not arrival:
-            first, is_exact = offset - offset % GENERATION_OFFSETS, True
-        elif bound and 1 <= base <= bound.released_index:
-            first, is_exact = bound.released, base == bound.released_index and not is_passing
+        if series.is_imported:
+            continue
+        bound = own_bounds.get((series.queue, series.partition))
+        if not base and not series.arrival:
+            expected = span.start - span.start % GENERATION_OFFSETS
+            may_start_lower = False
+        elif bound is not None and 0 < base <= bound.released_index:
+            expected = bound.released
+            may_start_lower = base < bound.released_index or is_passing
         else:
             continue
-        if not is_imported and (offset > first or (is_exact and offset < first)):
-            yield _unexpected(group, series, span, first)
+        if span.start > expected or (span.start < expected and not may_start_lower):
+            yield _unexpected_start(group, series, span, expected)
 
 
 def raise_ends(ends: Ends, others: Iterable[tuple[tuple[int, int], int]]) -> None:
-    for key, end in others:
-        ends[key] = max(end, ends.get(key, 0))
+    for partition, end in others:
+        ends[partition] = max(end, ends.get(partition, 0))
 
 
 def check_ends(
     stored: Ends, acknowledged: Mapping[tuple[int, int], int], bounds: Iterable[CompactionBound]
 ) -> Iterator[Finding]:
+    """Report each partition whose stored offsets end before its acknowledged ones."""
     ends = dict(stored)
     # A partition that was truncated completely has no batch in the log.
-    raise_ends(ends, ((each[1:3], each.released) for each in bounds))
-    for key, wanted in sorted(acknowledged.items()):
-        if wanted > (end := ends.get(key, 0)):
-            detail = f"acknowledged up to offset {wanted - 1}, but the log ends before {end}"
-            yield Finding(NAME, False, None, None, *key, end, detail)
+    raise_ends(ends, (((bound.queue, bound.partition), bound.released) for bound in bounds))
+    for (queue, partition), acknowledged_end in sorted(acknowledged.items()):
+        end = ends.get((queue, partition), 0)
+        if acknowledged_end > end:
+            detail = (
+                f"acknowledged up to offset {acknowledged_end - 1}, but the log ends before {end}"
+            )
+            yield violation(NAME, None, queue, partition, end, detail)

@@ -1,6 +1,8 @@
 """Checks that a partition is in exactly one group after a move has switched.
 
-The states at the ends of both logs are compared, so compaction hides nothing.
+A move *switches* when the metadata group decides that the partition now belongs to the target group. If one
+group's directory is later replaced by an older copy, the partition is in both groups or in neither. The states
+at the ends of both logs are compared, so this shows even after the move's commands were truncated.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -29,17 +31,18 @@ def switches(catalog: Catalog) -> list[tuple[QueueId, PastMove]]:
 
 def end_of(machine: QueueMachine, group: int, queue: QueueId, move: PastMove) -> End:
     """`machine` has applied the whole log of `group`, which is the move's source or target."""
-    where = queue, move.partition
     if group == move.target:
-        phase = Stay(move.target, move).phase(machine, *where)
-        return (
-            "not activated" if phase == "before" else "activated" if phase == "during" else "other"
-        )
-    transit = machine.transit(*where)
+        phase = Stay(move.target, arrived=move).phase(machine, queue, move.partition)
+        if phase == "before":
+            return "not activated"
+        return "activated" if phase == "during" else "other"
+    transit = machine.transit(queue, move.partition)
     if transit is not None and transit.move >= move.move:
-        return "departed" if (transit.move, transit.phase) == (move.move, GONE) else "other"
-    is_here = Stay(move.source, None, move).phase(machine, *where) == "during"
-    return "not fenced" if is_here else "other"
+        # A later move's transit says nothing about this one.
+        has_departed = transit.move == move.move and transit.phase == GONE
+        return "departed" if has_departed else "other"
+    phase = Stay(move.source, left=move).phase(machine, queue, move.partition)
+    return "not fenced" if phase == "during" else "other"
 
 
 def check(
@@ -50,14 +53,18 @@ def check(
     has_departed: bool,
     was_activated: bool,
 ) -> Iterator[tuple[int, str]]:
-    """The group and the text of a violation. The flags tell which commands the logs hold.
+    """Yield the group and the text of each violation. The flags tell which commands the logs hold.
 
-    The source is fenced before the target activates, and departs after that. So one log may be
-    read at any time, but the other must be known to its end.
+    The source is fenced before the target activates, and departs after that. So the log that is ahead may
+    have been read at any time. The one that is behind must be known to its end, or it may just have been
+    read too early; `unknown_ends` has the groups that are not.
     """
-    source, target = ends.get(move.source), ends.get(move.target)
-    has_departed |= source == "departed"
-    was_activated |= target == "activated"
+    source = ends.get(move.source)
+    target = ends.get(move.target)
+    if source == "departed":
+        has_departed = True
+    if target == "activated":
+        was_activated = True
     is_absent = target == "not activated" and not was_activated
     if has_departed and is_absent and move.target not in unknown_ends:
         text = f"the partition has left this group, but group {move.target} has not activated it"
@@ -69,5 +76,8 @@ def check(
 
 def may_have_lost_entries(catalog: Catalog, move: PastMove) -> bool:
     """Whether an operator has abandoned one of the move's groups, or recovered it by force."""
-    groups = (catalog.groups.get(each) for each in (METADATA_GROUP, move.source, move.target))
-    return any(each is None or each.since or each.generation for each in groups)
+    for group_id in (METADATA_GROUP, move.source, move.target):
+        group = catalog.groups.get(group_id)
+        if group is None or group.since or group.generation:
+            return True
+    return False

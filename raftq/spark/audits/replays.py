@@ -1,7 +1,7 @@
 """Replays the logs of nodes in tasks of bounded length.
 
-A *span* runs from one snapshot to the next, and spans run in parallel. Within a long one, each task
-hands its state to the next.
+A *span* runs from one snapshot to a later one, and spans run in parallel. A long span takes several tasks,
+one after another: each saves the state machine, and the driver hands that state to the next.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,41 +15,47 @@ from raftq.limits import MIB
 from raftq.past import directory as directories
 from raftq.past.replay import Replay
 from raftq.queue.machine import QueueMachine
-from raftq.spark.audits import moves
-from raftq.spark.audits.cuts import ReplaySpan
+from raftq.spark.audits.cuts import ReplaySpan, ReplayStart
 from raftq.spark.audits.lifecycle import EventSummary
+from raftq.spark.audits.move_replay import Replayed, Switches
 from raftq.spark.logs.events import intact_entries, steps_of
 from raftq.spark.logs.plan import within
 from raftq.spark.tasks import Tasks
 
 HANDOVER_BYTES: Final = 64 * MIB
-"""Of all states in one job, which pass through the driver. A task with a larger share finishes its span."""
+"""The limit for all saved states of one job together, because the driver holds them in memory.
+A task whose state exceeds its share of this finishes its span instead."""
 
-_State = tuple[Index, Micros, list[bytes]]
+
+class _SavedState(NamedTuple):
+    applied: Index
+    log_time: Micros
+    slices: list[bytes]
 
 
 class SpanReplay(NamedTuple):
-    """What a span has shown so far. It has a `state` between two of its tasks."""
+    """What a span has shown so far. It has a `state` between two of its tasks, and none when it is done."""
 
     events: EventSummary
-    moved: moves.Replayed
-    state: _State | None = None
+    moved: Replayed
+    state: _SavedState | None = None
 
 
 def replay_spans(
-    spans: Iterable[tuple[ReplaySpan, EventSummary]], switches: moves.Switches, tasks: Tasks
+    spans: Iterable[tuple[ReplaySpan, EventSummary]], switches: Switches, tasks: Tasks
 ) -> Iterator[SpanReplay]:
     """Fill each span's summary, and yield the results in order."""
     for window in tasks.windows(spans):
-        found = [SpanReplay(events, moves.Replayed()) for _, events in window]
+        window_spans = [span for span, _ in window]
+        progress = [SpanReplay(events, Replayed()) for _, events in window]
         running = list(range(len(window)))
         while running:
             advance = partial(_advance, switches, HANDOVER_BYTES // len(running))
-            results = tasks.run([partial(advance, window[at][0], found[at]) for at in running])
-            for at, result in zip(running, results, strict=True):
-                found[at] = result
-            running = [at for at in running if found[at].state]
-        yield from found
+            work = [partial(advance, window_spans[number], progress[number]) for number in running]
+            for number, result in zip(running, tasks.run(work), strict=True):
+                progress[number] = result
+            running = [number for number in running if progress[number].state is not None]
+        yield from progress
 
 
 def replay_again(span: ReplaySpan, tasks: Tasks, events: EventSummary) -> EventSummary:
@@ -57,15 +63,18 @@ def replay_again(span: ReplaySpan, tasks: Tasks, events: EventSummary) -> EventS
 
 
 def _advance(
-    switches: moves.Switches, room: int, span: ReplaySpan, found: SpanReplay
+    switches: Switches, state_bytes_max: int, span: ReplaySpan, progress: SpanReplay
 ) -> SpanReplay:
-    events, moved, state = found
+    """Run one task of a span."""
+    events = progress.events
+    moved = progress.moved
+    may_hand_over = state_bytes_max > 0
     try:
-        replay = _resume(*state) if state else _begin(span)
-        while _replay_part(span, replay, found):
-            if room and (state := _save(replay, room)):
+        replay = _begin(span) if progress.state is None else _resume(progress.state)
+        while _replay_part(span, replay, progress):
+            if may_hand_over and (state := _save(replay, state_bytes_max)) is not None:
                 return SpanReplay(events, moved, state)
-            room = 0
+            may_hand_over = False  # The state is too large, and each try costs a snapshot.
         events.last_digest = replay.machine.digest()
         if span.is_last:
             moved.end(events.group, replay.machine, switches)
@@ -75,43 +84,52 @@ def _advance(
     return SpanReplay(events, moved)
 
 
-def _replay_part(span: ReplaySpan, replay: Replay[QueueMachine], found: SpanReplay) -> bool:
-    """Returns whether more of the span is left."""
+def _replay_part(span: ReplaySpan, replay: Replay[QueueMachine], progress: SpanReplay) -> bool:
+    """Replay one task's worth of entries. Returns whether more of the span is left."""
     stop = span.task_end(replay.index)
     entries = intact_entries(within(span.chunks, replay.index, stop))
     steps = steps_of(replay, entries, min(stop, span.mark))
     if replay.index < span.after:
+        # The replay began at an earlier snapshot, and another span checks these entries.
         for _ in steps:
             pass
     else:
-        found.events.follow(replay, found.moved.watch(found.events.group, replay.machine, steps))
-    return replay.index == stop < span.last
+        events = progress.events
+        events.follow(replay, progress.moved.watch(events.group, replay.machine, steps))
+    # Past the commit mark, the entries may end before `stop`. That ends the span too.
+    has_reached_stop = replay.index == stop
+    return has_reached_stop and stop < span.last
 
 
 def _begin(span: ReplaySpan) -> Replay[QueueMachine]:
-    """If a node has deleted the span's snapshot, an earlier one leads to its state."""
+    """Load the span's snapshot. If a running node has deleted it, an earlier one leads to the same state."""
     if span.problem:
         raise Corrupted(span.problem)
-    first, *later = (
-        partial(directories.begin, one.directory, one.replica, start=start)
-        for one, start in span.starts
-    )
-    for begin in reversed(later):
+    earliest, *later = span.starts
+    for source in reversed(later):
         with suppress(Busy, FileNotFoundError):
-            return begin(QueueMachine())
-    return first(QueueMachine())
+            return _load(source)
+    return _load(earliest)
 
 
-def _resume(index: Index, log_time: Micros, slices: list[bytes]) -> Replay[QueueMachine]:
-    replay = Replay(QueueMachine(), index, log_time)
-    replay.machine.restore(iter(slices))
+def _load(source: ReplayStart) -> Replay[QueueMachine]:
+    member = source.member
+    return directories.begin(member.directory, member.replica, QueueMachine(), start=source.start)
+
+
+def _resume(state: _SavedState) -> Replay[QueueMachine]:
+    replay = Replay(QueueMachine(), state.applied, state.log_time)
+    replay.machine.restore(iter(state.slices))
     return replay
 
 
-def _save(replay: Replay[QueueMachine], room: int) -> _State | None:
+def _save(replay: Replay[QueueMachine], bytes_max: int) -> _SavedState | None:
+    """Returns None if the state is larger than `bytes_max`."""
     slices = []
-    for each in replay.machine.snapshot():
-        if (room := room - len(each)) < 0:
+    size = 0
+    for data in replay.machine.snapshot():
+        size += len(data)
+        if size > bytes_max:
             return None
-        slices.append(each)
-    return replay.index, replay.log_time, slices
+        slices.append(data)
+    return _SavedState(applied=replay.index, log_time=replay.log_time, slices=slices)

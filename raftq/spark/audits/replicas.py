@@ -16,7 +16,7 @@ which a truncated log starts is compared with the other replicas too.
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.spark.audits.tally import Tally
 from raftq.spark.logs.plan import Planned
@@ -26,8 +26,28 @@ NAME: Final = "replicas"
 
 _finding = partial(Finding.about, NAME)
 
-Hashes = dict[int, tuple[bytes, bool | None, object]]
-"""By index: an entry's chain value, whether recomputing it gave the same, and which bodies are gone."""
+
+class EntryHash(NamedTuple):
+    """What is compared of one replica's copy of an entry."""
+
+    chain: bytes
+    chain_ok: bool | None
+    """Whether recomputing the chain value gave the same; None if it could not be recomputed."""
+    compacted: object
+    """Which bodies are gone. Replicas may differ in that, but then they cannot share a summary."""
+
+
+Hashes = dict[int, EntryHash]
+"""By index, ascending."""
+
+
+class Difference(NamedTuple):
+    """Entries that are not the same on all replicas."""
+
+    first_index: int
+    entries: int
+    chains_text: str = ""
+    """Which node has which chain value at the first index, if those differ."""
 
 
 @dataclass
@@ -36,55 +56,72 @@ class Comparison:
 
     entries: int = 0
     copies: int = 0
-    differences: dict[str | None, tuple[int, int, str]] = field(default_factory=dict)
-    """The first index, the number of entries, and who has what there. A node is listed for other
-    bytes under the same chain value, and None for different chain values."""
+    differences: dict[str | None, Difference] = field(default_factory=dict)
+    """A node is listed if it has other bytes under the same chain value. None is listed if the chain values
+    differ, because nothing then tells which node is wrong."""
     chains: dict[int, dict[str, bytes]] = field(default_factory=dict)
     """Each node's chain value at the indexes after which some replica starts."""
 
-    def differ(self, node: str | None, index: int, count: int, held: str) -> None:
-        first, before, text = self.differences.get(node, (index, 0, held))
-        self.differences[node] = first, before + count, text
+    def add_difference(self, node: str | None, later: Difference) -> None:
+        earlier = self.differences.get(node)
+        if earlier is None:
+            self.differences[node] = later
+        else:
+            self.differences[node] = earlier._replace(entries=earlier.entries + later.entries)
 
     def append(self, later: "Comparison") -> None:
         self.entries += later.entries
         self.copies += later.copies
         self.chains |= later.chains
         for node, difference in later.differences.items():
-            self.differ(node, *difference)
+            self.add_difference(node, difference)
 
 
 def compare(hashes: Mapping[str, Hashes], bases: Iterable[int]) -> Comparison:
-    """`hashes` has each node's committed entries of one interval."""
+    """Compare each node's committed entries of one interval. Some replica starts after each of `bases`."""
     indexes = set[int]().union(*hashes.values())
-    found = Comparison(len(indexes), sum(map(len, hashes.values())))
+    comparison = Comparison(entries=len(indexes), copies=sum(map(len, hashes.values())))
     for base in indexes.intersection(bases):
-        found.chains[base] = {node: own[base][0] for node, own in hashes.items() if base in own}
-    if len(set(map(id, hashes.values()))) == 1:
-        return found
+        comparison.chains[base] = {
+            node: entries[base].chain for node, entries in hashes.items() if base in entries
+        }
+    # Replicas that were already found equal share one dictionary, which is the usual case.
+    if len({id(entries) for entries in hashes.values()}) == 1:
+        return comparison
     for index in sorted(indexes):
-        copies = {node: own[index] for node, own in hashes.items() if index in own}
-        if len({each[0] for each in copies.values()}) > 1:
-            held = sorted(f"{node} has {each[0].hex().upper()}" for node, each in copies.items())
-            found.differ(None, index, 1, ", ".join(held))
-        elif any(each[1] for each in copies.values()):
-            for node in (node for node, each in copies.items() if each[1] is False):
-                found.differ(node, index, 1, "")
-    return found
+        copies = {node: entries[index] for node, entries in hashes.items() if index in entries}
+        if len({copy.chain for copy in copies.values()}) > 1:
+            texts = sorted(
+                f"{node} has {copy.chain.hex().upper()}" for node, copy in copies.items()
+            )
+            difference = Difference(first_index=index, entries=1, chains_text=", ".join(texts))
+            comparison.add_difference(None, difference)
+        elif any(copy.chain_ok for copy in copies.values()):
+            # If no copy verifies, all may have the same wrong bytes. `integrity` reports those.
+            for node, copy in copies.items():
+                if copy.chain_ok is False:
+                    comparison.add_difference(node, Difference(first_index=index, entries=1))
+    return comparison
 
 
 def conclude(
-    members: Sequence[Planned], found: Comparison, recoveries: Iterable[int], *, has_all: bool
+    members: Sequence[Planned], comparison: Comparison, recoveries: Iterable[int], *, has_all: bool
 ) -> Tally:
-    """`found` covers the whole log. `has_all` says that `members` are all replicas of the group."""
-    tally, group = Tally(), members[0].group
-    tally.count(NAME, found.entries, copies=found.copies)
-    for node, (index, count, held) in found.differences.items():
-        detail = (
-            f"the replicas differ from entry {index} on, in {count} entries: {held}"
-            if node is None
-            else f"{count} entries, the first at {index}, have other bytes than on the other replicas"
-        )
+    """Report the comparison of a whole log. `has_all` says that `members` are all replicas of the group."""
+    tally = Tally()
+    group = members[0].group
+    tally.count(NAME, comparison.entries, copies=comparison.copies)
+    for node, difference in comparison.differences.items():
+        if node is None:
+            detail = (
+                f"the replicas differ from entry {difference.first_index} on, "
+                f"in {difference.entries} entries: {difference.chains_text}"
+            )
+        else:
+            detail = (
+                f"{difference.entries} entries, the first at {difference.first_index}, "
+                "have other bytes than on the other replicas"
+            )
         tally.add(_finding(node, group, detail))
     for index in sorted(recoveries):
         detail = (
@@ -92,39 +129,44 @@ def conclude(
             "one replica (raftq cluster recover; raftq log inspect --entries has details)"
         )
         tally.add(_finding(None, group, detail, is_note=True))
-    tally.extend(_other_starts(members, found))
-    tally.extend(_short_ends(members, has_all=has_all))
+    tally.extend(_check_starts(members, comparison))
+    tally.extend(_check_ends(members, has_all=has_all))
     return tally
 
 
-def _other_starts(members: Sequence[Planned], found: Comparison) -> Iterator[Finding]:
-    for one in members:
-        base = one.replica.base
-        chains = found.chains.get(base.index, {})
-        if others := sorted(node for node, chain in chains.items() if chain != base.chain):
+def _check_starts(members: Sequence[Planned], comparison: Comparison) -> Iterator[Finding]:
+    for member in members:
+        base = member.replica.base
+        chains = comparison.chains.get(base.index, {})
+        differing = sorted(node for node, chain in chains.items() if chain != base.chain)
+        if differing:
             detail = (
                 f"starts after entry {base.index} with a different chain value than "
-                f"{', '.join(others)} has there"
+                f"{', '.join(differing)} has there"
             )
-            yield _finding(one.node, one.group, detail)
+            yield _finding(member.node, member.group, detail)
 
 
-def _short_ends(members: Sequence[Planned], *, has_all: bool) -> Iterator[Finding]:
-    ends = sorted((one.marked_through for one in members), reverse=True)
-    mark, majority = ends[0], len(ends) // 2 + 1
-    for one in members:
-        if one.marked_through < mark:
-            detail = (
-                f"is behind: holds what was committed up to entry {one.marked_through} of {mark}"
-            )
-            detail += " (or was scanned earlier)" if one.running else ""
-            yield _finding(one.node, one.group, detail, is_note=True)
-    # Of two replicas or four, one more may exist that was not given. Running nodes are scanned at
-    # different times.
-    is_comparable = has_all and len(ends) % 2 and not any(one.running for one in members)
-    if is_comparable and (held := ends[majority - 1]) < mark:
+def _check_ends(members: Sequence[Planned], *, has_all: bool) -> Iterator[Finding]:
+    marks = sorted((member.marked_through for member in members), reverse=True)
+    highest = marks[0]
+    for member in members:
+        if member.marked_through < highest:
+            detail = f"is behind: holds what was committed up to entry {member.marked_through} of {highest}"
+            if member.running:
+                detail += " (or was scanned earlier)"
+            yield _finding(member.node, member.group, detail, is_note=True)
+    # With two replicas or four, one more may exist that was not given. Running nodes are scanned at
+    # different times. In both cases, a majority may well have what these replicas seem to lack.
+    is_odd = len(marks) % 2 == 1
+    is_any_running = any(member.running for member in members)
+    if not has_all or not is_odd or is_any_running:
+        return
+    majority = len(marks) // 2 + 1
+    held_by_majority = marks[majority - 1]
+    if held_by_majority < highest:
         detail = (
-            f"entries {held + 1} to {mark} are committed, but fewer than {majority} of {len(ends)} "
-            "replicas hold them"
+            f"entries {held_by_majority + 1} to {highest} are committed, but fewer than {majority} "
+            f"of {len(marks)} replicas hold them"
         )
         yield _finding(None, members[0].group, detail)

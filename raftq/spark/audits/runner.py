@@ -1,4 +1,14 @@
-"""Audits the replicas of a cluster: runs the tasks of all intervals, and joins their summaries."""
+"""Audits the replicas of a cluster: runs the tasks of all intervals, and joins their summaries.
+
+Most audits share one pass over the logs, which has three parts:
+
+1. Each queue group is replayed, in spans that begin at snapshots, for the audits on events and for `moves`.
+2. Each interval of each log is checked on all its replicas. If there are ledgers, their rows and the stored
+   batches are sent to one shuffle.
+3. The summaries of each replica are joined. That needs the history of compaction, which says what may be absent.
+
+Then each chosen audit does what is left of it, and gets its summary from the common tally.
+"""
 
 import time
 from collections import defaultdict
@@ -14,32 +24,27 @@ from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits import integrity, lifecycle, moves, offsets, replicas, sequences
 from raftq.spark.audits.acknowledged import LogExtent, acknowledged
 from raftq.spark.audits.activity import Activity
-from raftq.spark.audits.copied_batches import send_portion
-from raftq.spark.audits.cuts import (
-    Compared,
-    ReplaySpan,
-    ReplicaInterval,
-    check_copies,
-    cut_group,
-    read_chunks,
-)
+from raftq.spark.audits.copied_batches import compare_copies, send_portion
+from raftq.spark.audits.cuts import ReplaySpan, ReplicaInterval, cut_group
 from raftq.spark.audits.history import CompactionBound, CompactionHistory, read_history
 from raftq.spark.audits.machine import machine
+from raftq.spark.audits.move_replay import Replayed, switches_of
 from raftq.spark.audits.released import released
 from raftq.spark.audits.replays import replay_again, replay_spans
+from raftq.spark.audits.replica_intervals import Compared, check_copies, read_chunks
 from raftq.spark.audits.scanned_logs import Logs
 from raftq.spark.audits.stored import StoredSummary
-from raftq.spark.audits.tally import Tally, skipped
+from raftq.spark.audits.tally import Tally, skipped, violation
 from raftq.spark.ledger import Ledgers
 from raftq.spark.logs.copies import Choice, choose, find_copies
 from raftq.spark.logs.offset_buckets import send_ledgers
 from raftq.spark.logs.plan import Planned, by_group, portions
-from raftq.spark.report import AuditSummary, Finding
+from raftq.spark.report import AuditSummary
 from raftq.spark.shuffle import Output, Shuffle
 from raftq.spark.tasks import Tasks, task_errors
 
 _LIMITED: Final = ("offsets", "acknowledged", "duplicates", "order")
-"""Audits that get a note about compacted history; the others write their own."""
+"""These audits get a note about compacted history; the others write their own."""
 
 
 class AuditOptions(NamedTuple):
@@ -55,22 +60,25 @@ class AuditRunner:
     """Runs audits on one set of logs."""
 
     def __init__(self, logs: Logs, options: AuditOptions, tasks: Tasks) -> None:
-        self._logs, self._options = logs, options
+        self._logs = logs
+        self._options = options
         self._tasks = tasks
         self._groups = by_group(logs.planned)
         self._moved = find_copies(logs.planned, logs.evidence.catalog, tasks)
+        """What each group that took part in a move stores of the moved partitions."""
         self._tally = Tally()
         self._stored: list[StoredSummary] = []
-        self._replayed = {each.group: moves.Replayed() for each in self._moved}
+        """The joined summary of each replica."""
+        self._replayed = {log.group: Replayed() for log in self._moved}
         self._bounds: list[CompactionBound] = []
-        self.history = CompactionHistory((), (), 0)
+        self.history = CompactionHistory(beginnings=(), groups=(), checked=0)
         self.activity = Activity()
         self.messages = 0
-        """In the longest replica of each group."""
+        """The messages in the longest replica of each group."""
         self.copies = 0
 
     def run(self, begins: Callable[[str], None]) -> Iterator[AuditSummary]:
-        """The time of the pass that the audits share counts for the first."""
+        """Yield the summary of each chosen audit. The time of the shared pass counts for the first."""
         begun = time.monotonic()
         with closing(Shuffle(self._tasks)) as shuffle:
             self._check_intervals(shuffle)
@@ -86,86 +94,111 @@ class AuditRunner:
                     begun = time.monotonic()
 
     def _check_intervals(self, shuffle: Shuffle) -> None:
-        chosen, ledgers, *_ = self._options
-        has_events = any(name in chosen for name in lifecycle.NAMES)
-        replayed = self._groups if has_events else self._replayed if moves.NAME in chosen else {}
-        cuts = self._tasks.run(
-            [
-                partial(cut_group, own, with_replays=group in replayed and group != METADATA_GROUP)
-                for group, own in self._groups.items()
-            ]
+        chosen = self._options.chosen
+        ledgers = self._options.ledgers
+        checks_events = any(name in chosen for name in lifecycle.NAMES)
+
+        def needs_replay(group: int) -> bool:
+            if group == METADATA_GROUP:
+                return False
+            return checks_events or (moves.NAME in chosen and group in self._replayed)
+
+        cutting = [
+            partial(cut_group, members, with_replays=needs_replay(group))
+            for group, members in self._groups.items()
+        ]
+        cuts_by_group = dict(zip(self._groups, self._tasks.run(cutting), strict=True))
+        spans = {group: cuts.replays for group, cuts in cuts_by_group.items()}
+        self._replay(spans, checks_events=checks_events)
+        check = partial(
+            _check_task,
+            choose(self._moved),
+            sends_batches=ledgers is not None and "acknowledged" in chosen,
+            has_moves=bool(self._moved),
         )
-        planned = dict(zip(self._groups, cuts, strict=True))
-        self._replay({group: own.replays for group, own in planned.items()}, has_events=has_events)
-        sends = ledgers is not None and "acknowledged" in chosen
-        check = partial(_check, choose(self._moved), sends, bool(self._moved))
-        work = (partial(check, task) for own in cuts for task in own.stored)
-        first = send_ledgers(shuffle, ledgers, next(self._tasks.windows(work), []))
-        results = chain(first, shuffle.stream(work))
-        named = list(ledgers.survey.offsets) if ledgers else []
-        self.history = read_history(self._logs.planned, named, self._tasks)
-        self._bounds = self.history.bounds_after({m.group: m.activations() for m in self._moved})
-        for group, own in planned.items():
-            parts = (pair for task in own.stored for pair in zip(task, next(results), strict=True))
+        work = (partial(check, task) for cuts in cuts_by_group.values() for task in cuts.stored)
+        # The first tasks share a job with the reading of the ledgers, which saves a small audit one job.
+        first_window = next(self._tasks.windows(work), [])
+        first_results = send_ledgers(shuffle, ledgers, beside=first_window)
+        # The other tasks run as their results are joined, so the driver never holds all summaries.
+        results = chain(first_results, shuffle.stream(work))
+        named_partitions = [] if ledgers is None else list(ledgers.survey.offsets)
+        self.history = read_history(self._logs.planned, named_partitions, self._tasks)
+        activations = {log.group: log.activations() for log in self._moved}
+        self._bounds = self.history.bounds_after(activations)
+        for group, cuts in cuts_by_group.items():
+            parts = (pair for task in cuts.stored for pair in zip(task, next(results), strict=True))
             self._join_stored(group, parts)
 
-    def _replay(self, spans: dict[int, list[ReplaySpan]], *, has_events: bool) -> None:
-        work = ((span, lifecycle.EventSummary(g)) for g, own in spans.items() for span in own)
-        results = replay_spans(work, moves.switches_of(self._logs.evidence.catalog), self._tasks)
-        for group, own in spans.items():
+    def _replay(self, spans_by_group: dict[int, list[ReplaySpan]], *, checks_events: bool) -> None:
+        work = (
+            (span, lifecycle.EventSummary(group))
+            for group, spans in spans_by_group.items()
+            for span in spans
+        )
+        results = replay_spans(work, switches_of(self._logs.evidence.catalog), self._tasks)
+        for group, spans in spans_by_group.items():
             joined = lifecycle.EventSummary(group)
-            for span, (events, moved, _) in zip(own, results, strict=False):
-                if span is own[0] and events.after:
-                    note = (
-                        f"checked from entry {events.after + 1} on; earlier history was compacted"
-                    )
-                    joined.tell_all(note, is_note=True)
-                if has_events:
-                    joined.append(events, partial(replay_again, span, self._tasks))
+            for span in spans:
+                result = next(results)
+                after = result.events.after
+                if span is spans[0] and after:
+                    note = f"checked from entry {after + 1} on; earlier history was compacted"
+                    joined.report_in_each_audit(note, is_note=True)
+                if checks_events:
+                    joined.append(result.events, partial(replay_again, span, self._tasks))
                 if group in self._replayed:
-                    self._replayed[group].append(moved)
+                    self._replayed[group].append(result.moved)
             self._tally.merge(joined.tally)
             self.activity.add_totals(joined.activity)
 
     def _join_stored(self, group: int, parts: Iterable[tuple[ReplicaInterval, Compared]]) -> None:
-        members, comparison = self._groups[group], replicas.Comparison()
-        joins = {one.node: (StoredSummary(group), sequences.Producers(group)) for one in members}
-        for interval, found in parts:
-            comparison.append(found.comparison)
-            for node, summary in found.copies.items():
-                joined, producers = joins[node]
-                joined.append(summary)
-                producers.append(partial(read_chunks, interval.chunks[node]), summary.numbers)
-        logs = [self._check_replica(one, *joins[one.node]) for one in members]
-        recoveries = {index for each in logs for index in each.recoveries}
+        members = self._groups[group]
+        comparison = replicas.Comparison()
+        joined = {member.node: StoredSummary(group) for member in members}
+        producers = {member.node: sequences.Producers(group) for member in members}
+        for interval, compared in parts:
+            comparison.append(compared.comparison)
+            for node, summary in compared.copies.items():
+                joined[node].append(summary)
+                producers[node].append(partial(read_chunks, interval.chunks[node]), summary.numbers)
+        for member in members:
+            self._check_replica(member, joined[member.node], producers[member.node])
+        logs = [joined[member.node] for member in members]
+        recoveries = {index for log in logs for index in log.recoveries}
         has_all = group not in self._logs.evidence.unknown_majorities
         self._tally.merge(replicas.conclude(members, comparison, recoveries, has_all=has_all))
-        self.messages += max(each.messages for each in logs)
-        self.copies += sum(each.copies for each in logs)
+        self.messages += max(log.messages for log in logs)
+        self.copies += sum(log.copies for log in logs)
         self._stored += logs
 
     def _check_replica(
-        self, one: Planned, joined: StoredSummary, producers: sequences.Producers
-    ) -> StoredSummary:
-        base, is_passing = one.replica.base.index, one.group in self.history.passing
-        joined.tally.extend(
-            offsets.check_starts(one.group, joined.spans, base, self._bounds, is_passing=is_passing)
+        self, member: Planned, joined: StoredSummary, producers: sequences.Producers
+    ) -> None:
+        """Make the checks that need the summary of a whole replica."""
+        wrong_starts = offsets.check_starts(
+            member.group,
+            joined.spans,
+            member.replica.base.index,
+            self._bounds,
+            is_passing=member.group in self.history.passing,
         )
+        joined.tally.extend(wrong_starts)
         held = union(joined.held)
-        self._tally.extend(integrity.check_replica(one, held))
-        # An uncommitted tail does not show what the other replicas had at its indexes.
-        joined.held = list(map(list, held.covered(0, one.marked_through + 1)))
-        self._tally.merge(joined.tally, one.node)
+        self._tally.extend(integrity.check_replica(member, held))
+        # For the ledgers, only committed entries count as held. An uncommitted tail does not show what the
+        # other replicas had at its indexes, so it cannot prove that an acknowledged message is missing.
+        joined.held = list(held.covered(0, member.marked_through + 1))
+        self._tally.merge(joined.tally, member.node)
         if any(name in self._options.chosen for name in sequences.NAMES):
-            self._tally.merge(producers.check(joined.numbers, self._tasks), one.node)
-        return joined
+            self._tally.merge(producers.check(joined.numbers, self._tasks), member.node)
 
     def _finish(self, name: str, shuffle: Shuffle) -> None:
         steps: dict[str, Callable[[], None]] = {
             "offsets": self._check_ends,
             "replicas": self._compare_kept,
             "acknowledged": partial(self._check_ledgers, shuffle),
-            "released": lambda: self._include("released", *released(self.history)),
+            "released": self._report_compaction,
             "moves": self._check_moves,
             "machine": self._check_machines,
         }
@@ -174,73 +207,94 @@ class AuditRunner:
         if name in _LIMITED:
             self._tally.extend(self.history.limits(name))
 
-    def _include(
-        self, name: str, found: list[Finding], checked: int, figures: dict[str, int]
-    ) -> None:
-        self._tally.extend(found)
-        self._tally.count(name, checked, **figures)
+    def _report_compaction(self) -> None:
+        findings, checked, figures = released(self.history)
+        self._tally.extend(findings)
+        self._tally.count("released", checked, **figures)
 
     def _check_ends(self) -> None:
         ends: offsets.Ends = {}
-        offsets.raise_ends(ends, (item for each in self._stored for item in each.ends.items()))
+        for log in self._stored:
+            offsets.raise_ends(ends, log.ends.items())
         self._tally.count(offsets.NAME, 0, partitions=len(ends))
-        if ledgers := self._options.ledgers:
-            acked = {key: stop for key, (_, stop) in ledgers.survey.offsets.items()}
-            self._tally.extend(offsets.check_ends(ends, acked, self._bounds))
+        if (ledgers := self._options.ledgers) is not None:
+            acked_ends = {key: stop for key, (_, stop) in ledgers.survey.offsets.items()}
+            self._tally.extend(offsets.check_ends(ends, acked_ends, self._bounds))
 
     def _compare_kept(self) -> None:
         groups = {
             group: {
-                one.node: ComparedReplica(one.directory, one.replica, one.kept) for one in members
+                member.node: ComparedReplica(member.directory, member.replica, member.kept)
+                for member in members
             }
             for group, members in self._groups.items()
-            if any(one.kept.ranges for one in members)
+            if any(member.kept.ranges for member in members)
         }
         with task_errors():
             results = differences(groups.values(), self._tasks.stream)
-        for group, found in zip(groups, results, strict=True):
-            self._tally.extend(Finding(replicas.NAME, False, None, group, *each) for each in found)
+        for group, of_group in zip(groups, results, strict=True):
+            for queue, partition, offset, detail in of_group:
+                self._tally.add(violation(replicas.NAME, group, queue, partition, offset, detail))
 
     def _check_ledgers(self, shuffle: Shuffle) -> None:
-        _, ledgers, is_complete, _ = self._options
+        ledgers = self._options.ledgers
         assert ledgers is not None
         unkept = defaultdict[tuple[int, int], RangeSet](RangeSet)
-        for row in (row for each in self.history.groups for row in each.unkept or ()):
-            unkept[row[:2]].include(*row[2:])
+        for history in self.history.groups:
+            if history.unkept is not None:
+                for lost in history.unkept:
+                    unkept[lost.queue, lost.partition].include(lost.start, lost.stop)
         extent = LogExtent.of(self._stored, self._bounds, unkept)
+        is_complete = self._options.ledger_is_complete
         self._tally.merge(acknowledged(shuffle, extent, ledgers.survey, is_complete=is_complete))
 
     def _check_moves(self) -> None:
-        planned, evidence = self._logs
-        for group, own in self._replayed.items():
-            # A replica that began with a snapshot may not have fetched the older entries yet.
-            if min(one.replica.first_index for one in self._groups[group]) > own.released + 1:
-                own.final_needs = []
+        for group, replayed in self._replayed.items():
+            # A replica that began with a snapshot may not have fetched the older entries yet. If no replica
+            # reaches back to the truncation point, a needed message may thus rightly be in none.
+            first_index = min(member.replica.first_index for member in self._groups[group])
+            if first_index > replayed.released + 1:
+                replayed.final_needs = []
         work = (
-            partial(send_portion, part, log, portion)
-            for part, log in enumerate(self._moved)
+            partial(send_portion, log_number, log, portion)
+            for log_number, log in enumerate(self._moved)
             for portion in portions(self._groups[log.group], once=True)
         )
         with closing(Shuffle(self._tasks)) as shuffle:
-            list(shuffle.stream(work))
-            altered = moves.check_batches(shuffle, self._moved)
-        logs = [(log, self._replayed[log.group]) for log in self._moved]
-        unknown = {*evidence.unknown_majorities, *(one.group for one in planned if one.running)}
-        self._tally.merge(moves.check_moves(logs, altered, unknown, evidence.catalog))
+            for _ in shuffle.stream(work):  # The tasks only fill the shuffle.
+                pass
+            compared = compare_copies(shuffle, self._moved)
+        logs = [moves.MoveLog(log, self._replayed[log.group]) for log in self._moved]
+        evidence = self._logs.evidence
+        running = {member.group for member in self._logs.planned if member.running}
+        unknown_ends = {*evidence.unknown_majorities, *running}
+        self._tally.merge(moves.check_moves(logs, compared, unknown_ends, evidence.catalog))
 
     def _check_machines(self) -> None:
-        found, checked, compared, covered, unchecked = machine(
+        result = machine(
             self._logs.planned,
             entries_max=self._options.machine_entries_max,
             tasks=self._tasks,
         )
-        figures = {"digests_compared": compared, "covered": covered, "unchecked": unchecked}
-        self._include("machine", found, checked, figures)
+        self._tally.extend(result.findings)
+        self._tally.count(
+            "machine",
+            result.checked,
+            digests_compared=result.compared,
+            covered=result.covered,
+            unchecked=result.unchecked,
+        )
 
 
-def _check(
-    choice: Choice, sends: bool, has_moves: bool, task: Sequence[ReplicaInterval], output: Output
+def _check_task(
+    choice: Choice,
+    intervals: Sequence[ReplicaInterval],
+    output: Output,
+    *,
+    sends_batches: bool,
+    has_moves: bool,
 ) -> list[Compared]:
+    batch_output = output if sends_batches else None
     return [
-        check_copies(each, choice, output if sends else None, has_moves=has_moves) for each in task
+        check_copies(interval, choice, batch_output, has_moves=has_moves) for interval in intervals
     ]

@@ -11,28 +11,29 @@ from raftq.spark.tasks import Tasks, task_errors
 
 
 class Logs(NamedTuple):
-    """The replicas that count, with their commit marks."""
+    """The replicas to audit, with their commit marks, and what the scan says about the cluster."""
 
     planned: list[Planned]
     evidence: Evidence
 
     @property
     def entries(self) -> int:
-        """On all replicas together. A kept batch counts as one."""
-        kept = sum(each.piece.batches for one in self.planned for each in one.kept.ranges)
-        return kept + sum(
-            one.replica.last_index - one.replica.first_index + 1 for one in self.planned
-        )
+        """The entries on all replicas together. A batch in a kept file counts as one."""
+        entries = 0
+        for member in self.planned:
+            entries += member.replica.last_index - member.replica.first_index + 1
+            entries += sum(kept.piece.batches for kept in member.kept.ranges)
+        return entries
 
 
 def read_logs(nodes: Sequence[NodeFiles], tasks: Tasks) -> Logs:
     """Scan all replicas. A long one is divided among several tasks."""
     replicas = [(node, group) for node in nodes for group in node.groups]
     with task_errors():
-        found = scan_all(replicas, tasks.stream, keep_snapshots=True)
-    evidence = assess(nodes, found)
+        scanned = scan_all(replicas, tasks.stream, keep_snapshots=True)
+    evidence = assess(nodes, scanned)
     groups: dict[int, list[ReplicaFiles]] = {}
-    for each in evidence.replicas:
-        groups.setdefault(each.group, []).append(each)
+    for replica in evidence.replicas:
+        groups.setdefault(replica.group, []).append(replica)
     planned = tasks.run([partial(plan_group, groups[group]) for group in sorted(groups)])
-    return Logs([one for members in planned for one in members], evidence)
+    return Logs([member for members in planned for member in members], evidence)

@@ -1,30 +1,35 @@
 """The audits on producers' sequence numbers: `duplicates` and `order`.
 
-A producer numbers its messages in each partition. If each batch begins after the previous one ends, both
-audits pass. Otherwise the producer is a *suspect*, and its batches are read again:
+A producer numbers its messages in each partition with an epoch and a sequence number. If each of its batches
+begins at or after the end of the previous one, both audits pass, and the summaries of the log's intervals
+show that. Otherwise the producer is a *suspect*, and the intervals that hold its batches are read again:
 
-- Two batches of one epoch with overlapping numbers are a retry that was stored as a new batch.
-- A message must not follow a later one with its key. All messages without a key count as one key.
+- `duplicates`: two batches of one epoch with overlapping numbers are a retry that was stored as a new batch.
+  The two may be in any intervals, so they meet in a shuffle, in buckets of sequence numbers.
+- `order`: a message must not follow one with the same key and a later number, which has then *overtaken* it.
+  All messages without a key count as one key. Each interval sends the first and the highest number of each
+  key to the shuffle. If an earlier interval has overtaken a key, the later one is read a third time, knowing
+  that number, so the findings do not depend on where intervals end.
 
 Batches without a producer have no numbers. Compacted ones have lost theirs, and count as `without_body`.
-Each arrival of a partition is checked by itself, together with the batches that it imported.
+A partition that moves away and back stores its batches again, so each arrival in a group is checked by
+itself, together with the batches that it imported.
 """
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import closing
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import repeat
 from struct import iter_unpack
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq import batch
 from raftq.queue.structures.ranges import union
 from raftq.spark.audits.integrity import Decoded, Reader, decode
-from raftq.spark.audits.tally import Tally
+from raftq.spark.audits.tally import Tally, violation
 from raftq.spark.bigint import signed
 from raftq.spark.logs.offset_buckets import buckets_of, offsets_of
-from raftq.spark.report import Finding
 from raftq.spark.shuffle import Key, Output, Shuffle
 from raftq.spark.tasks import Tasks
 
@@ -33,173 +38,309 @@ NAMES: Final = ("duplicates", "order")
 _EPOCHS: Final = 1 << 32
 _STALE_EPOCHS: Final = 1 << 24
 """Epochs wrap. One that is at most this far behind another is older; any other is newer."""
+
+# The shuffle has two kinds of bucket.
 _BATCHES: Final = 0
 _KEYS: Final = 1
-"""The two kinds of bucket in the shuffle."""
+
+# A higher suspicion includes the lower ones.
+_UNSUSPECTED: Final = 0
 _OVERLAPS: Final = 1
+"""A batch begins within the previous one. That can only concern `duplicates`."""
 _GOES_BACK: Final = 2
-"""Suspicions. Only the second concerns `order`."""
+"""A batch begins before the previous one. That also concerns `order`."""
 
-Producer = tuple[int, int, int, int]
-"""A queue, a partition, its arrival, and a producer."""
-Numbers = tuple[int, int, int, int, int, int]
-"""The epoch and sequence number of a first and a last batch, where that ends, and a suspicion or 0."""
+
+class Producer(NamedTuple):
+    """A producer in one arrival of a partition."""
+
+    queue: int
+    partition: int
+    arrival: int
+    id: int
+
+
+class Numbers(NamedTuple):
+    """Where the first and the last of a producer's batches begin, and where the last ends."""
+
+    first_epoch: int
+    first_sequence: int
+    last_epoch: int
+    last_sequence: int
+    stop_sequence: int
+    suspicion: int
+
+
+class _Number(NamedTuple):
+    epoch: int
+    sequence: int
+
+
 _Suspects = dict[Producer, int]
-_Number = tuple[int, int]
+"""The suspicion against each suspect."""
 _ByKey = dict[tuple[Producer, int], _Number]
+"""A number for each producer and hash of a message key."""
 
 
-def _precedes(one: _Number, other: _Number) -> bool:
-    behind = (other[0] - one[0]) % _EPOCHS
-    return behind <= _STALE_EPOCHS if behind else one[1] < other[1]
+class _Interval(NamedTuple):
+    read: Reader
+    last_index: int
 
 
-def extend(known: dict[Producer, Numbers], producer: Producer, later: Numbers) -> None:
-    """Append a batch, or the numbers of a later interval."""
-    if before := known.get(producer):
-        start, suspicion = (later[0], later[1]), max(before[5], later[5])
-        if _precedes(start, (before[2], before[3])):
-            suspicion = _GOES_BACK
-        elif start < (before[2], before[4]):
-            suspicion = suspicion or _OVERLAPS
-        later = before[0], before[1], later[2], later[3], later[4], suspicion
-    known[producer] = later
+class _SentBatch(NamedTuple):
+    """A suspect's batch in the shuffle. These sort by producer and epoch, and then by sequence number."""
+
+    producer: Producer
+    epoch: int
+    start_sequence: int
+    offset: int
+    stop_sequence: int
+    interval: int
+
+
+class _SentKey(NamedTuple):
+    """The numbers of one message key in one interval. These sort by interval, which is log order."""
+
+    interval: int
+    key: tuple[Producer, int]
+    first: _Number
+    highest: _Number
+
+
+@dataclass
+class _Compared:
+    """What some buckets show. An interval is named by its position among those that were read again."""
+
+    tally: Tally = field(default_factory=Tally)
+    with_duplicates: set[int] = field(default_factory=set)
+    overtaken: dict[int, _ByKey] = field(default_factory=dict)
+    """By interval, the numbers in earlier intervals that have overtaken its keys."""
+
+
+def _precedes(epoch: int, sequence: int, other_epoch: int, other_sequence: int) -> bool:
+    epochs_behind = (other_epoch - epoch) % _EPOCHS
+    if epochs_behind:
+        return epochs_behind <= _STALE_EPOCHS
+    return sequence < other_sequence
+
+
+def numbers_of(header: batch.Header, count: int) -> Numbers:
+    """The numbers of a single batch, which is both the first and the last."""
+    epoch = header.epoch
+    sequence = header.sequence
+    return Numbers(epoch, sequence, epoch, sequence, sequence + count, _UNSUSPECTED)
+
+
+def extend(numbers: dict[Producer, Numbers], producer: Producer, later: Numbers) -> None:
+    """Append a batch, or the numbers of a later interval, and raise the suspicion if they do not follow."""
+    earlier = numbers.get(producer)
+    if earlier is None:
+        numbers[producer] = later
+        return
+    suspicion = max(earlier.suspicion, later.suspicion)
+    epoch = later.first_epoch
+    sequence = later.first_sequence
+    has_wrapped = epoch < earlier.last_epoch
+    overlaps = epoch == earlier.last_epoch and sequence < earlier.stop_sequence
+    if _precedes(epoch, sequence, earlier.last_epoch, earlier.last_sequence):
+        suspicion = _GOES_BACK
+    elif overlaps or has_wrapped:  # After a wrap, an epoch may be one that was used before.
+        suspicion = max(suspicion, _OVERLAPS)
+    # This runs for every batch, so the record is built without keywords, which is faster.
+    numbers[producer] = Numbers(
+        earlier.first_epoch,
+        earlier.first_sequence,
+        later.last_epoch,
+        later.last_sequence,
+        later.stop_sequence,
+        suspicion,
+    )
 
 
 class Producers:
-    """Where the producers of one log can be read again."""
+    """Remembers which intervals of one log hold each producer, so that a suspect can be read again."""
 
     def __init__(self, group: int) -> None:
         self._group = group
-        self._intervals: list[tuple[Reader, int]] = []
-        self._ranges: dict[Producer, tuple[int, int]] = {}
+        self._intervals: list[_Interval] = []
+        self._positions: dict[Producer, tuple[int, int]] = {}
+        """For each producer, the range [start, stop) of `_intervals` that has all its batches."""
 
     def append(self, read: Reader, producers: Iterable[Producer], last: int = 0) -> None:
-        """Add the next interval, which ends at the index `last`."""
-        part = len(self._intervals)
-        self._intervals.append((read, last))
-        for each in producers:
-            self._ranges[each] = self._ranges.get(each, (part, 0))[0], part + 1
+        """Add the next interval. Its `last` index names it in `Tally.failed`, which only archives use."""
+        position = len(self._intervals)
+        self._intervals.append(_Interval(read, last))
+        for producer in producers:
+            start, _ = self._positions.get(producer, (position, position))
+            self._positions[producer] = start, position + 1
 
     def check(self, numbers: dict[Producer, Numbers], tasks: Tasks) -> Tally:
-        """Batches meet by sequence number, and each interval learns which of its keys were overtaken."""
-        group, tally = self._group, Tally()
-        suspects = {producer: own[5] for producer, own in numbers.items() if own[5]}
-        ranges = union(self._ranges[each] for each in suspects)
-        parts = [each for start, stop in ranges for each in self._intervals[start:stop]]
-        check = partial(_check_order, group, suspects)
-        send = partial(_send, group, suspects, len(parts))
+        """Find the violations of the suspects among `numbers`, which cover the whole log."""
+        group = self._group
+        tally = Tally()
+        suspects = {producer: own.suspicion for producer, own in numbers.items() if own.suspicion}
+        positions = union(self._positions[suspect] for suspect in suspects)
+        intervals = [
+            interval for start, stop in positions for interval in self._intervals[start:stop]
+        ]
+        send = partial(_send, group, suspects, len(intervals))
+        work = (partial(send, place, interval.read) for place, interval in enumerate(intervals))
+        # This has each interval with messages out of order, and the earlier numbers that overtook its keys.
+        disordered: dict[int, _ByKey] = {}
         with closing(Shuffle(tasks)) as shuffle:
-            sent = shuffle.stream(partial(send, at, read) for at, (read, _) in enumerate(parts))
-            wrong = {at: _ByKey() for at, is_wrong in enumerate(sent) if is_wrong}
-            for found, repeating, overtaken in shuffle.reduce(partial(_compare, group)):
-                tally.merge(found)
-                tally.failed.update((group, parts[at][1]) for at in repeating)
-                for at, highest in overtaken.items():
-                    wrong.setdefault(at, {}).update(highest)
-        for found in tasks.stream(partial(check, parts[at][0], wrong[at]) for at in sorted(wrong)):
-            tally.merge(found)
-        tally.failed.update((group, parts[at][1]) for at in wrong)
+            for place, is_disordered in enumerate(shuffle.stream(work)):
+                if is_disordered:
+                    disordered[place] = {}
+            for compared in shuffle.reduce(partial(_compare, group)):
+                tally.merge(compared.tally)
+                for place in compared.with_duplicates:
+                    tally.failed.add((group, intervals[place].last_index))
+                for place, highest in compared.overtaken.items():
+                    disordered.setdefault(place, {}).update(highest)
+        checks = (
+            partial(_check_order, group, suspects, intervals[place].read, disordered[place])
+            for place in sorted(disordered)
+        )
+        for order_tally in tasks.stream(checks):
+            tally.merge(order_tally)
+        tally.failed.update((group, intervals[place].last_index) for place in disordered)
         return tally
 
 
-def _batches(
+def _suspect_batches(
     group: int, suspects: _Suspects, read: Reader
 ) -> Iterator[tuple[Producer, batch.Header, Decoded]]:
-    reported = Tally()
-    for each in (each for row in read() for each in decode(group, row, reported)):
-        if header := each.header:
-            stamp = each.stamp
-            producer = stamp.queue, stamp.partition, stamp.arrival, signed(header.producer)
+    already_reported = Tally()  # The first read has found the same damage.
+    for entry in read():
+        for decoded in decode(group, entry, already_reported):
+            header = decoded.header
+            if header is None:
+                continue
+            stamp = decoded.stamp
+            producer = Producer(
+                queue=stamp.queue,
+                partition=stamp.partition,
+                arrival=stamp.arrival,
+                id=signed(header.producer),
+            )
             if producer in suspects:
-                yield producer, header, each
+                yield producer, header, decoded
 
 
 def _messages(
-    header: batch.Header, found: Decoded, suspicion: int
+    header: batch.Header, decoded: Decoded, suspicion: int
 ) -> Iterator[tuple[int, _Number]]:
-    """The key and number of each message that may be out of order."""
-    if found.is_valid and suspicion == _GOES_BACK:
-        for sequence, key in enumerate(_keys(found.data, header), header.sequence):
-            yield key, (header.epoch, sequence)
+    """The key hash and number of each message of a batch, if they may be out of order."""
+    if decoded.is_valid and suspicion == _GOES_BACK:
+        for sequence, key_hash in enumerate(_key_hashes(decoded.data, header), header.sequence):
+            yield key_hash, _Number(header.epoch, sequence)
 
 
-def _keys(data: memoryview, header: batch.Header) -> Iterator[int]:
+def _key_hashes(data: memoryview, header: batch.Header) -> Iterator[int]:
+    """The hash of each message's key, or 0 if it has none."""
     hashes = batch.column(data, header, "key_hash")
     lengths = batch.column(data, header, "key_length")
     if hashes is None or lengths is None:
         return repeat(0, header.count)
     pairs = zip(iter_unpack("<Q", hashes), iter_unpack("<I", lengths), strict=True)
-    return (key if length else 0 for (key,), (length,) in pairs)
+    return (key_hash if length else 0 for (key_hash,), (length,) in pairs)
 
 
-def _overtaker(highest: _ByKey, key: tuple[Producer, int], number: _Number) -> _Number | None:
-    """The later number that was stored before this one, if any. Otherwise this is now the highest."""
-    if _precedes(number, highest.get(key, number)):
-        return highest[key]
+def _record_number(highest: _ByKey, key: tuple[Producer, int], number: _Number) -> _Number | None:
+    """Make `number` the highest of its key, unless a higher one came before it; then return that one."""
+    previous = highest.get(key, number)
+    if _precedes(number.epoch, number.sequence, previous.epoch, previous.sequence):
+        return previous
     highest[key] = number
     return None
 
 
 def _send(
-    group: int, suspects: _Suspects, parts: int, part: int, read: Reader, output: Output
+    group: int, suspects: _Suspects, shards: int, interval: int, read: Reader, output: Output
 ) -> bool:
-    """Returns whether messages are out of order within the interval."""
-    firsts, highest, is_wrong = _ByKey(), _ByKey(), False
-    for producer, header, found in _batches(group, suspects, read):
-        epoch, start = (*producer, header.epoch), header.sequence
-        stop = start + found.stamp.count
-        for bucket in buckets_of(start, stop):
-            item = epoch, start, found.stamp.base_offset, stop, part
-            output.add((_BATCHES, hash(epoch) % parts, bucket), item)
-        for key, number in _messages(header, found, suspects[producer]):
-            firsts.setdefault((producer, key), number)
-            is_wrong |= bool(_overtaker(highest, (producer, key), number))
-    for each, first in firsts.items():
-        output.add((_KEYS, hash(each) % parts, 0), (part, each, first, highest[each]))
-    return is_wrong
+    """Send an interval's batches and keys to the shuffle. Returns whether it is out of order in itself.
+
+    Hashes spread the items over `shards` buckets. They are hashes of integers, which no process salts.
+    """
+    firsts: _ByKey = {}
+    highest: _ByKey = {}
+    is_disordered = False
+    for producer, header, decoded in _suspect_batches(group, suspects, read):
+        sent = _SentBatch(
+            producer=producer,
+            epoch=header.epoch,
+            start_sequence=header.sequence,
+            offset=decoded.stamp.base_offset,
+            stop_sequence=header.sequence + decoded.stamp.count,
+            interval=interval,
+        )
+        shard = hash((*producer, header.epoch)) % shards
+        for bucket in buckets_of(sent.start_sequence, sent.stop_sequence):
+            output.add((_BATCHES, shard, bucket), sent)
+        for key_hash, number in _messages(header, decoded, suspects[producer]):
+            firsts.setdefault((producer, key_hash), number)
+            if _record_number(highest, (producer, key_hash), number) is not None:
+                is_disordered = True
+    for key, first in firsts.items():
+        sent_key = _SentKey(interval=interval, key=key, first=first, highest=highest[key])
+        output.add((_KEYS, hash(key) % shards, 0), sent_key)
+    return is_disordered
 
 
-def _compare(
-    group: int, buckets: Iterable[tuple[Key, list[Any]]]
-) -> tuple[Tally, set[int], dict[int, _ByKey]]:
-    """The duplicates, their intervals, and by interval the earlier numbers that overtook its keys."""
-    tally, repeating, overtaken = Tally(), set[int](), defaultdict[int, _ByKey](dict)
+def _compare(group: int, buckets: Iterable[tuple[Key, list[Any]]]) -> _Compared:
+    compared = _Compared()
     for (kind, _, bucket), items in buckets:
         if kind == _BATCHES:
-            repeating.update(_duplicates(group, offsets_of(bucket), items, tally))
-            continue
-        highest = _ByKey()
-        for part, key, first, last in sorted(items):
-            if before := _overtaker(highest, key, first):
-                overtaken[part][key] = before
-            _overtaker(highest, key, last)
-    return tally, repeating, overtaken
+            _duplicates(group, offsets_of(bucket), items, compared)
+        else:
+            _find_overtaken(items, compared)
+    return compared
 
 
-def _duplicates(group: int, sequences: range, batches: list[Any], tally: Tally) -> Iterator[int]:
-    furthest: dict[Any, tuple[int, int, int]] = {}
-    for key, start, offset, stop, part in sorted(batches):
-        reach, other, other_part = furthest.get(key, (0, 0, 0))
-        if start < reach and start in sequences:
-            queue, partition, _, producer, epoch = key
-            detail = f"sequence {start} of producer {producer}, epoch {epoch}, is also in the batch at offset {other}"
-            tally.add(Finding("duplicates", False, None, group, queue, partition, offset, detail))
-            yield max(part, other_part)
-        if stop >= reach:
-            furthest[key] = stop, offset, part
+def _find_overtaken(keys: list[_SentKey], compared: _Compared) -> None:
+    highest: _ByKey = {}
+    for sent in sorted(keys):
+        if (overtaker := _record_number(highest, sent.key, sent.first)) is not None:
+            compared.overtaken.setdefault(sent.interval, {})[sent.key] = overtaker
+        _record_number(highest, sent.key, sent.highest)
+
+
+def _duplicates(
+    group: int, sequences: range, batches: list[_SentBatch], compared: _Compared
+) -> None:
+    """Report the batches that begin within another. Only the bucket in which one begins reports it."""
+    furthest: dict[tuple[Producer, int], _SentBatch] = {}
+    for sent in sorted(batches):
+        producer = sent.producer
+        other = furthest.get((producer, sent.epoch))
+        begins_here = sent.start_sequence in sequences
+        if other is not None and begins_here and sent.start_sequence < other.stop_sequence:
+            detail = (
+                f"sequence {sent.start_sequence} of producer {producer.id}, epoch {sent.epoch}, "
+                f"is also in the batch at offset {other.offset}"
+            )
+            compared.tally.add(
+                violation(
+                    "duplicates", group, producer.queue, producer.partition, sent.offset, detail
+                )
+            )
+            compared.with_duplicates.add(max(sent.interval, other.interval))
+        if other is None or sent.stop_sequence >= other.stop_sequence:
+            furthest[producer, sent.epoch] = sent
 
 
 def _check_order(group: int, suspects: _Suspects, read: Reader, highest: _ByKey) -> Tally:
+    """Report each overtaken message of an interval. `highest` has the numbers from earlier intervals."""
     tally = Tally()
-    for producer, header, found in _batches(group, suspects, read):
-        for offset, (key, number) in enumerate(
-            _messages(header, found, suspects[producer]), found.stamp.base_offset
-        ):
-            if later := _overtaker(highest, (producer, key), number):
-                detail = (
-                    f"sequence {number[1]} of producer {producer[3]}, epoch {number[0]}, is "
-                    f"stored after {later[1]}, epoch {later[0]}, of the same key"
-                )
-                tally.add(Finding("order", False, None, group, *producer[:2], offset, detail))
+    for producer, header, decoded in _suspect_batches(group, suspects, read):
+        messages = _messages(header, decoded, suspects[producer])
+        for offset, (key_hash, number) in enumerate(messages, decoded.stamp.base_offset):
+            overtaker = _record_number(highest, (producer, key_hash), number)
+            if overtaker is None:
+                continue
+            detail = (
+                f"sequence {number.sequence} of producer {producer.id}, epoch {number.epoch}, is "
+                f"stored after {overtaker.sequence}, epoch {overtaker.epoch}, of the same key"
+            )
+            tally.add(violation("order", group, producer.queue, producer.partition, offset, detail))
     return tally

@@ -1,12 +1,13 @@
 """Checks what one copy of an interval stores, and joins the summaries of a log's intervals.
 
-This runs `integrity`, `offsets` and the search for the suspects of `sequences`. Each applies one rule,
-first to the batches of an interval and then to the summaries, so a boundary hides nothing.
+An *interval* is a range of consecutive entries. This module runs the audits `integrity` and `offsets`, and
+finds the producers that `sequences` must read again. Each applies one rule, first to the batches of an
+interval and then to the summaries of successive intervals, so a boundary hides nothing.
 """
 
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from raftq.errors import RaftqError
 from raftq.ids import METADATA_GROUP
@@ -22,109 +23,165 @@ from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.rows import KINDS
 
 
+class StateLoad(NamedTuple):
+    """An entry in which a group loaded or verified the state of a partition that moved to it.
+
+    A send that is retried after the move is acknowledged with such an entry, which holds no batch of it.
+    """
+
+    queue: int
+    partition: int
+    index: int  # type: ignore[assignment]  # Shadows tuple.index.
+    chain: bytes
+
+
 @dataclass
 class StoredSummary:
-    """Its size follows the number of partitions and producers, not of entries."""
+    """What one or more intervals store. Its size follows the partitions and producers, not the entries.
+
+    A log archive saves it under these field names.
+    """
 
     group: int
     tally: Tally = field(default_factory=Tally)
-    held: list[list[int]] = field(default_factory=list)
-    """The ranges of indexes whose entries could be read."""
+    held: list[tuple[int, int]] = field(default_factory=list)
+    """The ranges [start, stop) of the indexes whose entries could be read."""
     spans: offsets.Spans = field(default_factory=dict)
     ends: offsets.Ends = field(default_factory=dict)
     numbers: dict[sequences.Producer, sequences.Numbers] = field(default_factory=dict)
-    loads: list[tuple[int, int, int, bytes]] = field(default_factory=list)
-    """(queue, partition, index, chain) of the steps of moves that receipts of retries may name."""
+    loads: list[StateLoad] = field(default_factory=list)
     recoveries: list[int] = field(default_factory=list)
     """The indexes of forced recoveries."""
     messages: int = 0
-    """Without the copies that moves made."""
+    """Each message counts once here, however many copies moves have made of it."""
     copies: int = 0
+    """Every stored copy of a message counts here."""
 
     def append(self, later: "StoredSummary") -> None:
-        """Check the boundary with a later interval, and include that. After a gap, clear `spans`."""
-        group, tally = self.group, self.tally
-        tally.merge(later.tally)
+        """Check the boundary with a later interval, and include that interval.
+
+        After a gap the caller must clear `spans` first, or the gap's offsets are reported as missing.
+        """
+        self.tally.merge(later.tally)
         for series, span in later.spans.items():
-            offsets.extend(group, self.spans, series, span, tally)
+            offsets.extend(self.group, self.spans, series, span, self.tally)
         offsets.raise_ends(self.ends, later.ends.items())
         for producer, numbers in later.numbers.items():
             sequences.extend(self.numbers, producer, numbers)
-        self.held = list(map(list, union(self.held + later.held)))
+        self.held = list(union(self.held + later.held))
         self.loads += later.loads
         self.recoveries += later.recoveries
         self.messages += later.messages
         self.copies += later.copies
 
     def plain(self) -> dict[str, Any]:
+        """The summary as values that CBOR can encode."""
         return vars(self) | {"tally": self.tally.plain()}
 
     @classmethod
     def from_plain(cls, values: dict[str, Any]) -> "StoredSummary":
-        return replace(cls(**values), tally=Tally.from_plain(values["tally"]))
+        records: dict[str, Any] = {
+            "tally": Tally.from_plain(values["tally"]),
+            "held": [(start, stop) for start, stop in values["held"]],
+            "spans": {
+                offsets.Series._make(series): offsets.Span._make(span)
+                for series, span in values["spans"].items()
+            },
+            "numbers": {
+                sequences.Producer._make(producer): sequences.Numbers._make(numbers)
+                for producer, numbers in values["numbers"].items()
+            },
+            "loads": [StateLoad._make(load) for load in values["loads"]],
+        }
+        return cls(**(values | records))
 
 
 class StoredCheck:
-    """Takes the entries of an interval in order."""
+    """Takes the entries of an interval in order, and makes their summary.
+
+    `choice` says which copy of a moved batch counts as its messages. Without `has_moves`, the commands of
+    the entries are not searched for the steps of moves, which saves time.
+    """
 
     def __init__(self, group: int, choice: Choice, *, has_moves: bool = True) -> None:
         self._summary = StoredSummary(group)
         self._choice = choice
         self._has_moves = has_moves and group != METADATA_GROUP
-        self._batches = self._numbered = self._numbered_messages = 0
+        self._batches = 0
+        self._numbered_batches = 0
+        self._numbered_messages = 0
 
     def add(self, read: ReadEntry) -> list[Decoded]:
-        """Returns the entry's batches."""
+        """Check an entry, and return its batches."""
         summary = self._summary
         batches = integrity.decode(summary.group, read, summary.tally)
         if read.entry is not None:
-            self._add_entry(read.entry)
-        for each in batches:
-            self._add_batch(read, each)
+            self._add_index(read.entry.index)
+            self._add_commands(read.entry)
+        for batch in batches:
+            self._add_batch(read, batch)
         return batches
 
-    def _add_entry(self, entry: Entry) -> None:
+    def _add_index(self, index: int) -> None:
         held = self._summary.held
-        if held and held[-1][1] == entry.index:
-            held[-1][1] += 1
-        else:
-            held.append([entry.index, entry.index + 1])
+        if held:
+            start, stop = held[-1]
+            if stop == index:
+                held[-1] = start, index + 1
+                return
+        held.append((index, index + 1))
+
+    def _add_commands(self, entry: Entry) -> None:
         is_membership = KINDS[entry.kind] == "membership"
-        if is_membership or self._has_moves:
-            with suppress(RaftqError):  # `integrity` or the replay reports it.
-                if is_membership and len(commands(entry)) > 1:
-                    self._summary.recoveries.append(entry.index)
-                for step, index, chain in steps_in(entry):
-                    if step.action in (LOAD, VERIFY):
-                        self._summary.loads.append((step.queue, step.partition, index, chain))
+        if not is_membership and not self._has_moves:
+            return
+        with suppress(RaftqError):  # `integrity` or the replay reports it.
+            # Only a forced recovery adds a second command to a membership entry.
+            if is_membership and len(commands(entry)) > 1:
+                self._summary.recoveries.append(entry.index)
+            for step in steps_in(entry):
+                command = step.command
+                if command.action in (LOAD, VERIFY):
+                    load = StateLoad(
+                        queue=command.queue,
+                        partition=command.partition,
+                        index=step.index,
+                        chain=step.chain,
+                    )
+                    self._summary.loads.append(load)
 
     def _add_batch(self, read: ReadEntry, batch: Decoded) -> None:
-        summary, stamp, header = self._summary, batch.stamp, batch.header
-        queue, partition, offset, count = stamp[:4]
+        # This runs for every batch, so its records are built without keywords, which is faster.
+        summary = self._summary
+        stamp = batch.stamp
+        header = batch.header
+        count = stamp.count
+        arrival = stamp.arrival
         summary.copies += count
-        summary.messages += count * self._choice.includes(summary.group, stamp)
-        if read.entry is not None:
+        if self._choice.includes(summary.group, stamp):
+            summary.messages += count
+        if read.entry is not None:  # The batches of kept files have gaps by design.
             self._batches += 1
-            series, end = (queue, partition, stamp.arrival, stamp.is_imported), offset + count
-            span = read.index, offset, end
+            series = offsets.Series(stamp.queue, stamp.partition, arrival, stamp.is_imported)
+            span = offsets.Span(read.index, stamp.base_offset, stamp.base_offset + count)
             offsets.extend(summary.group, summary.spans, series, span, summary.tally)
-            offsets.raise_ends(summary.ends, [((queue, partition), end)])
+            offsets.raise_ends(summary.ends, [((stamp.queue, stamp.partition), span.stop)])
         if batch.is_compacted:
             summary.tally.count(integrity.NAME, 0, bodies_released=1)
             for audit in sequences.NAMES:
                 summary.tally.count(audit, 0, without_body=count)
         elif header is not None and header.producer:
-            self._numbered += 1
+            self._numbered_batches += 1
             self._numbered_messages += count
-            producer = queue, partition, stamp.arrival, signed(header.producer)
-            epoch, sequence = header.epoch, header.sequence
-            numbers = epoch, sequence, epoch, sequence, sequence + count, 0
-            sequences.extend(summary.numbers, producer, numbers)
+            producer_id = signed(header.producer)
+            producer = sequences.Producer(stamp.queue, stamp.partition, arrival, producer_id)
+            sequences.extend(summary.numbers, producer, sequences.numbers_of(header, count))
 
     def finish(self) -> StoredSummary:
-        summary, tally = self._summary, self._summary.tally
+        summary = self._summary
+        tally = summary.tally
         tally.count(integrity.NAME, sum(stop - start for start, stop in summary.held))
         tally.count(offsets.NAME, self._batches)
         for audit in sequences.NAMES:
-            tally.count(audit, self._numbered, messages=self._numbered_messages)
+            tally.count(audit, self._numbered_batches, messages=self._numbered_messages)
         return summary

@@ -16,20 +16,24 @@ _FIGURES: Final = {
     "order": ("messages", "without_body"),
     "machine": ("digests_compared", "covered", "unchecked"),
 }
-"""Reported even if they are zero."""
+"""By audit, the figures that are reported even if they are zero."""
 
 
 @dataclass
 class Tally:
-    """Every finding is counted. `findings` has the first violations and notes of each audit."""
+    """Every finding is counted, but only the first violations and notes of each audit are kept.
+
+    A badly damaged log would otherwise fill the driver's memory with findings.
+    """
 
     checked: Counter[str] = field(default_factory=Counter)
     violations: Counter[str] = field(default_factory=Counter)
     notes: Counter[str] = field(default_factory=Counter)
     figures: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """The counts that the report shows beside `checked`, by audit and name."""
     findings: list[Finding] = field(default_factory=list)
     failed: set[tuple[int, int]] = field(default_factory=set)
-    """For a timeline: the group and an index of each interval with a violation."""
+    """The group and an index of each interval with a violation. An archive's timeline marks these."""
 
     def count(self, audit: str, checked: int, **figures: int) -> None:
         self.checked[audit] += checked
@@ -47,17 +51,22 @@ class Tally:
             self.add(finding)
 
     def merge(self, other: "Tally", node: str | None = None) -> None:
-        """With `node`, the other's findings are about that node."""
-        totals = self.violations + other.violations, self.notes + other.notes
-        self.extend(each._replace(node=node or each.node) for each in other.findings)
-        self.violations, self.notes = totals
+        """Include another tally. With `node`, its findings are attributed to that node."""
+        violations = self.violations + other.violations
+        notes = self.notes + other.notes
+        for finding in other.findings:
+            self.add(finding._replace(node=node) if node else finding)
+        # `add` has counted only the findings that the other tally kept.
+        self.violations = violations
+        self.notes = notes
         self.failed |= other.failed
         self.checked.update(other.checked)
         self.figures.update(other.figures)
 
     def summary(self, name: str, seconds: float) -> AuditSummary:
         figures = {key: value for (audit, key), value in self.figures.items() if audit == name}
-        found = sorted((each for each in self.findings if each.audit == name), key=_severity)
+        findings = [finding for finding in self.findings if finding.audit == name]
+        findings.sort(key=_report_order)
         return AuditSummary(
             name=name,
             question=AUDITS[name].text,
@@ -67,20 +76,46 @@ class Tally:
             notes=self.notes[name],
             seconds=seconds,
             figures=dict.fromkeys(_FIGURES.get(name, ()), 0) | figures,
-            findings=tuple(found[:FINDINGS_MAX]),
+            findings=tuple(findings[:FINDINGS_MAX]),
         )
 
     def plain(self) -> list[Any]:
+        """The tally as values that CBOR can encode. Only a join fills `failed`, so that is left out."""
         return [self.checked, self.violations, self.notes, self.figures, self.findings]
 
     @classmethod
     def from_plain(cls, values: list[Any]) -> "Tally":
-        checked, violations, notes, figures = map(Counter[Any], values[:4])
-        return cls(checked, violations, notes, figures, list(map(Finding._make, values[4])))
+        checked, violations, notes, figures, findings = values
+        return cls(
+            checked=Counter(checked),
+            violations=Counter(violations),
+            notes=Counter(notes),
+            figures=Counter(figures),
+            findings=[Finding._make(finding) for finding in findings],
+        )
 
 
-def _severity(finding: Finding) -> tuple[bool, str, int]:
-    return finding.is_note, finding.node or "", finding.offset or 0
+def _report_order(finding: Finding) -> tuple[bool, str, int]:
+    """Violations come before notes, so that the limit on findings never drops one for a note."""
+    node = "" if finding.node is None else finding.node
+    offset = 0 if finding.offset is None else finding.offset
+    return finding.is_note, node, offset
+
+
+def violation(
+    audit: str, group: int | None, queue: int, partition: int, offset: int | None, detail: str
+) -> Finding:
+    """A violation in a partition, which names no node."""
+    return Finding(
+        audit=audit,
+        is_note=False,
+        node=None,
+        group=group,
+        queue=queue,
+        partition=partition,
+        offset=offset,
+        detail=detail,
+    )
 
 
 def skipped(name: str, reason: str) -> AuditSummary:

@@ -1,0 +1,115 @@
+"""Describes the state of a moving partition, and finds the first difference between two descriptions.
+
+A move must keep the state, but not its bytes: it may rename sessions, extend the deadlines of deliveries,
+split ranges differently, and shift log times to the new group's clock. So the state is described in text that
+leaves those out. The description has *aspects*, such as the producers or one subscription, each a list of rows.
+"""
+
+from collections.abc import Iterable, Iterator
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from raftq.queue.administration.queries import DELAYED, Standing, standings
+from raftq.queue.moving.totals import totals_digest
+from raftq.queue.state.partition import Partition
+
+_ROWS_KEPT: Final = 1_000
+"""This bounds the size of a summary. A difference further on is found by the digest, but not located."""
+
+
+class Row(NamedTuple):
+    """A line of a description. One with an offset describes the messages from there up to the next row."""
+
+    offset: int | None
+    text: str
+
+
+class Aspect(NamedTuple):
+    """A digest of all rows of an aspect, and the first of those rows."""
+
+    digest: int
+    rows: list[Row]
+
+
+class DescribedState(NamedTuple):
+    """A partition's state when it was fenced, or when it was put into service."""
+
+    group: int
+    totals: int
+    """The digest of its message counts that the commands DEPART and ACTIVATE also record."""
+    aspects: dict[str, Aspect]
+
+
+def describe(group: int, partition: Partition, shift: int) -> DescribedState:
+    """`shift` is what the move has added to the partition's log times."""
+    bounds = f"{max(partition.floor, partition.released)} to {partition.next_offset}"
+    rows: dict[str, Iterable[Row]] = {
+        "the range of offsets": [Row(None, bounds)],
+        "the set of producers": (
+            Row(None, f"{number} at epoch {producer.epoch}, sequence {producer.next_sequence}")
+            for number, producer in sorted(partition.producers.items())
+        ),
+        "the number of deduplication ids": [Row(None, str(len(partition.dedup)))],
+        "the set of cursors": (
+            Row(None, f"{name!r} at {offset}") for name, offset in sorted(partition.cursors.items())
+        ),
+    }
+    for subscription, ranges in standings(partition).items():
+        rows[f"subscription {subscription!r}"] = _subscription_rows(ranges, shift)
+    return DescribedState(
+        group=group,
+        totals=totals_digest(partition),
+        aspects={name: _aspect(aspect_rows) for name, aspect_rows in rows.items()},
+    )
+
+
+def _subscription_rows(ranges: Iterable[Standing], shift: int) -> Iterator[Row]:
+    """A row for each offset whose state differs from the one before it, however the ranges are split."""
+    previous = ""
+    for standing in ranges:
+        details = {
+            "due at": standing.until - shift if standing.state == DELAYED else None,
+            "delivery": standing.delivery,
+            "delivery count": standing.delivery_count,
+            "reason": standing.reason,
+            "error": standing.error,
+            "attempts": " ".join(attempt.outcome for attempt in standing.attempts),
+        }
+        shown = [f"{name} {value}" for name, value in details.items() if value]
+        text = ", ".join([standing.state, *shown])
+        if text != previous:
+            yield Row(standing.start, text)
+        previous = text
+
+
+def _aspect(rows: Iterable[Row]) -> Aspect:
+    digest = 0
+    first_rows: list[Row] = []
+    for row in rows:
+        digest = xxh3_64_intdigest(repr(tuple(row)).encode(), digest)
+        if len(first_rows) < _ROWS_KEPT:
+            first_rows.append(row)
+    return Aspect(digest, first_rows)
+
+
+def difference(before: Aspect | None, after: Aspect | None) -> Row:
+    """Where two unequal aspects first differ, and a text that can follow the aspect's name."""
+    if after is None:
+        return Row(None, "was lost")
+    if before is None:
+        return Row(None, "did not exist before")
+    last_common = "nothing"
+    for old, new in zip_longest(before.rows, after.rows):
+        if old == new:
+            last_common = old.text
+            continue
+        offsets = [row.offset for row in (old, new) if row is not None and row.offset is not None]
+        offset = min(offsets, default=None)
+        # On a side that has no row at this offset, the previous row still describes the messages.
+        unchanged = "nothing" if offset is None else last_common
+        had = old.text if old is not None and old.offset == offset else unchanged
+        has = new.text if new is not None and new.offset == offset else unchanged
+        return Row(offset, f"differs: it had ({had}), and arrived with ({has})")
+    return Row(None, "differs")

@@ -1,0 +1,97 @@
+"""Checks one interval of a group's log on all replicas that hold it.
+
+Decoding the batches is the costly part, so only the first replica is decoded. The others recompute their hash
+chains, and share its summary if their hashes are equal. A replica that differs, by damage or by compaction, is
+decoded too.
+
+Equal chain values prove equal bytes only where they verify. So a summary is shared only if every chain value
+verified and nothing was violated; otherwise one replica's damage would be reported for an intact one.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from raftq.raft.entry import is_whole, replaced
+from raftq.spark.audits import replicas
+from raftq.spark.audits.buckets import send_batches
+from raftq.spark.audits.cuts import ReplicaInterval
+from raftq.spark.audits.integrity import ReadEntry
+from raftq.spark.audits.stored import StoredCheck, StoredSummary
+from raftq.spark.logs.copies import Choice
+from raftq.spark.logs.plan import Chunk
+from raftq.spark.logs.rows import entry_rows, publishes
+from raftq.spark.shuffle import Output
+
+
+class Compared(NamedTuple):
+    """The summary of each node's copy of an interval, and their differences."""
+
+    copies: dict[str, StoredSummary]
+    comparison: replicas.Comparison
+
+
+class _Copy(NamedTuple):
+    hashes: replicas.Hashes
+    summary: StoredSummary
+
+    def is_intact(self) -> bool:
+        if self.summary.tally.violations:
+            return False
+        return all(entry.chain_ok for entry in self.hashes.values())
+
+
+def read_chunks(chunks: Iterable[Chunk]) -> Iterator[ReadEntry]:
+    for chunk in chunks:
+        for row in entry_rows(chunk):
+            if row.found is None:
+                yield ReadEntry(row.index, None, row.chain_ok, error=row.error, kept=publishes(row))
+            else:
+                yield ReadEntry(row.index, row.found.entry, row.chain_ok)
+
+
+def check_copies(
+    interval: ReplicaInterval, choice: Choice, output: Output | None, *, has_moves: bool
+) -> Compared:
+    """With `output`, the decoded batches are also sent to be compared with the ledgers."""
+    group = interval.group
+    summaries: dict[str, StoredSummary] = {}
+    committed: dict[str, replicas.Hashes] = {}
+    intact: list[_Copy] = []
+    for node, chunks in interval.chunks.items():
+        mark = chunks[0].marked_through
+        hashes: replicas.Hashes = {}
+        copy = _equal_copy(intact, chunks, hashes)
+        if copy is None:
+            check = StoredCheck(group, choice, has_moves=has_moves)
+            for read in _read_and_hash(chunks, hashes):
+                batches = check.add(read)
+                if batches and output is not None:
+                    send_batches(output, group, read, batches, choice, is_marked=read.index <= mark)
+            copy = _Copy(hashes, check.finish())
+            if copy.is_intact():
+                intact.append(copy)
+        summaries[node] = copy.summary
+        # No commit mark divides an interval, so its first index tells whether all of it is committed.
+        if hashes and next(iter(hashes)) <= mark:
+            committed[node] = copy.hashes
+    return Compared(summaries, replicas.compare(committed, interval.bases))
+
+
+def _equal_copy(
+    intact: Sequence[_Copy], chunks: Iterable[Chunk], hashes: replicas.Hashes
+) -> _Copy | None:
+    """The copy that has the same entries as `chunks`, if any. Fills `hashes`, unless `intact` is empty."""
+    if not intact:
+        return None
+    errors = [read.error for read in _read_and_hash(chunks, hashes) if read.error]
+    if errors:
+        return None
+    return next((copy for copy in intact if copy.hashes == hashes), None)
+
+
+def _read_and_hash(chunks: Iterable[Chunk], hashes: replicas.Hashes) -> Iterator[ReadEntry]:
+    for read in read_chunks(chunks):
+        if (entry := read.entry) is not None:
+            compacted = None if is_whole(entry) else replaced(entry)
+            hashes[read.index] = replicas.EntryHash(entry.chain, read.chain_ok, compacted)
+        yield read
