@@ -207,7 +207,7 @@ FRAME_MICROS = 30 * SECOND
 CLIENT_BYTES_PER_SECOND_MIN = 4 * KIB
 """The minimum rate of a client's transfer, so that one that trickles cannot hold memory forever."""
 CONNECTION_WRITE_BUFFER_MAX = 32 * MIB
-"""Bytes of unread responses at which a node closes a client's connection."""
+"""Bytes of unread responses without messages at which a node closes a client's connection."""
 MAX_CONNECTIONS = 10_000
 """Client connections of one node, if its open-file limit allows that many."""
 

@@ -9,6 +9,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from raftq.embedded.buffer_metrics import buffer_metrics
 from raftq.embedded.readiness import not_ready
 from raftq.ids import METADATA_GROUP
 from raftq.limits import SECOND
@@ -119,6 +120,7 @@ class NodeCollector(Collector):
             "Lookups of a federated queue that this node served from its cluster's own records.",
             value=node.registry.lookups,
         )
+        yield from buffer_metrics(node.context.buffers)
         yield self._members()
         yield self._slowness()
         yield from self._groups()

@@ -77,6 +77,8 @@ class Node(Lifecycle[BlockingNode]):
         heartbeat_interval: Seconds between heartbeats; by default a sixth of `election_timeout`.
         metrics_max_queues: How many queues get metrics of their own; by default 1,000.
         audit_retention_bytes: The most that a partition keeps for audits; by default 1 GiB.
+        buffer_memory: The budget for requests and responses in progress; by default a quarter of the
+            container's memory limit, and at most 256 MiB.
         tls_cert: A PEM certificate, which turns on TLS for all ports. It is reloaded on change.
         tls_key: Its private key.
         tls_ca: The certificate of the cluster's CA.
@@ -120,6 +122,7 @@ class Node(Lifecycle[BlockingNode]):
         heartbeat_interval: Duration | None = None,
         metrics_max_queues: int | None = None,
         audit_retention_bytes: Size | None = None,
+        buffer_memory: Size | None = None,
         tls_cert: str | Path | None = None,
         tls_key: str | Path | None = None,
         tls_ca: str | Path | None = None,
@@ -160,6 +163,7 @@ class Node(Lifecycle[BlockingNode]):
             heartbeat_interval=heartbeat_interval,
             metrics_max_queues=metrics_max_queues,
             audit_retention_bytes=audit_retention_bytes,
+            buffer_memory=buffer_memory,
             tls_cert=tls_cert,
             tls_key=tls_key,
             tls_ca=tls_ca,

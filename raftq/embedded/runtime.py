@@ -25,6 +25,7 @@ from raftq.embedded.outside import environment_of
 from raftq.embedded.readiness import not_ready
 from raftq.embedded.seeds import PEER_PORT, parse_seeds
 from raftq.env import Clock, Environment, Listener
+from raftq.env.container import memory_limit
 from raftq.env.descriptors import open_file_limit
 from raftq.env.disk import RealDisk
 from raftq.env.entropy import RealEntropy, secure_bytes
@@ -36,7 +37,7 @@ from raftq.observability.logs import logger
 from raftq.parsing import Duration, Size
 from raftq.pending import small_port_limit
 from raftq.security import scram
-from raftq.server import Address, Member, NodeConfig, read_tuning
+from raftq.server import Address, Member, NodeConfig, read_buffer_memory, read_tuning
 from raftq.server import Node as ServerNode
 from raftq.wire import operations as ops
 
@@ -75,6 +76,7 @@ class NodeOptions:
     heartbeat_interval: Duration | None
     metrics_max_queues: int | None
     audit_retention_bytes: Size | None
+    buffer_memory: Size | None
     tls_cert: str | Path | None
     tls_key: str | Path | None
     tls_ca: str | Path | None
@@ -162,6 +164,7 @@ class LoopRuntime:
             advertise=parse_advertised(advertise, "--advertise") if advertise else None,
             peer_listen=parse_address(peer_listen) if peer_listen else None,
             groups=options.groups,
+            buffer_bytes=read_buffer_memory(options.buffer_memory, memory_limit()),
             ballast_bytes=BALLAST_BYTES,
             max_feature_level=max_feature_level or FEATURE_LEVEL,
             tuning=read_tuning(

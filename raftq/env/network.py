@@ -35,6 +35,10 @@ LISTEN_BACKLOG = 1_024
 WRITE_BUFFER_HIGH_BYTES = 256 * 1_024
 """The threshold of pause_writing: about one large append, so that a link is never starved."""
 
+KERNEL_UNSENT_BYTES_MAX = 1_024 * 1_024
+"""Unsent bytes that the kernel may hold for one socket. By default it takes several megabytes, which
+count against a container's memory but not against the node's budget, and which Raft messages cannot pass.
+"""
 
 NEXT_ADDRESS_SECONDS = 0.1
 """How long one address of a name is tried before the next is tried as well (RFC 8305)."""
@@ -188,6 +192,7 @@ def _tune(connection: socket.socket | None) -> None:
         (socket.IPPROTO_TCP, "TCP_KEEPINTVL", SILENCE_SECONDS // 2 // KEEPALIVE_PROBES),
         (socket.IPPROTO_TCP, "TCP_KEEPCNT", KEEPALIVE_PROBES),
         (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT", SILENCE_SECONDS * 1_000),
+        (socket.IPPROTO_TCP, "TCP_NOTSENT_LOWAT", KERNEL_UNSENT_BYTES_MAX),
     ]
     # The peer may have reset the connection already: its protocol will learn that from the loop.
     with contextlib.suppress(OSError):

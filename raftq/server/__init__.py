@@ -23,6 +23,7 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     replicas/            this node's replicas on disk; recovery from quorum loss
     compat/              what exists only for earlier releases and lower feature levels
     routing/             requests, forwarding to leaders, the dispatcher of operations
+    buffers/             the memory budget for requests and responses
     context.py           configuration and shared state
     events.py            what components can listen for
     metadata_view.py     cached metadata for the data path
@@ -46,7 +47,16 @@ from raftq.env.network import Address
 from raftq.host import Member
 from raftq.host.tuning import read_tuning
 from raftq.server.admin.discovery import REQUEST_SECONDS as SEED_SECONDS
+from raftq.server.buffers import read_buffer_memory
 from raftq.server.context import NodeConfig
 from raftq.server.node import Node
 
-__all__ = ["SEED_SECONDS", "Address", "Member", "Node", "NodeConfig", "read_tuning"]
+__all__ = [
+    "SEED_SECONDS",
+    "Address",
+    "Member",
+    "Node",
+    "NodeConfig",
+    "read_buffer_memory",
+    "read_tuning",
+]

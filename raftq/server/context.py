@@ -12,6 +12,7 @@ from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.ids import Micros
 from raftq.limits import FEATURE_LEVEL
 from raftq.queue.machine import QueueMachine
+from raftq.server.buffers import BUFFER_BYTES_DEFAULT, Buffers
 from raftq.server.events import Events
 from raftq.server.log_leases import LogLeases
 from raftq.server.metadata_view import MetadataView
@@ -46,6 +47,8 @@ class NodeConfig:
     tuning: Tuning = DEFAULT_TUNING
     open_files: int = 1 << 20
     """The process's limit on open files, from which the connection limit follows."""
+    buffer_bytes: int = BUFFER_BYTES_DEFAULT
+    """The budget for requests and responses in progress."""
     ballast_bytes: int = 0
     hooks: GroupHooks | None = None
     admin_verifier: str | None = field(default=None, repr=False)
@@ -70,11 +73,14 @@ class NodeContext:
     stopped: bool = False
     skip_notices: SkipNotices = field(default_factory=SkipNotices)
     log_leases: LogLeases = field(init=False)
+    buffers: Buffers = field(init=False)
 
     def __post_init__(self) -> None:
         sizes = self.config.tuning.sizes
         self.log_leases = LogLeases(self.host, self.environment, self.loop, sizes)
         self.events.closing.listen(self.log_leases.close)
+        self.buffers = Buffers(self.config.name, self.config.buffer_bytes, self.loop, self.now)
+        self.events.closed.listen(self.buffers.responses.stop)
 
     def peer_address(self) -> Address:
         """What the other nodes should dial."""

@@ -4,8 +4,8 @@ Each socket has one `ClientConnection`. The responses of one event loop iteratio
 but its first delivery is written at once, ahead of other connections' responses.
 
 A client's cost is bounded. Its handshake must be small and take at most 5 s for each step, a started
-frame must arrive at a minimum rate, and its unread responses are limited. At the connection limit, new
-connections evict those that have not logged in.
+frame must arrive at a minimum rate, and its requests and responses count against the node's budget
+(`buffers`). At the connection limit, new connections evict those that have not logged in.
 
 A client's ping queues behind its upload, so the node sends PONGs unasked while that arrives. For
 clients that accept it, they say how much has arrived and what is slow (`raftq.wire.progress`).
@@ -36,6 +36,8 @@ from raftq.observability.repeats import Repeats
 from raftq.pending import PendingConnections, Stage
 from raftq.server.access.guard import Guard, NeedsConfirmation, Services
 from raftq.server.access.login_throttle import LoginAttempt, LoginDelayed
+from raftq.server.buffers.requests import SMALL_REQUEST_BYTES, Upload, is_exempt
+from raftq.server.buffers.responses import Recipient
 from raftq.server.compat import homes
 from raftq.server.compat.old_clients import ClientAge
 from raftq.server.connection_limit import MAX_PENDING, connection_limit
@@ -67,12 +69,6 @@ _REPORT_MICROS: Final = 50_000
 """The least time between two unasked PONGs; well below a client's shortest tick."""
 _UPLOAD_BYTES: Final = 16 * 1024
 """A read of this size is likely to have more behind it, even if it ends with a frame."""
-_DOWNLOADS: Final = frozenset({FrameKind.DELIVERED, FrameKind.BATCHES})
-_DOWNLOAD_BYTES_MAX: Final = CONNECTION_WRITE_BUFFER_MAX * 3 // 4
-"""Unread bytes above which a client is told to ask again for messages, instead of being disconnected."""
-_LINK_IS_FULL: Final = errors.encode_error(
-    Busy("this client has a slow link, and earlier responses still wait for it", outcome="unknown")
-)
 _RECONNECT_ROUND_TRIPS: Final = 10
 """To notice the loss, connect with TLS and a login, find the leader and attach a session."""
 _SESSION_OPERATIONS = (ops.OPEN_SESSION.name, ops.ATTACH.name)
@@ -271,6 +267,11 @@ class ClientConnection(BufferedProtocol):
         self._number = 0
         self._out: list[Buffer] = []
         self._out_bytes = 0
+        self._request_memory = context.buffers.requests
+        self._upload = Upload(self._refuse_upload)
+        self._recipient = Recipient(
+            context.buffers.responses, self._unsent_bytes, self._abort_slow_client
+        )
         self._flush_scheduled = False
         self._requests: dict[int, Request] = {}
         self._controls: deque[Frame] = deque()
@@ -371,10 +372,15 @@ class ClientConnection(BufferedProtocol):
         self._received_bytes += nbytes
         try:
             frames = self._wire.received(nbytes)
+            if frames and self._upload.occupied:
+                self._request_memory.upload_ended(self._upload)
+                self._wire.reader.shrink()
             for frame in frames:
                 if self._transport is None or self._transport.is_closing():
                     return
                 self._dispatch(frame)
+            if self._wire.reader.mid_frame and self._wire.state == OPEN:
+                self._count_upload()
         except RaftqError as error:
             self._refuse(error)
             return
@@ -389,12 +395,27 @@ class ClientConnection(BufferedProtocol):
             self._start_frame_deadline()
         self._report(is_upload=True)
 
+    def _count_upload(self) -> None:
+        """Count the unfinished request against the budget, which may refuse it. Raises: ProtocolError."""
+        request = self._wire.unfinished_request()
+        if request is not None and not is_exempt(request.kind, request.body_bytes):
+            occupied = min(self._wire.reader.chunk_bytes, request.body_bytes)
+            self._request_memory.upload_advanced(
+                self._upload, length=request.body_bytes, occupied=occupied
+            )
+
+    def _refuse_upload(self, error: Busy) -> None:
+        request = self._wire.discard_request()
+        self.fail(request.stream, request.kind, error)
+
     def _report(self, *, is_upload: bool) -> None:
         """Tell a client that has logged in that its upload is arriving, or what is slow."""
         now = self._context.now()
         if now < self._next_report_at or self._wire.state != OPEN:
             return
         slow = self._registry.slowness() if self._takes_reports else ()
+        if self._takes_reports and self._recipient.waiting:
+            slow = (self._recipient.memory.shortage, *slow)
         if is_upload or slow:
             self._next_report_at = now + _REPORT_MICROS
             report = Progress(self._received_bytes, slow)
@@ -407,6 +428,7 @@ class ClientConnection(BufferedProtocol):
         elif kind == FrameKind.HELLO:
             self._handle_hello(frame)
         elif kind == FrameKind.PING:
+            self._recipient.pinged()
             self._round_trip_millis = stream if self._takes_reports else 0
             checksum = self._registry.routes_checksum() if self._takes_checksums else 0
             self._send(encode_frame(FrameKind.PONG, checksum))
@@ -445,6 +467,12 @@ class ClientConnection(BufferedProtocol):
         if self._held_bytes > _HELD_BYTES_MAX:
             self.fail(frame.stream, frame.kind, Busy("too many requests await a permission check"))
             return
+        if len(frame.body) > SMALL_REQUEST_BYTES:
+            try:
+                self._request_memory.take(len(frame.body))
+            except Busy as error:
+                self.fail(frame.stream, frame.kind, error)
+                return
         self._held[frame.stream] = False
         self._held_bytes += len(frame.body)
         self._access.confirmation.confirm(partial(self._resume, frame))
@@ -452,6 +480,8 @@ class ClientConnection(BufferedProtocol):
     def _resume(self, frame: Frame, confirmed: bool) -> None:
         is_cancelled = self._held.pop(frame.stream)
         self._held_bytes -= len(frame.body)
+        if len(frame.body) > SMALL_REQUEST_BYTES:
+            self._request_memory.free(len(frame.body))
         if self._transport is None or self._transport.is_closing():
             return
         try:
@@ -580,7 +610,7 @@ class ClientConnection(BufferedProtocol):
 
     def _request(self, frame: Frame) -> None:
         request = self._new_request(frame)
-        self._router.handle(request)
+        self._router.admit(request)
         if request.receives is not None:
             self._track_receive(frame.stream, request.receives, is_waiting=not request.is_answered)
 
@@ -593,8 +623,6 @@ class ClientConnection(BufferedProtocol):
 
         def answer(kind: int, parts: tuple[Buffer, ...]) -> None:
             self._requests.pop(stream, None)
-            if kind in _DOWNLOADS and self._takes_reports and self._would_overflow(parts):
-                kind, parts = FrameKind.ERROR, (_LINK_IS_FULL,)
             if hides_moves:
                 parts = homes.hide_moves(kind, parts)
             if kind == FrameKind.ERROR:
@@ -610,7 +638,8 @@ class ClientConnection(BufferedProtocol):
                 flags = FORWARDED_REPLY if request.is_forwarded and self._marks_forwarded else 0
                 if request.has_nothing_skipped and self._marks_nothing_skipped:
                     flags |= NOTHING_SKIPPED
-                self._send(self._wire.reply(kind, stream, *parts, flags=flags))
+                vectors = self._wire.reply(kind, stream, *parts, flags=flags)
+                self._send(vectors, is_bulk=request.may_return_bulk)
                 if kind == FrameKind.DELIVERED and len(parts) > 1:  # It has messages.
                     self._registry.hurry(self)
                 if (
@@ -622,6 +651,7 @@ class ClientConnection(BufferedProtocol):
 
         request = self._requests[stream] = Request(frame.kind, frame.body, answer)
         request.flush = self.flush
+        request.recipient = self._recipient
         if not self._policy.is_open:
             request.user_id, request.principal = self._guard.user_id, self._guard.user
         return request
@@ -669,12 +699,17 @@ class ClientConnection(BufferedProtocol):
 
     # --- Output ---------------------------------------------------------------------------------
 
-    def _send(self, vectors: list[Buffer]) -> None:
+    def _send(self, vectors: list[Buffer], *, is_bulk: bool = False) -> None:
+        """A response `is_bulk` if memory was reserved for it."""
+        size = sum(map(len, vectors))
         self._out += vectors
-        self._out_bytes += sum(map(len, vectors))
+        self._out_bytes += size
+        if is_bulk and size > SMALL_REQUEST_BYTES:
+            self._recipient.add_response(size)
         if self._out_bytes > CONNECTION_WRITE_BUFFER_MAX:
-            self._abort_slow_client()  # One read's requests can produce more responses than fit in memory.
-        elif not self._flush_scheduled:
+            # One read's requests can produce more responses than fit in memory.
+            self._check_unreserved(self._out_bytes)
+        if not self._flush_scheduled:
             self._flush_scheduled = True
             self._registry.flush_soon(self)
 
@@ -698,17 +733,26 @@ class ClientConnection(BufferedProtocol):
         except Exception:  # Other connections are flushed after this one.
             _log.exception("failed to write responses", client=self._peer())
             self._transport.abort()
-        if self._transport.get_write_buffer_size() > CONNECTION_WRITE_BUFFER_MAX:
+        if self._recipient.unsent_bytes or self._transport.get_write_buffer_size():
+            self._recipient.refresh()
+            self._check_unreserved(self._recipient.unsent_bytes)
+
+    def _unsent_bytes(self) -> int:
+        if self._transport is None:
+            return 0
+        return self._out_bytes + self._transport.get_write_buffer_size()
+
+    def _check_unreserved(self, unsent_bytes: int) -> None:
+        """Responses without a reservation are small, so only a client that does not read amasses them."""
+        if unsent_bytes - self._recipient.response_bytes > CONNECTION_WRITE_BUFFER_MAX:
             self._abort_slow_client()
 
-    def _would_overflow(self, parts: tuple[Buffer, ...]) -> bool:
-        unread = self._out_bytes + (
-            self._transport.get_write_buffer_size() if self._transport else 0
-        )
-        return bool(unread) and unread + sum(map(len, parts)) > _DOWNLOAD_BYTES_MAX
+    def resume_writing(self) -> None:
+        self._recipient.refresh()
 
     def _abort_slow_client(self) -> None:
         self._out = []
+        self._out_bytes = 0
         if self._transport is not None and not self._transport.is_closing():
             _log.warning(
                 "client is not reading responses, closing its connection", client=self._peer()
@@ -723,6 +767,7 @@ class ClientConnection(BufferedProtocol):
     def _refuse(self, error: RaftqError, reason: str = "invalid") -> None:
         """Send an ERROR frame, log the refusal and close the connection."""
         self._registry.refused += 1
+        self._request_memory.upload_ended(self._upload)
         if self in self._registry.pending:
             self._registry.pending.discard(self)
             self._registry.pending.refused[reason] += 1
@@ -765,6 +810,8 @@ class ClientConnection(BufferedProtocol):
         waiting, self._requests = self._requests, {}
         for request in waiting.values():
             request.cancel()
+        self._request_memory.upload_ended(self._upload)
+        self._recipient.abandon_waiting()
         if not self._sessions:
             return
         if self._goodbye:

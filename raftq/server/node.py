@@ -216,8 +216,11 @@ class Node:
         self.health = GroupHealth(context, router, calls)
 
         coalescer, relay = PublishCoalescer(context, router, stats), Relay(context, router, calls)
-        self._neighbours = PublishHandler(context, router, stats, coalescer).neighbours
-        self.receive_handler = ReceiveHandler(context, router, calls, stats, relay)
+        publishes = PublishHandler(context, router, stats, coalescer)
+        self._neighbours = publishes.neighbours
+        self.receive_handler = ReceiveHandler(
+            context, router, calls, stats, relay, publishes.arriving_bytes
+        )
         SettleHandler(router, stats, relay)
         TransactionHandler(context, router, calls, stats, relay)
         self._skipped_offsets = add(SkippedOffsets(context))

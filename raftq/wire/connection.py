@@ -30,6 +30,7 @@ from raftq.wire.frames import (
     Frame,
     FrameKind,
     FrameReader,
+    UnfinishedFrame,
     encode_frame,
 )
 
@@ -92,10 +93,8 @@ class ServerConnection:
                 if kind not in accepted:
                     raise _unexpected(kind, self.state)
                 if kind in REPLIES:
-                    if stream in streams or not stream:
-                        raise ProtocolError(f"stream {stream} is in use, or is 0")
-                    if len(streams) >= MAX_STREAMS:
-                        raise ProtocolError(f"more than {MAX_STREAMS} requests in flight")
+                    if stream in streams or not stream or len(streams) >= MAX_STREAMS:
+                        raise self._bad_stream(stream)
                     streams[stream] = kind
                 elif len(body):
                     raise ProtocolError(f"a {KIND_NAMES[kind]} frame has a body")
@@ -103,6 +102,36 @@ class ServerConnection:
             self.state = CLOSED
             raise
         return frames
+
+    def _bad_stream(self, stream: int) -> ProtocolError:
+        if stream in self.streams or not stream:
+            return ProtocolError(f"stream {stream} is in use, or is 0")
+        return ProtocolError(f"more than {MAX_STREAMS} requests in flight")
+
+    def unfinished_request(self) -> UnfinishedFrame | None:
+        """The request whose header has arrived and whose body has not.
+
+        Raises: ProtocolError if that frame could not be accepted once it is complete.
+        """
+        frame = self.reader.unfinished()
+        if frame is None:
+            return None
+        if frame.kind not in _REQUESTS:
+            error = _unexpected(frame.kind, self.state)
+        elif frame.stream in self.streams or not frame.stream or len(self.streams) >= MAX_STREAMS:
+            error = self._bad_stream(frame.stream)
+        else:
+            return frame
+        self.state = CLOSED
+        raise error
+
+    def discard_request(self) -> UnfinishedFrame:
+        """Drop the body of the `unfinished_request`, and open its stream for the refusal."""
+        frame = self.reader.unfinished()
+        assert frame is not None, "a request is unfinished"
+        self.streams[frame.stream] = frame.kind
+        self.reader.discard_unfinished()
+        return frame
 
     def welcomed(self) -> None:
         """Record that the HELLO was accepted, which allows all requests and full-size frames."""

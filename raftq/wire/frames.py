@@ -114,6 +114,14 @@ class Frame(NamedTuple):
         return bool(self.flags & FORWARDED_REPLY)
 
 
+class UnfinishedFrame(NamedTuple):
+    """The header of a frame whose body is still arriving."""
+
+    kind: int
+    stream: int
+    body_bytes: int
+
+
 def encode_frame(kind: int, stream: int, *parts: Buffer, flags: int = 0) -> list[Buffer]:
     """The vectors of one frame: its header, then the parts as they are."""
     length = _COUNTED
@@ -135,7 +143,7 @@ class FrameReader:
     Invariant: 0 <= _start <= _end <= len(_chunk).
     """
 
-    __slots__ = ("_chunk", "_end", "_filled", "_flags", "_size", "_start", "_view", "limit")
+    __slots__ = ("_chunk", "_end", "_filled", "_flags", "_size", "_start", "_to_discard", "_view", "limit")  # fmt: skip
 
     def __init__(self, limit: int = MAX_FRAME_BYTES_BEFORE_AUTH, *, flags: int = 0) -> None:
         self._flags = flags
@@ -148,6 +156,8 @@ class FrameReader:
         self._start = 0
         self._end = 0
         self._filled = False
+        self._to_discard = 0
+        """The bytes of a discarded frame that have not arrived yet."""
 
     def authenticated(self) -> None:
         """The handshake is over: frames may have their full size from now on."""
@@ -156,7 +166,30 @@ class FrameReader:
     @property
     def mid_frame(self) -> bool:
         """Whether a frame has begun and not ended."""
-        return self._start != self._end
+        return self._start != self._end or self._to_discard > 0
+
+    @property
+    def chunk_bytes(self) -> int:
+        return len(self._chunk)
+
+    def unfinished(self) -> UnfinishedFrame | None:
+        """None unless the header of a frame has arrived and its body has not."""
+        if self._end - self._start < HEADER_BYTES:
+            return None
+        length, _, kind, _, stream = HEADER.unpack_from(self._view, self._start)
+        return UnfinishedFrame(kind, stream, length - _COUNTED)
+
+    def discard_unfinished(self) -> None:
+        """Drop what has arrived of the `unfinished` frame, and drop its rest as that arrives."""
+        self._to_discard = self.missing_bytes
+        self._start = self._end
+        self.shrink()
+
+    def shrink(self) -> None:
+        """Free a chunk that has grown for one large frame, instead of keeping it until the next read."""
+        if len(self._chunk) > CHUNK_BYTES_MAX and self._start == self._end:
+            self._replace(self._size, 0)
+            self._filled = False
 
     @property
     def missing_bytes(self) -> int:
@@ -191,6 +224,10 @@ class FrameReader:
         assert end <= len(view), "more bytes than the buffer has"
         if end == len(view):
             self._filled = True
+        if self._to_discard:
+            discarded = min(self._to_discard, end - start)
+            self._to_discard -= discarded
+            start += discarded
         limit = self.limit
         unpack = HEADER.unpack_from
         frames = []

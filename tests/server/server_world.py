@@ -60,9 +60,12 @@ class Wire(asyncio.BufferedProtocol):
     def ask(self, kind, *parts):
         """Send a request; the list that is returned gets the reply."""
         stream, vectors = self.wire.request(kind, *parts)
+        self.transport.writelines(vectors)
+        return self.expect(stream)
+
+    def expect(self, stream):
         heard = self.waiting[stream] = Heard()
         heard.stream = stream
-        self.transport.writelines(vectors)
         return heard
 
     def answer(self, kind, *parts, seconds=10):
@@ -209,7 +212,8 @@ def read_bodies(batches):
 class World:
     """A cluster. Use as a context manager."""
 
-    def __init__(self, *names, seed=1, groups=0, start=True, tuning=SHORT_LOGS):
+    def __init__(self, *names, seed=1, groups=0, start=True, tuning=SHORT_LOGS, **config):
+        self.config = config
         self.names = names or NAMES
         self.tuning = tuning
         self.groups = groups
@@ -238,7 +242,12 @@ class World:
             process, environment = self.machines[name].start()
             members = tuple(Member(each, each, PEER_PORT) for each in self.names)
             config = NodeConfig(
-                name, Address(name, CLIENT_PORT), members, groups=self.groups, tuning=self.tuning
+                name,
+                Address(name, CLIENT_PORT),
+                members,
+                groups=self.groups,
+                tuning=self.tuning,
+                **self.config,
             )
             task = process.spawn(self._run(name, environment, config))
             self.until(lambda task=task, name=name: task.done() or name in self.nodes)

@@ -406,7 +406,7 @@ def test_announced_bytes_are_not_allocated(world):
         client.transport.abort()
 
 
-def test_a_client_that_asks_for_more_than_it_reads_is_closed(world):
+def test_a_client_that_asks_for_more_than_it_reads_gets_no_more(world):
     """Thousands of reads in one segment, of a megabyte each: answers are bounded, not collected."""
     client = world.connect("n1")
     queue = client.create("large", partitions=1)
@@ -419,11 +419,15 @@ def test_a_client_that_asks_for_more_than_it_reads_is_closed(world):
     tracemalloc.start()
     try:
         client.transport.write(b"".join(frames))
-        world.until(lambda: client.lost, 30)
+        world.run(2)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < 200 * MIB, f"{peak / MIB:.0f} MiB for one client"
+    assert peak < 100 * MIB, f"{peak / MIB:.0f} MiB for one client"
+    memory = world.nodes[leader].context.buffers.responses
+    assert memory.waiting > 1_400
+    client.transport.abort()
+    world.until(lambda: not memory.waiting and not memory.used)
 
 
 def test_more_requests_than_may_be_in_flight_end_the_connection(world):

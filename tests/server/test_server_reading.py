@@ -120,9 +120,8 @@ def test_reads_through_another_node_are_bounded(world, client):
     epoch = world.nodes[leader].host.links.link(other).epoch
     world.until(lambda: all(asked), 10)
     kinds = Counter(kind for ((kind, _),) in asked)
-    assert kinds[FrameKind.BATCHES] >= 2
-    assert kinds[FrameKind.ERROR] >= 10
-    assert len(read_bodies(reader.read(queue))) == 7, "read on in a moment"
+    assert kinds == {FrameKind.BATCHES: 20}
+    assert max(len(body) for ((_, body),) in asked) <= 1024 * 1024
     assert world.nodes[leader].host.links.link(other).epoch == epoch
 
 

@@ -86,6 +86,12 @@ _SETTINGS: Final = {
         "The most that a partition keeps for audits; use one value on all nodes.  [default: 1GiB]",
         metavar="SIZE",
     ),
+    "buffer_memory": _option(
+        str,
+        "The budget for requests and responses in progress.  "
+        "[default: a quarter of the container's memory limit, at most 256MiB]",
+        metavar="SIZE",
+    ),
     "tls_cert": _option(str, "PEM certificate; turns on TLS for all ports.", metavar="FILE"),
     "tls_key": _option(str, "Its private key.", metavar="FILE"),
     "tls_ca": _option(str, "The CA that signed the nodes' certificates.", metavar="FILE"),
@@ -203,6 +209,7 @@ def make_node(settings: NodeSettings) -> Node:
         heartbeat_interval=settings.heartbeat_interval,
         metrics_max_queues=settings.metrics_max_queues,
         audit_retention_bytes=settings.audit_retention_bytes,
+        buffer_memory=settings.buffer_memory,
         join=settings.join,
         seeds=settings.seeds,
         replication_factor=settings.replication_factor,

@@ -314,6 +314,10 @@ class PeerConnection(BufferedProtocol):
             return
         write_vectors(self._transport, vectors)
 
+    def resume_writing(self) -> None:
+        if self._link is not None:
+            self._link.drained()
+
     def abort(self, reason: str) -> None:
         """Close at once, even during a graceful close, which a peer that never reads would block."""
         if self._transport is not None:

@@ -1,11 +1,17 @@
-"""The sending side of the link to one peer: batched frames and forwarded requests."""
+"""The sending side of the link to one peer: batched frames and forwarded requests.
+
+Large forwarded requests and responses wait in `Lanes`, and enter the write buffer one at a time.
+Otherwise Raft messages would queue behind megabytes of them, and commits would stall.
+"""
 
 from asyncio import AbstractEventLoop
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Sequence
 from typing import Final, Protocol
 
 from raftq.env import Buffer
+from raftq.env.network import WRITE_BUFFER_HIGH_BYTES
 from raftq.errors import Busy, ConnectionFailed, RaftqError
+from raftq.host.transport.lanes import Lanes, WaitingFrame
 from raftq.ids import GroupId
 from raftq.limits import KIB, MIB
 from raftq.raft import Message
@@ -13,7 +19,7 @@ from raftq.raft.messages import Append, Heartbeat, HeartbeatReply
 from raftq.wire import forwarding, raft_messages
 from raftq.wire.frames import FrameKind, encode_frame
 
-CONGESTED_BYTES: Final = 16 * MIB
+SMALL_FRAME_BYTES: Final = 64 * KIB
 
 FULL_BYTES: Final = 64 * MIB
 """With this backlog, a link takes no further entries or large requests, but goes on sending."""
@@ -65,8 +71,9 @@ class Link:
         self._loop = loop
         self._connection: LinkConnection | None = None
         self._out: list[Buffer] = []
-        self._out_bytes = 0
-        """Bytes that `send` has added to `_out`."""
+        self._lanes = Lanes()
+        self._bytes_behind_lanes = 0
+        """What was written after the last frame from a lane. It is counted only while frames wait."""
         self._heartbeats: list[tuple[GroupId, Heartbeat]] = []
         self._heartbeat_replies: list[tuple[GroupId, HeartbeatReply]] = []
         self._flush_wanted = False
@@ -86,11 +93,8 @@ class Link:
         """Whether data arrived recently. A partitioned peer's link stays up longer than this."""
         return self._connection is not None and self._connection.is_responsive
 
-    @property
-    def is_congested(self) -> bool:
-        """Whether bulk data should wait, because too large a backlog closes the connection."""
-        connection = self._connection
-        return connection is not None and self._out_bytes + connection.unsent > CONGESTED_BYTES
+    def waiting_response_bytes(self) -> int:
+        return self._lanes.response_bytes
 
     def add_raft(self, group: GroupId, message: Message) -> None:
         """Queue a message for the next `flush`. Drop it if the link is down, or has no room for it."""
@@ -105,9 +109,18 @@ class Link:
 
     def send(self, kind: int, *parts: Buffer, stream: int = 0) -> None:
         if self._connection is not None:
-            frame = encode_frame(kind, stream, *parts)
-            self._out += frame
-            self._out_bytes += sum(map(len, frame))
+            self._out += encode_frame(kind, stream, *parts)
+            self.flush_soon()
+
+    def _send_in_lane(self, kind: int, stream: int, parts: list[Buffer], lane: Hashable) -> None:
+        """A large frame waits for its turn, and so does any frame behind it in its `lane`, if it has one."""
+        size = sum(map(len, parts))
+        if size <= SMALL_FRAME_BYTES and lane not in self._lanes:
+            self.send(kind, *parts, stream=stream)
+        elif self._connection is not None:
+            vectors = encode_frame(kind, stream, *parts)
+            frame = WaitingFrame(vectors, size, is_response=kind == FrameKind.FORWARDED)
+            self._lanes.add(object() if lane is None else lane, frame)
             self.flush_soon()
 
     def beat(self, body: bytes) -> None:
@@ -118,13 +131,21 @@ class Link:
             self.flush()
 
     def request(
-        self, kind: int, hops: int, body: Buffer, callback: OnResponse, user_id: int = 0
+        self,
+        kind: int,
+        hops: int,
+        body: Buffer,
+        callback: OnResponse,
+        user_id: int = 0,
+        *,
+        lane: Hashable = None,
     ) -> int:
         """Forward a client's request and return its stream number. `callback` runs exactly once."""
         if self._connection is None:
             callback(FrameKind.ERROR, ConnectionFailed(f"node {self.node} cannot be reached"))
             return 0
-        if self.is_full and len(body) > 64 * KIB:
+        is_full = self.is_full or self._lanes.request_bytes > FULL_BYTES
+        if is_full and len(body) > SMALL_FRAME_BYTES:
             busy = Busy(f"the slow link to node {self.node} has too much to send", retry_after=1.0)
             callback(FrameKind.ERROR, busy)
             return 0
@@ -132,13 +153,18 @@ class Link:
         self._next_stream = stream % 0xFFFF_FFFF + 1
         self._callbacks[stream] = callback
         parts = forwarding.encode_forward(kind, body, hops=hops, user_id=user_id)
-        self.send(FrameKind.FORWARD, *parts, stream=stream)
+        self._send_in_lane(FrameKind.FORWARD, stream, parts, lane)
         return stream
 
-    def cancel(self, stream: int) -> None:
+    def respond(self, stream: int, kind: int, parts: Sequence[Buffer], *, lane: Hashable) -> None:
+        """Send the response to a request that the peer has forwarded."""
+        encoded = forwarding.encode_forward(kind, *parts)
+        self._send_in_lane(FrameKind.FORWARDED, stream, encoded, lane)
+
+    def cancel(self, stream: int, *, lane: Hashable = None) -> None:
         """Ask the peer to respond to a waiting request now."""
         parts = forwarding.encode_forward(FrameKind.CANCEL)
-        self.send(FrameKind.FORWARD, *parts, stream=stream)
+        self._send_in_lane(FrameKind.FORWARD, stream, parts, lane)
 
     def flush_soon(self) -> None:
         """Flush at the end of this event loop pass."""
@@ -155,7 +181,6 @@ class Link:
     def flush(self) -> None:
         self._flush_wanted = False
         out, self._out = self._out, []
-        self._out_bytes = 0
         if self._heartbeats:
             self.has_sent_beat = True
             rows, self._heartbeats = self._heartbeats, []
@@ -168,6 +193,25 @@ class Link:
             )
         if out and self._connection is not None:
             self._connection.write(out)
+        if self._lanes:
+            self._bytes_behind_lanes += sum(map(len, out))
+            self._write_lanes()
+
+    def _write_lanes(self) -> None:
+        """Write the next waiting frame once the last one has nearly left the write buffer.
+
+        Waiting for an empty buffer instead would starve the lanes while Raft keeps it filled.
+        """
+        while self._lanes and (connection := self._connection) is not None:
+            if connection.unsent - self._bytes_behind_lanes > WRITE_BUFFER_HIGH_BYTES:
+                return
+            self._bytes_behind_lanes = 0
+            connection.write(self._lanes.pop().vectors)
+
+    def drained(self) -> None:
+        """The connection's write buffer has room again."""
+        if self._lanes:
+            self.flush_soon()
 
     def attach(self, connection: LinkConnection, run: int = 0) -> None:
         assert self._connection is None, "drop the older connection first"
@@ -192,7 +236,7 @@ class Link:
         self._connection = None
         self.run = 0
         self._out.clear()
-        self._out_bytes = 0
+        self._lanes = Lanes()
         self._heartbeats.clear()
         self._heartbeat_replies.clear()
         callbacks, self._callbacks = self._callbacks, {}

@@ -79,6 +79,7 @@ class Tunnel:
     def acknowledged(self) -> None:
         self._window += ACK_BYTES
         self._drain()
+        self._protocol.resume_writing()
 
     def received(self, data: Buffer) -> None:
         acks, self._unacknowledged = divmod(self._unacknowledged + len(data), ACK_BYTES)

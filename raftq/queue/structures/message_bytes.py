@@ -15,9 +15,9 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, pairwise
 from operator import floordiv, sub
-from typing import Final
+from typing import Final, NamedTuple
 
-from raftq.limits import KIB
+from raftq.limits import KIB, MAX_BATCH_BYTES
 from raftq.queue.structures import chunks
 from raftq.queue.structures.chunks import Chunks, Steps
 from raftq.queue.structures.deferred import array_chunks, read_bytes
@@ -28,7 +28,18 @@ STRETCH_BYTES: Final = 256 * KIB
 THINNED_MARKS: Final = 1_024
 """This many marks are thinned at a time, and at least as many of the newest are left alone."""
 
+SMALL_BATCH_BYTES: Final = 64 * KIB
+"""`largest_batch` does not tell apart batches up to this size."""
+
 _FEW_RANGES: Final = 16
+
+
+class _LargeBatches(NamedTuple):
+    """The batches of one size class, which spans a factor of two."""
+
+    end_offset: int
+    """The offset after the newest of them."""
+    size_max: int
 
 
 class MessageBytes:
@@ -37,6 +48,7 @@ class MessageBytes:
     __slots__ = (
         "_forgotten",
         "_is_shared",
+        "_large",
         "_offsets",
         "_positions",
         "_thinned",
@@ -56,6 +68,8 @@ class MessageBytes:
         self.end_offset, self.end_position = end
         self.size_bound = 1
         """No message counts for more bytes. Derived: replicas may have different bounds."""
+        self._large: dict[int, _LargeBatches] | None = None
+        """By size class. It is derived too, and only a leader's memory budget depends on it."""
 
     def __len__(self) -> int:
         """The number of marks."""
@@ -84,12 +98,19 @@ class MessageBytes:
             some = slice(at, at + chunks.BATCH_ROWS)
             after = slice(some.start + 1, some.stop + 1)
             counts = map(sub, [*self._offsets[after], self.end_offset], self._offsets[some])
-            sizes = map(sub, [*self._positions[after], self.end_position], self._positions[some])
+            ends = [*self._positions[after], self.end_position]
+            sizes = list(map(sub, ends, self._positions[some]))
             self.size_bound = max(self.size_bound, max(map(floordiv, sizes, counts)) + 1)
+            if max(sizes) > SMALL_BATCH_BYTES:
+                for size, stop in zip(
+                    sizes, [*self._offsets[after], self.end_offset], strict=False
+                ):
+                    self._note_batch(size, stop)
             yield
 
     def extend(self, counts: Sequence[int], sizes: Sequence[int]) -> bool:
         """Append groups of messages, with one mark each; return whether there may be enough marks to thin."""
+        start_position = self.end_position
         if len(counts) == 1:
             self._offsets.append(self.end_offset)
             self._positions.append(self.end_position)
@@ -104,7 +125,33 @@ class MessageBytes:
             self._positions.extend(positions)
             largest = max(map(floordiv, sizes, counts))
         self.size_bound = max(self.size_bound, largest + 1)
+        if self.end_position - start_position > SMALL_BATCH_BYTES:
+            self._note_batch(self.end_position - start_position, self.end_offset)
         return len(self._offsets) - self._forgotten > 2 * THINNED_MARKS
+
+    def _note_batch(self, size: int, end_offset: int) -> None:
+        # A longer interval between two marks is a folded range, not a batch.
+        if not SMALL_BATCH_BYTES < size <= MAX_BATCH_BYTES:
+            return
+        if self._large is None:
+            self._large = {}
+        size_class = size.bit_length()
+        earlier = self._large.get(size_class)
+        size_max = size if earlier is None else max(size, earlier.size_max)
+        self._large[size_class] = _LargeBatches(end_offset, size_max)
+
+    @property
+    def has_large_batches(self) -> bool:
+        """Whether a batch has ever exceeded `SMALL_BATCH_BYTES`."""
+        return self._large is not None
+
+    def largest_batch(self, start: int) -> int:
+        """A bound on the message bytes in any one batch from the offset `start` on."""
+        largest = SMALL_BATCH_BYTES
+        for batches in self._large.values() if self._large else ():
+            if batches.end_offset > start:
+                largest = max(largest, batches.size_max)
+        return largest
 
     def position(self, offset: int) -> int:
         """Where the message at `offset` begins."""

@@ -89,14 +89,18 @@ def just_published(entry: OwnEntry, deliveries: tuple[Delivery, ...]) -> request
 
 
 def stored(
-    group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches
+    group: Group,
+    deliveries: tuple[Delivery, ...],
+    recent: OpenBatches,
+    room: int = _WHOLE_BYTES_MAX,
 ) -> requests.Delivered:
     """The deliveries with the batches that hold their messages, each batch once.
 
     A receive limits message bytes, but its messages may be spread thinly over many batches, for
-    example after single nacks. If the whole batches would not fit in a response, the messages are
-    cut out. A node cannot cut compressed batches: it sends as many as fit, at least one, and the
-    client requeues the rest. They count at their uncompressed size, which the client must hold.
+    example after single nacks. If the whole batches would not fit in a response, or in the `room`
+    that the node's memory has for it, the messages are cut out. A node cannot cut compressed batches:
+    it sends as many as fit in a response, at least one, and the client requeues the rest. They count
+    at their uncompressed size, which the client must hold.
 
     Raises: ReplicaDamaged if this replica cannot read the batches.
     """
@@ -134,7 +138,7 @@ def stored(
                         recent.keep(group, delivery, found)
             size += sum(map(batch.unpacked_bytes, map(_DATA, rows)))
             batches += rows
-            if size > _WHOLE_BYTES_MAX:
+            if size > _WHOLE_BYTES_MAX or size > room:
                 return requests.Delivered(_as_sent(deliveries), _excerpts(group, deliveries))
     return requests.Delivered(_as_sent(deliveries), tuple(batches))
 

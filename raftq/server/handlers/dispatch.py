@@ -15,6 +15,8 @@ Rules:
 3. Credit comes before watches, and each is served oldest first.
 4. One watch is notified for each uncovered message. A client that cannot use its notification
    passes it on. If it does neither, a timer notifies the next.
+5. A receive enters a DELIVER only once memory is reserved for its response. So nothing is delivered
+   that cannot be sent, and no visibility timeout runs while a receive waits for memory.
 """
 
 from collections import OrderedDict
@@ -40,6 +42,7 @@ from raftq.server.handlers.delivered_batches import OwnEntry
 from raftq.server.handlers.waiting import Timeouts, Waiter, Waiters
 from raftq.server.routing.answering import EarlyResponse
 from raftq.server.routing.request import Request
+from raftq.server.routing.response_sizes import delivery_need
 from raftq.wire import requests
 from raftq.wire.errors import Moved
 from raftq.wire.frames import FrameKind
@@ -67,7 +70,14 @@ Prepare = Callable[[Waiter, tuple[Delivery, ...], OwnEntry | None], EarlyRespons
 class ReceiveDispatcher:
     """Keeps the waiting receives of the groups that this node leads."""
 
-    def __init__(self, context: NodeContext, respond: Respond, prepare: Prepare) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        respond: Respond,
+        prepare: Prepare,
+        arriving_bytes: Callable[[QueueId], int],
+    ) -> None:
+        self._arriving_bytes = arriving_bytes
         self._context = context
         self._loop = context.loop
         self._respond = respond
@@ -109,9 +119,13 @@ class ReceiveDispatcher:
                 self._dispatch_soon(waiters, notify=int(receive.notify_only))
         self._forget_if_unused(waiters)
 
-    def deliver(self, group: Group, request: Request, receive: requests.Receive) -> None:
-        """Put the receive in the next DELIVER, whether or not a message is ready."""
-        self._choose_now(self._waiter(group, request, receive))
+    def deliver(
+        self, group: Group, request: Request, receive: requests.Receive, *, is_retry: bool = False
+    ) -> None:
+        """Put the receive in a DELIVER, whether or not a message is ready."""
+        waiter = self._waiter(group, request, receive)
+        waiter.is_retry = is_retry
+        self._choose_now(waiter)
 
     def _waiter(self, group: Group, request: Request, receive: requests.Receive) -> Waiter:
         queue, name = receive.queue, receive.subscription
@@ -125,13 +139,14 @@ class ReceiveDispatcher:
 
     def _choose_now(self, waiter: Waiter) -> None:
         share = max(min(waiter.receive.max_messages, waiter.waiters.unclaimed()), 0)
-        self._choose(waiter, share)
-        self._schedule()
+        if self._choose(waiter, share):
+            self._schedule()
 
     def _park(self, waiter: Waiter, *, in_front: bool = False) -> None:
         if waiter.deadline <= self._context.now() or waiter.request.is_cancelled:
             waiter.request.answer(FrameKind.DELIVERED, *NOTHING)
             return
+        waiter.request.free_memory()
         waiting = _waiting_with(waiter)
         waiting[waiter] = None
         if in_front:
@@ -140,13 +155,17 @@ class ReceiveDispatcher:
 
     def _unpark(self, waiter: Waiter) -> None:
         _waiting_with(waiter).pop(waiter, None)
+        waiter.waiters.without_memory.pop(waiter, None)
         self._timeouts.discard(waiter)
 
     def _stop_waiting(self, waiter: Waiter) -> None:
         if not waiter.is_delivering and not waiter.request.is_answered:
             self._unpark(waiter)
             self._forget_if_unused(waiter.waiters)
-            waiter.request.answer(FrameKind.DELIVERED, *NOTHING)
+            if waiter.is_retry:  # An empty response would disown what the earlier attempt got.
+                waiter.request.fail(self._context.buffers.responses.abandoned(outcome="unknown"))
+            else:
+                waiter.request.answer(FrameKind.DELIVERED, *NOTHING)
 
     def fail(self, waiter: Waiter, error: BaseException) -> None:
         """End a waiting receive with an error."""
@@ -161,7 +180,7 @@ class ReceiveDispatcher:
             self.fail(waiter, Moved())
 
     def _forget_if_unused(self, waiters: Waiters) -> None:
-        if waiters.credits or waiters.watches or waiters.delivering:
+        if waiters.credits or waiters.watches or waiters.delivering or waiters.without_memory:
             return
         if waiters.timer is not None:
             waiters.timer.cancel()
@@ -184,6 +203,7 @@ class ReceiveDispatcher:
         for waiters in self.subscriptions():
             waiters.credits.clear()
             waiters.watches.clear()
+            waiters.without_memory.clear()
             if waiters.timer is not None:
                 waiters.timer.cancel()
         self._groups.clear()
@@ -237,18 +257,53 @@ class ReceiveDispatcher:
                 continue
             share = -(-messages // len(waiters.credits)) if is_spread else messages
             share = min(share, waiter.receive.max_messages)
-            messages -= share
             self._unpark(waiter)
-            self._choose(waiter, share)
-            waiter.is_capped = is_spread and messages > 0
+            if self._choose(waiter, share):
+                messages -= share
+                waiter.is_capped = is_spread and messages > 0
         return messages
 
-    def _choose(self, waiter: Waiter, share: int) -> None:
+    def _choose(self, waiter: Waiter, share: int) -> bool:
+        """Put the receive in the next DELIVER. Returns False if it must wait for memory first."""
+        if not self._reserve(waiter):
+            return False
         waiters = waiter.waiters
         waiter.is_delivering, waiter.is_capped, waiter.share = True, False, share
         waiters.delivering += 1
         waiters.promised += share
         self._chosen.setdefault(waiters.group, []).append(waiter)
+        return True
+
+    def _reserve(self, waiter: Waiter) -> bool:
+        waiters, receive = waiter.waiters, waiter.receive
+        need = delivery_need(
+            waiters.machine.partitions_of(waiters.queue),
+            waiters.name,
+            max_messages=receive.max_messages,
+            max_bytes=receive.max_bytes,
+            arriving_bytes=self._arriving_bytes(waiters.queue),
+        )
+        if waiter.is_retry:
+            # Its response cannot be made smaller. It goes first, because its deliveries are running.
+            need = need._replace(least=need.wanted)
+        on_turn = partial(self._memory_reserved, waiter)
+        granted = waiter.request.reserve(need, on_turn, in_front=waiter.is_retry)
+        if not granted:
+            waiters.without_memory[waiter] = None
+            return False
+        is_reduced = granted < need.wanted
+        waiter.max_bytes = min(receive.max_bytes, granted) if is_reduced else receive.max_bytes
+        return True
+
+    def _memory_reserved(self, waiter: Waiter) -> None:
+        """The receive's turn has come. Others may have taken the messages meanwhile."""
+        waiters = waiter.waiters
+        del waiters.without_memory[waiter]
+        if waiter.receive.wait_us and not waiter.is_retry and waiters.unclaimed() <= 0:
+            self._park(waiter, in_front=True)
+            self._forget_if_unused(waiters)
+        else:
+            self._choose_now(waiter)
 
     def _notify(self, waiters: Waiters, messages: int) -> None:
         is_spread = messages <= _SPREAD_MAX
@@ -314,9 +369,9 @@ class ReceiveDispatcher:
         """Choose credit for messages that acks may unblock. They are not counted as promised."""
         while messages > 0 and waiters.credits:
             waiter = next(iter(waiters.credits))
-            messages -= waiter.receive.max_messages
             self._unpark(waiter)
-            self._choose(waiter, 0)
+            if self._choose(waiter, 0):
+                messages -= waiter.receive.max_messages
 
     def _command(
         self, chosen: list[Waiter], entry: OwnEntry | None = None
@@ -419,6 +474,6 @@ def _taker(waiter: Waiter, level: int) -> commands.Taker:
     return commands.Taker(
         receive.session, receive.attachment, receive.number, receive.wanted, receive.queue,
         receive.subscription, waiter.share if waiter.is_capped else receive.max_messages,
-        receive.max_bytes, receive.visibility_us, receive.partitions,
+        waiter.max_bytes, receive.visibility_us, receive.partitions,
         receive.prefetch and levels.PREFETCH.at(level),
     )  # fmt: skip

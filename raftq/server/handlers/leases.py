@@ -5,8 +5,8 @@ from hashlib import blake2b
 from typing import TypeVar
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
-from raftq.host import Group
 from raftq.ids import Micros, Offset, Partition, QueueId
+from raftq.limits import MAX_RECEIVE_BYTES
 from raftq.queue.commands.leases import (
     QUEUE_VISIBILITY,
     LeaseChange,
@@ -18,12 +18,14 @@ from raftq.queue.commands.leases import (
 from raftq.queue.consuming.leases import ACKED_LATE, OK, Leased, LeasesSettled
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery, Range
+from raftq.server.buffers.responses import Need
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.delivered_batches import OpenBatches, stored
 from raftq.server.handlers.relay.leases import RelayedLeases
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.standbys import check_in_service
 from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.response_sizes import delivery_need, remote_delivery_need
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.presence import NodeStats
 from raftq.server.subscriptions.upkeep import SubscriptionUpkeep
@@ -31,6 +33,18 @@ from raftq.wire import leases, requests
 from raftq.wire import operations as ops
 
 _Fields = TypeVar("_Fields", bound=ops.OfLeases)
+
+
+def _remote_need(context: NodeContext, fields: ops.Lease) -> Need:
+    need = remote_delivery_need(
+        context,
+        fields["group"],
+        fields["queue"],
+        fields["subscription"],
+        max_messages=fields["max_messages"],
+        max_bytes=MAX_RECEIVE_BYTES,
+    )
+    return need._replace(least=need.wanted)  # The request is forwarded as it is.
 
 
 class LeaseOperations:
@@ -45,7 +59,7 @@ class LeaseOperations:
         self._recent = OpenBatches()
         self._stats = stats
 
-    @serves(ops.LEASE)
+    @serves(ops.LEASE, remote_need=_remote_need)
     async def _lease(self, call: ServerCall, fields: ops.Lease) -> ops.Leased:
         return await self._serve(call, fields, self._lease_here, RelayedLeases.lease)
 
@@ -94,10 +108,12 @@ class LeaseOperations:
             key,
         )
         if machine.has_nothing_to_lease(command):
-            return self._leased(call.group, command, Leased(()))
-        return self._leased(call.group, command, await call.propose(encode_take(command), Leased))
+            return self._leased(call, command, Leased(()))
+        command = command._replace(max_messages=await _reserve(call, fields))
+        return self._leased(call, command, await call.propose(encode_take(command), Leased))
 
-    def _leased(self, group: Group, command: TakeLeases, reply: Leased) -> ops.Leased:
+    def _leased(self, call: ServerCall, command: TakeLeases, reply: Leased) -> ops.Leased:
+        group = call.group
         queue, name, machine = command.queue, command.subscription, machine_of(group)
         rows, deliveries = [], []
         runs: dict[Partition, list[Range]] = {}
@@ -116,9 +132,8 @@ class LeaseOperations:
             reads.append(Delivery(0, queue, partition, name, Micros(0), tuple(ranges)))
             messages = sum(each.stop - each.start for each in ranges)
             self._stats.counts.delivered(queue, partition, name, messages)
-        delivered = requests.Delivered(
-            tuple(deliveries), stored(group, tuple(reads), self._recent).batches
-        )
+        batches = stored(group, tuple(reads), self._recent, call.request.response_room).batches
+        delivered = requests.Delivered(tuple(deliveries), batches)
         leased: ops.Leased = {
             "leases": b"".join(rows),
             "delivered": b"".join(requests.encode_delivered(delivered)),
@@ -146,6 +161,25 @@ class LeaseOperations:
             if results[position] == OK and change.action == leases.ACK:
                 self._stats.counts.settled(queue, Partition(change.partition), name, 1)
         return {"results": results}
+
+
+async def _reserve(call: ServerCall, fields: ops.Lease) -> int:
+    """Reserve memory before anything is leased. Returns the number of messages that it is for."""
+    max_messages = fields["max_messages"]
+    partitions = call.machine.partitions_of(fields["queue"])
+    need = delivery_need(
+        partitions,
+        fields["subscription"],
+        max_messages=max_messages,
+        max_bytes=MAX_RECEIVE_BYTES,
+        arriving_bytes=0,
+    )
+    granted = await call.reserve(need)
+    if granted >= need.wanted:
+        return max_messages
+    # The command has no limit in bytes.
+    message_bytes = min(need.least, max((each.sizes.size_bound for each in partitions), default=1))
+    return min(granted // message_bytes, max_messages)
 
 
 async def _purge_here(call: ServerCall, fields: ops.OfLeases) -> ops.PurgedLeases:

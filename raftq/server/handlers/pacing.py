@@ -64,6 +64,7 @@ class _Flow:
 
     in_flight_bytes: int = 0
     waiting_bytes: int = 0
+    largest_bytes: int = 0
     waiting: deque[PacedPublish] = field(default_factory=deque)
     partitions: Counter[int] = field(default_factory=Counter)
     """The number of publishes in flight or waiting, for each partition that has any."""
@@ -97,6 +98,7 @@ class PublishPacer:
         flow.partitions[publish.partition] += 1
         flow.waiting.append(publish)
         flow.waiting_bytes += publish.size
+        flow.largest_bytes = max(flow.largest_bytes, publish.size)
         self._advance(publish.queue, flow)
 
     def finished(self, queue: int, partition: int, size: int) -> None:
@@ -110,6 +112,11 @@ class PublishPacer:
             self._loop.call_soon(self._advance, queue, flow)
         else:
             self._forget(queue, flow)
+
+    def arriving_bytes(self, queue: int) -> int:
+        """A bound on the size of each of the queue's publishes that are in flight."""
+        flow = self._flows.get(queue)
+        return 0 if flow is None else min(flow.largest_bytes, flow.in_flight_bytes)
 
     def stop(self) -> None:
         """Drop the waiting publishes without a response; their connections are closing."""

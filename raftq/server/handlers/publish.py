@@ -59,6 +59,7 @@ class PublishHandler:
         self._coalescer = coalescer
         self.neighbours = NeighbourWatch(partial(_usage, context))
         self._pacer = PublishPacer(context.loop, context.now, self.neighbours.of)
+        self.arriving_bytes = self._pacer.arriving_bytes
         router.serve(FrameKind.PUBLISH, self.handle)
         context.events.closed.listen(self._pacer.stop)
         context.events.metadata_changed.listen(self._forget_deleted)

@@ -15,7 +15,9 @@ from raftq.host import Group
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_WAIT_MICROS
 from raftq.server.context import NodeContext, machine_of
+from raftq.server.handlers.forwarded import forward_read
 from raftq.server.routing.request import Request
+from raftq.server.routing.response_sizes import read_need
 from raftq.server.routing.router import Router
 from raftq.wire import reading
 from raftq.wire.frames import FrameKind
@@ -51,8 +53,13 @@ class ReadHandler:
         group_id = self._context.metadata.group_of(read.queue, read.partition)
         if group_id is None:
             raise QueueNotFound(f"partition {read.partition} of queue {read.queue} was not found")
-        group = self._router.lead_partition(request, group_id, read.queue, read.partition)
+        key = (read.queue, read.partition)
+        group = self._router.leading(group_id)
+        request.group = group_id
+        if self._router.awaiting_move.intercept(request, group, key):
+            return
         if group is None:
+            forward_read(self._router, request, read, group_id)
             return
         end = machine_of(group).next_offset(read.queue, read.partition)
         if end is None or read.offset < end:
@@ -75,6 +82,7 @@ class ReadHandler:
 
     def _wait(self, group: Group, request: Request, read: reading.Read) -> None:
         key = (read.queue, read.partition)
+        request.free_memory()
 
         def stop_waiting() -> None:
             partitions = self._waiting.get(group.group, {})
@@ -141,8 +149,13 @@ class ReadHandler:
         if read.offset >= end:
             found = []
         else:
-            limit = min(max(read.max_bytes, 1), MAX_RECEIVE_BYTES)
             start = max(read.offset, first)
+            asked = min(max(read.max_bytes, 1), MAX_RECEIVE_BYTES)
+            partition = machine.partition_state(read.queue, read.partition)
+            need = read_need(partition, start=start, max_bytes=asked)
+            if not (granted := self._router.reserve(request, need)):
+                return
+            limit = min(asked, granted)
             try:
                 found = group.log.batches(read.queue, read.partition, start, end, limit)
             except (RaftqError, OSError) as error:

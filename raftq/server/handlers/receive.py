@@ -4,6 +4,7 @@ A receive that waits is held in the leader's memory (`dispatch.py`). It costs no
 with its connection, its timeout or the leadership.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -23,6 +24,7 @@ from raftq.queue.replies import Delivery
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.delivered_batches import OpenBatches, OwnEntry, just_published, stored
 from raftq.server.handlers.dispatch import NOTHING, ReceiveDispatcher
+from raftq.server.handlers.forwarded import ForwardedReceives
 from raftq.server.handlers.relay.receives import RelayedReceives
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.standbys import check_in_service
@@ -47,15 +49,22 @@ class ReceiveHandler:
     """Handles RECEIVE."""
 
     def __init__(
-        self, context: NodeContext, router: Router, calls: Calls, stats: NodeStats, relay: Relay
+        self,
+        context: NodeContext,
+        router: Router,
+        calls: Calls,
+        stats: NodeStats,
+        relay: Relay,
+        arriving_bytes: Callable[[QueueId], int],
     ) -> None:
         self._relay = relay
         self._relayed = RelayedReceives(relay, self._serve)
+        self._forwarded = ForwardedReceives(context, router)
         self._context = context
         self._router = router
         self._stats = stats
         self._recent = OpenBatches()
-        self.dispatcher = ReceiveDispatcher(context, self._respond, self._prepare)
+        self.dispatcher = ReceiveDispatcher(context, self._respond, self._prepare, arriving_bytes)
         self.upkeep = SubscriptionUpkeep(context, calls, self.dispatcher.find)
         self._ended: dict[Key, None] = {}
         """Recently deleted subscriptions, which their former consumers must not create again."""
@@ -78,10 +87,11 @@ class ReceiveHandler:
             metadata = self._context.metadata.machine
             if receive.prefetch and (metadata is None or not levels.PREFETCH.at(metadata.level)):
                 # The leader may be too old for the flag.
-                (body,) = requests.encode_receive(receive._replace(prefetch=False))
-                request.body = memoryview(body)
-            self._router.forward(request, receive.group)
+                receive = receive._replace(prefetch=False)
+                request.body = memoryview(*requests.encode_receive(receive))
+            self._forwarded.forward(request, receive)
             return
+        request.free_memory()  # It may have reserved for forwarding before this node was elected.
         _check(receive)
         check_in_service(self._context.metadata, group, receive.queue)
         if receive.queue in self._context.metadata.restoring:
@@ -154,7 +164,7 @@ class ReceiveHandler:
         if not machine.session_exists(receive.session):
             raise SessionExpired("the group no longer has this session; open a new one")
         if machine.knows_number(receive.session, receive.number):
-            self.dispatcher.deliver(group, request, receive)
+            self.dispatcher.deliver(group, request, receive, is_retry=True)
         elif receive.wait_us:
             self.dispatcher.wait(group, request, receive)
         elif machine.has_ready(receive.queue, receive.subscription):
@@ -182,7 +192,8 @@ class ReceiveHandler:
         reply = just_published(entry, deliveries) if entry else None
         if reply is None and _are_applied(waiter.waiters.machine, deliveries):
             with suppress(RaftqError):
-                reply = stored(waiter.waiters.group, deliveries, self._recent)
+                room = waiter.request.response_room
+                reply = stored(waiter.waiters.group, deliveries, self._recent, room)
         if reply is None:
             return None
         waiter.prepared = reply
@@ -196,7 +207,7 @@ class ReceiveHandler:
         if not request.is_answered:
             reply = just_published(entry, deliveries) if entry else None
             try:
-                reply = reply or stored(group, deliveries, self._recent)
+                reply = reply or stored(group, deliveries, self._recent, request.response_room)
             except RaftqError as damage:
                 request.fail(damage)
                 return

@@ -24,8 +24,8 @@ class Waiter:
     """One receive. It is a *watch* if it is notify-only, and otherwise *credit*."""
 
     __slots__ = (
-        "deadline", "epoch", "is_capped", "is_delivering", "prepared", "receive", "request", "share",
-        "waiters",
+        "deadline", "epoch", "is_capped", "is_delivering", "is_retry", "max_bytes", "prepared",
+        "receive", "request", "share", "waiters",
     )  # fmt: skip
 
     def __init__(self, request: Request, receive: Receive, waiters: "Waiters", now: int) -> None:
@@ -38,6 +38,10 @@ class Waiter:
         """Rounded up, so that receives share timers."""
         self.is_delivering = False
         """It is in a DELIVER command that has not been applied."""
+        self.is_retry = False
+        """An earlier attempt got deliveries, so it will get the same again."""
+        self.max_bytes = receive.max_bytes
+        """Less than the receive asks for while the node is short of memory."""
         self.share = 0
         """How many messages that command is expected to give it."""
         self.is_capped = False
@@ -51,7 +55,7 @@ class Waiters:
 
     __slots__ = (
         "credits", "delivering", "epoch", "group", "machine", "name", "placement", "promised",
-        "queue", "timer", "watches",
+        "queue", "timer", "watches", "without_memory",
     )  # fmt: skip
 
     def __init__(self, group: Group, queue: QueueId, name: str, placement: int) -> None:
@@ -64,6 +68,10 @@ class Waiters:
         """Rises when a move ends the waiting receives, so that those in a DELIVER do not wait again."""
         self.credits = OrderedDict[Waiter, None]()
         self.watches = OrderedDict[Waiter, None]()
+        self.without_memory: dict[Waiter, None] = {}
+        """The receives that wait in the node's line for memory. They have no timeout, because an
+        empty response would say that no message is ready.
+        """
         self.delivering = 0
         """The number of receives in DELIVER commands that have not been applied."""
         self.promised = 0
@@ -71,7 +79,7 @@ class Waiters:
         self.timer: TimerHandle | None = None
 
     def all(self) -> list[Waiter]:
-        return [*self.credits, *self.watches]
+        return [*self.credits, *self.watches, *self.without_memory]
 
     def unclaimed(self) -> int:
         """Ready messages beyond those that DELIVER commands are about to take. May be negative."""
@@ -98,7 +106,8 @@ class Waiters:
 
     def consumers(self) -> int:
         """How many consumers wait. One with credit has a watch too, under the same session."""
-        credited = Counter[SessionId](each.receive.session for each in self.credits)
+        receives = (*self.credits, *self.without_memory)
+        credited = Counter[SessionId](each.receive.session for each in receives)
         return (credited | Counter(each.receive.session for each in self.watches)).total()
 
 

@@ -5,6 +5,7 @@ awaiting_leader   holds requests during an election, and `awaiting_move` during 
 dispatcher        runs the handler of a CONTROL operation on its executor (`executors`)
 server_call       what such a handler can do, with `metadata_changes`; `eager` runs it
 read_budget       paces the handlers that read a log in bulk
+response_sizes    estimates the memory that a request must reserve
 calls             the node's own requests, which `fan_out` splits by group or partition
 subrequest        a request that is made on behalf of a user
 """

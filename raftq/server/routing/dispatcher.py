@@ -7,25 +7,28 @@ A handler is a coroutine that returns its reply or raises its error:
         return {"count": adopted(call.machine, fields["queue"])}
 
 The dispatcher validates the request, checks the level that the operation `needs`, forwards to its
-`executor`, and confirms the leadership there if the operation is `linearizable`. It then runs the
-handler, and responds exactly once, also when the handler has a bug or the node stops.
-`raftq.server.access` has checked a client's permission before.
+`executor`, reserves memory for a reply of `page_bytes`, and confirms the leadership if the operation is
+`linearizable`. It then runs the handler, and responds exactly once, also when the handler has a bug or the
+node stops. `raftq.server.access` has checked a client's permission before.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from types import ModuleType
 from typing import Any, Generic, TypeVar, overload
 
 from raftq.errors import Busy
 from raftq.observability.logs import logger
 from raftq.security.permissions import NODE_USER
+from raftq.server.buffers.responses import Need
 from raftq.server.context import NodeContext
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.eager import EagerTasks
 from raftq.server.routing.executors import route
 from raftq.server.routing.metadata_changes import ChangeFilter, MetadataWaiters
 from raftq.server.routing.request import Request
+from raftq.server.routing.response_sizes import read_need, remote_need
 from raftq.server.routing.router import Router
 from raftq.server.routing.server_call import HandedOver, ServerCall, Shared
 from raftq.wire import cbor, errors
@@ -48,6 +51,7 @@ class serves(Generic[_Fields, _Reply]):  # noqa: N801
 
     `check` raises for fields that are invalid beyond their declared bounds. It runs before the request
     is forwarded, so that a caller does not keep retrying such a request while there is no leader.
+    `remote_need` estimates a large reply that has no `page_bytes`, for a node that forwards the request.
     """
 
     def __init__(
@@ -55,7 +59,9 @@ class serves(Generic[_Fields, _Reply]):  # noqa: N801
         operation: ops.Operation[..., _Fields, _Reply],
         *,
         check: Callable[[_Fields], object] | None = None,
+        remote_need: Callable[[NodeContext, _Fields], Need] | None = None,
     ) -> None:
+        self._remote_need = remote_need
         self._operation = operation
         self._check = check
 
@@ -67,6 +73,7 @@ class serves(Generic[_Fields, _Reply]):  # noqa: N801
     ) -> _Method[_Owner, _Fields, _Reply]: ...
     def __call__(self, handler: Any) -> Any:
         handler.operation, handler.check = self._operation, self._check
+        handler.remote_need = self._remote_need
         return handler
 
 
@@ -112,7 +119,15 @@ class OperationDispatcher:
         try:
             if check := getattr(handler, "check", None):
                 check(fields)
+            if operation.page_bytes:
+                request.remote_need = partial(remote_need, operation.page_bytes)
+            elif estimate := getattr(handler, "remote_need", None):
+                request.remote_need = partial(estimate, call.context, fields)
             route(call, operation, fields)
+            if operation.page_bytes and not call.router.reserve(
+                request, _page_need(call, operation)
+            ):
+                return
             if operation.linearizable:
                 await call.read()
             reply = await handler(call, fields)
@@ -136,3 +151,14 @@ class OperationDispatcher:
                 call.context.loop.call_exception_handler(report)
         else:
             request.answer_map(reply)
+
+
+def _page_need(call: ServerCall, operation: ops.AnyOperation) -> Need:
+    """A page has a fixed size, but holds at least one batch."""
+    size = operation.page_bytes
+    if operation.executor == "all group leaders":
+        return remote_need(size)
+    if operation.executor == "partition leader":
+        partition = call.machine.partition_state(*call.partition)
+        size = read_need(partition, start=0, max_bytes=size).wanted
+    return Need(least=size, wanted=size)

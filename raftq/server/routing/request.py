@@ -1,6 +1,7 @@
 """One in-flight request, from a client connection or another node."""
 
 from collections.abc import Callable, Mapping
+from typing import Final
 
 from raftq.errors import ConnectionFailed, InvalidArgument, RaftqError
 from raftq.host import Redirect
@@ -8,11 +9,16 @@ from raftq.ids import GroupId
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.security.permissions import UNRESTRICTED
+from raftq.server.buffers.requests import RequestMemory, is_exempt
+from raftq.server.buffers.responses import Need, Recipient, Reservation
 from raftq.wire import cbor, errors
 from raftq.wire.frames import FrameKind
 from raftq.wire.requests import Receive
 
 Answer = Callable[[int, tuple[Buffer, ...]], None]
+
+_STORED_KINDS: Final = frozenset({FrameKind.PUBLISH, FrameKind.COMMIT})
+"""Even small ones count, because many may wait for a disk or a link."""
 
 
 class Request:
@@ -20,6 +26,8 @@ class Request:
 
     __slots__ = (
         "_answer",
+        "_body_bytes",
+        "_body_memory",
         "body",
         "flush",
         "group",
@@ -33,6 +41,9 @@ class Request:
         "on_cancel",
         "principal",
         "receives",
+        "recipient",
+        "remote_need",
+        "reservation",
         "user_id",
     )
 
@@ -62,6 +73,13 @@ class Request:
         """Replaces queue ids in an error text with names; see `MetadataView.name_queues`."""
         self.flush: Callable[[], None] | None = None
         """Writes the buffered responses to the caller's socket; None if the caller is this node."""
+        self.recipient: Recipient | None = None
+        """The connection or link that gets the response; None if it stays in this node."""
+        self.reservation: Reservation | None = None
+        self.remote_need: Callable[[], Need] | None = None
+        """Estimates the response to a CONTROL request that must reserve before it is forwarded."""
+        self._body_memory: RequestMemory | None = None
+        self._body_bytes = 0
         self._answer: Answer | None = answer
 
     @property
@@ -80,6 +98,12 @@ class Request:
         answer, self._answer = self._answer, None
         self.on_cancel = None
         answer(kind, parts)
+        # Free the memory last, so that whoever has taken the response has counted it by then.
+        if self.reservation is not None:
+            self.reservation.free()
+            self.reservation = None
+        if self._body_memory is not None:
+            self._body_memory.free(self._body_bytes)
 
     def answer_map(self, values: Mapping[str, object]) -> None:
         """Respond to a CONTROL request, with an error if `values` cannot be encoded."""
@@ -118,6 +142,63 @@ class Request:
         self.is_cancelled = True
         if self.on_cancel is not None:
             self.on_cancel()
+
+    def attempt(self, body: Buffer, answered: Answer) -> "Request":
+        """A request to forward in place of this one, which `answered` may answer or try again."""
+
+        def attempt_answered(kind: int, parts: tuple[Buffer, ...]) -> None:
+            self.on_cancel = None
+            self.is_forwarded = attempt.is_forwarded
+            answered(kind, parts)
+
+        attempt = Request(self.kind, memoryview(body), attempt_answered, hops=self.hops)
+        attempt.is_internal = self.is_internal
+        attempt.is_cancelled = self.is_cancelled
+        attempt.user_id = self.user_id
+        attempt.principal = self.principal
+        attempt.name_queues = self.name_queues
+        self.on_cancel = attempt.cancel
+        return attempt
+
+    # --- Memory (`raftq.server.buffers`) --------------------------------------------------------
+
+    def count_body(self, memory: RequestMemory) -> None:
+        """Count the body until the response. Raises: Busy if it does not fit."""
+        size = len(self.body)
+        if self.kind in _STORED_KINDS or not is_exempt(self.kind, size):
+            memory.take(size)
+            self._body_memory = memory
+            self._body_bytes = size
+
+    @property
+    def is_for_own_client(self) -> bool:
+        """Whether a client of this node gets the response. Otherwise that client's node has reserved."""
+        return self.recipient is not None and self.recipient.is_client
+
+    @property
+    def may_return_bulk(self) -> bool:
+        """Whether it has reserved, itself or through the requests that relay it."""
+        return self.reservation is not None or self.kind == FrameKind.RECEIVE
+
+    def reserve(self, need: Need, on_turn: Callable[[], None], *, in_front: bool = False) -> int:
+        """As `Reservation.take`. A caller that waits must set `on_cancel`."""
+        if self.recipient is None:
+            return need.wanted
+        if self.reservation is None:
+            self.reservation = Reservation(self.recipient, self.cancel)
+        return self.reservation.take(need, on_turn, in_front=in_front)
+
+    @property
+    def response_room(self) -> int:
+        """The size above which its response should be cut down to the delivered messages."""
+        if self.reservation is None:
+            return MAX_ANSWER_BYTES
+        return self.reservation.size * 5 // 4 + self.reservation.recipient.memory.spare
+
+    def free_memory(self) -> None:
+        """Give up the reservation before a wait that may be long."""
+        if self.reservation is not None:
+            self.reservation.free()
 
 
 def as_wire_error(error: BaseException) -> errors.WireError:

@@ -6,7 +6,8 @@ client retries. Without a reachable leader the request waits briefly (`awaiting_
 retries are up to the client. A node that is shutting down redirects clients instead of forwarding.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
+from functools import partial
 
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, RaftqError
 from raftq.host import Group
@@ -16,6 +17,7 @@ from raftq.machine import Buffer
 from raftq.metadata import MetadataMachine
 from raftq.observability.logs import logger
 from raftq.security.permissions import NODE_USER
+from raftq.server.buffers.responses import Need, Recipient
 from raftq.server.context import NodeContext
 from raftq.server.routing.awaiting_leader import AwaitingLeader
 from raftq.server.routing.awaiting_move import AwaitingMove
@@ -38,6 +40,8 @@ class Router:
         self._context = context
         self._handlers: dict[int, Handler] = {}
         self._forwarded: dict[tuple[str, int], Request] = {}
+        self._recipients: dict[str, Recipient] = {}
+        """By peer, the memory that responses to it hold."""
         self.leaders = LeaderDirectory(context, self._leader_replaced)
         self.check_owner: Handler = lambda _: None
         """Called before every attempt to serve a request of a user; raises to refuse it."""
@@ -49,6 +53,31 @@ class Router:
 
     def serve(self, kind: int, handler: Handler) -> None:
         self._handlers[kind] = handler
+
+    def admit(self, request: Request) -> None:
+        """Handle a request that has just arrived, or refuse it if its body does not fit in memory."""
+        try:
+            request.count_body(self._context.buffers.requests)
+        except Busy as error:
+            request.fail(error)
+        else:
+            self.handle(request)
+
+    def reserve(self, request: Request, need: Need) -> int:
+        """Reserve memory for the response, and return how much.
+
+        0 means that the caller is done with the request: it waits for its turn and then starts over.
+        """
+        granted = request.reserve(need, partial(self._start_over, request))
+        if not granted:
+            request.on_cancel = partial(request.fail, self._context.buffers.responses.abandoned())
+            if request.is_cancelled:
+                request.cancel()
+        return granted
+
+    def _start_over(self, request: Request) -> None:
+        request.on_cancel = None
+        self.handle(request)
 
     def handle(self, request: Request) -> None:
         """Answer the request, now or later. Never raises."""
@@ -174,6 +203,10 @@ class Router:
             request.fail(NotLeader(link.node))
             return
 
+        estimate = request.remote_need if request.is_for_own_client else None
+        if estimate is not None and not self.reserve(request, estimate()):
+            return
+
         # Clients send metadata requests to any node, so these need no hint.
         request.is_forwarded = is_client and group != METADATA_GROUP
 
@@ -183,11 +216,12 @@ class Router:
             else:
                 request.answer(kind, body)
 
+        lane = _lane_of(request)
         stream = link.request(
-            request.kind, request.hops + 1, request.body, answered, request.user_id
+            request.kind, request.hops + 1, request.body, answered, request.user_id, lane=lane
         )
         if not request.is_answered:
-            request.on_cancel = lambda: link.cancel(stream)
+            request.on_cancel = lambda: link.cancel(stream, lane=lane)
 
     def _unreachable_error(self, request: Request, group: GroupId) -> Busy | NotLeader:
         """The error when this node cannot reach the leader. Another node may be able to."""
@@ -208,24 +242,28 @@ class Router:
             return
 
         epoch = link.epoch
+        recipient = self._recipient_of(link)
 
         def answer(kind: int, parts: tuple[Buffer, ...]) -> None:
             if link.epoch != epoch:
                 return  # The peer may have restarted and reused this stream number.
             self._forwarded.pop(key, None)
-            out = forwarding.encode_forward(kind, *parts)
-            link.send(FrameKind.FORWARDED, *out, stream=stream)
+            # A consumer must get its deliveries in order. Other responses may pass each other.
+            lane = None if request.receives is None else request.receives.session
+            link.respond(stream, kind, parts, lane=lane)
+            recipient.refresh()
 
         request = Request(inner.kind, memoryview(inner.body), answer, hops=max(inner.hops, 1))
         request.user_id, request.flush = inner.user_id, link.flush
         self._forwarded[key] = request
-        if inner.kind == FrameKind.READ and link.is_congested:
-            # A read can return megabytes, which would delay Raft messages on the same link.
-            request.fail(
-                Busy("too many reads are being forwarded through this node; retry shortly")
-            )
-            return
-        self.handle(request)
+        request.recipient = recipient
+        self.admit(request)
+
+    def _recipient_of(self, link: Link) -> Recipient:
+        if link.node not in self._recipients:
+            memory = self._context.buffers.responses
+            self._recipients[link.node] = Recipient(memory, link.waiting_response_bytes)
+        return self._recipients[link.node]
 
     def is_busy(self) -> bool:
         """Whether a request that a peer forwarded is in progress, not counting long polls."""
@@ -242,3 +280,12 @@ class Router:
             request = self._forwarded.pop(key, None)
             if request is not None:
                 request.cancel()
+        if (recipient := self._recipients.get(node)) is not None:
+            recipient.abandon_waiting()
+
+
+def _lane_of(request: Request) -> Hashable:
+    """One caller's requests keep their order on a link. Of this node's own, only publishes need to."""
+    if request.recipient is None and request.kind == FrameKind.PUBLISH:
+        return FrameKind.PUBLISH, "own"
+    return request.recipient

@@ -1,6 +1,7 @@
 """What the handler of a CONTROL operation can do while it serves one request."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from raftq import raft
@@ -10,6 +11,7 @@ from raftq.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.machine import Buffer
 from raftq.metadata import Command, MetadataMachine, Queue, encode
 from raftq.queue.machine import QueueMachine
+from raftq.server.buffers.responses import Need
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.eager import Signal
@@ -96,6 +98,19 @@ class ServerCall:
         """End the handler, and route the request again."""
         self.router.handle(self.request)
         raise HandedOver
+
+    async def reserve(self, need: Need) -> int:
+        """Wait for memory for the reply, and return how much is reserved. Raises: Busy if cancelled."""
+        request = self.request
+        turn = Signal[bool](loop=self.context.loop)
+        while not (granted := request.reserve(need, partial(turn.set, True))):
+            request.on_cancel = partial(turn.set, False)
+            has_turn = not request.is_cancelled and await turn
+            request.on_cancel = None
+            if not has_turn:
+                request.free_memory()
+                raise self.context.buffers.responses.abandoned()
+        return granted
 
     def fail(self, error: RaftqError) -> NoReturn:
         """Respond at once with a QueueNotFound that is certain; see `Router.refuse` for the others."""

@@ -20,6 +20,9 @@ class Subrequest:
         if parent is not None:
             self.request.user_id, self.request.principal = parent.user_id, parent.principal
             self.request.name_queues = parent.name_queues
+            self.request.recipient = parent.recipient
+            # Otherwise this request could wait for memory that its own parent holds.
+            parent.free_memory()
 
     def _answered(self, kind: int, parts: tuple[Buffer, ...]) -> None:
         if not self.response.done():

@@ -8,7 +8,7 @@ import re
 from typing import Annotated, Any, NotRequired, TypedDict
 
 from raftq.ids import GroupId, QueueId
-from raftq.limits import SECOND
+from raftq.limits import KIB, MIB, SECOND
 from raftq.wire.operations.declaration import (
     Empty,
     Field,
@@ -86,6 +86,7 @@ BACKUP_CATALOG = Operation(
     "metadata leader",
     linearizable=True,
     audit="first read",
+    page_bytes=512 * KIB,
 )
 """A page of the queue definitions and settings, as JSON. With the first page's `digest`, later pages are of the
 same version if the node still has that. Start again if the `digest` changes."""
@@ -177,7 +178,13 @@ class BackedUpBatches(TypedDict):
 
 
 BACKUP_BATCHES = Operation(
-    "backup_batches", BackupBatches, BackedUpBatches, "admin", "group leader", audit="first read"
+    "backup_batches",
+    BackupBatches,
+    BackedUpBatches,
+    "admin",
+    "group leader",
+    audit="first read",
+    page_bytes=MIB,
 )
 """As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition.
 Settled messages below `audit_from` are beyond their audit retention. `released` is the truncation point."""
@@ -189,7 +196,13 @@ class BackupState(OfCutPartition):
 
 BackedUpState = TypedDict("BackedUpState", {"data": bytes, "done": bool})
 BACKUP_STATE = Operation(
-    "backup_state", BackupState, BackedUpState, "admin", "group leader", audit="first read"
+    "backup_state",
+    BackupState,
+    BackedUpState,
+    "admin",
+    "group leader",
+    audit="first read",
+    page_bytes=256 * KIB,
 )
 """The next bytes of a captured state, perhaps none. Only the last request can be repeated."""
 

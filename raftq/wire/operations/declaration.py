@@ -114,6 +114,8 @@ class Operation(Generic[_Arguments, _Request, Reply]):
     cleans_system_queues: bool = False
     """Allowed to administrators on system queues, where an auditor's subscriptions and dead letters
     would otherwise outlast the retention."""
+    page_bytes: int = 0
+    """The size of a full reply, if it carries messages or parts of a log. A node reserves that first."""
 
     def __call__(self, /, *_: _Arguments.args, **fields: _Arguments.kwargs) -> Call[Reply]:
         return Call(do=self.name, **fields)

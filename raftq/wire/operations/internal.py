@@ -5,6 +5,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 from raftq import levels
 from raftq.ids import GroupId, NodeIncarnation, QueueId, ReplicaId, Term
+from raftq.limits import KIB
 from raftq.wire.operations.cluster import Roster
 from raftq.wire.operations.declaration import Empty, Operation
 from raftq.wire.operations.federation import GetRegistryPage, RegistryPage
@@ -97,7 +98,13 @@ class GetLetters(TypedDict):
 
 LetterPage = TypedDict("LetterPage", {"letters": list[Letter], "next": int | None})
 GROUP_LETTERS = Operation(
-    "group_letters", GetLetters, LetterPage, "node", "partition leader", linearizable=True
+    "group_letters",
+    GetLetters,
+    LetterPage,
+    "node",
+    "partition leader",
+    linearizable=True,
+    page_bytes=512 * KIB,
 )
 """One partition's part of `dead_letters`. An empty `reason` means any."""
 

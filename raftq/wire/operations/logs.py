@@ -3,7 +3,7 @@
 from typing import Annotated, NotRequired, TypedDict
 
 from raftq.ids import GroupId, Index, Micros, Partition
-from raftq.limits import SECOND, SNAPSHOT_CHUNK_BYTES
+from raftq.limits import KIB, MIB, SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.wire.operations.declaration import (
     Field,
     GroupNumber,
@@ -29,13 +29,17 @@ is the last index; `since` and `until` bound the available log times. This opera
 
 GetEntries = TypedDict("GetEntries", {"group": GroupNumber, "first": Positive})
 Entries = TypedDict("Entries", {"entries": bytes})
-LOG_ENTRIES = Operation("log_entries", GetEntries, Entries, "audit", "group leader")
+LOG_ENTRIES = Operation(
+    "log_entries", GetEntries, Entries, "audit", "group leader", page_bytes=256 * KIB
+)
 """Complete committed entries from `first` on, in log format: at least one, and about 256 KiB. Fails
 with MomentOutOfRange outside the retained log."""
 
 GetSnapshot = TypedDict("GetSnapshot", {"group": GroupNumber, "index": Positive, "position": int})
 SnapshotChunk = TypedDict("SnapshotChunk", {"data": bytes, "done": bool})
-LOG_SNAPSHOT = Operation("log_snapshot", GetSnapshot, SnapshotChunk, "audit", "group leader")
+LOG_SNAPSHOT = Operation(
+    "log_snapshot", GetSnapshot, SnapshotChunk, "audit", "group leader", page_bytes=256 * KIB
+)
 """A chunk of the snapshot's body, starting at `position`."""
 
 
@@ -46,7 +50,7 @@ class FindEntry(GroupRequest):
 
 
 FoundEntry = TypedDict("FoundEntry", {"entry": bytes})
-LOG_FIND = Operation("log_find", FindEntry, FoundEntry, "audit", "group leader")
+LOG_FIND = Operation("log_find", FindEntry, FoundEntry, "audit", "group leader", page_bytes=MIB)
 """The entry that published the message; empty if its body is not stored."""
 
 
@@ -113,6 +117,6 @@ class ReadFile(TypedDict):
 
 
 FileChunk = TypedDict("FileChunk", {"incarnation": int, "data": bytes, "size": int | None})
-LOG_READ = Operation("log_read", ReadFile, FileChunk, "audit")
+LOG_READ = Operation("log_read", ReadFile, FileChunk, "audit", page_bytes=256 * KIB)
 """A part of a file that `log_files` lists. `size` is that of the whole file, or null if it is gone.
 Both operations renew the log lease that they name in `lease`."""

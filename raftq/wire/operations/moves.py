@@ -4,7 +4,7 @@ from typing import Annotated, NotRequired, TypedDict
 
 from raftq import levels
 from raftq.ids import GroupId, QueueId
-from raftq.limits import MAX_BATCH_BYTES, MAX_REASON_BYTES, TIMESTAMP_MICROS_MAX
+from raftq.limits import KIB, MAX_BATCH_BYTES, MAX_REASON_BYTES, MIB, TIMESTAMP_MICROS_MAX
 from raftq.wire.operations.declaration import (
     Empty,
     Field,
@@ -176,7 +176,13 @@ class ExportedBatches(TypedDict):
 
 
 EXPORT_BATCHES = Operation(
-    "export_batches", ExportBatches, ExportedBatches, "admin", "group leader", audit="first read"
+    "export_batches",
+    ExportBatches,
+    ExportedBatches,
+    "admin",
+    "group leader",
+    audit="first read",
+    page_bytes=MIB,
 )
 """A piece with the retained batches in [`start`, `stop`), or no `data` if there are none. `end` is the
 partition's next offset. `level` is the feature level that another cluster needs to load its state."""
@@ -201,7 +207,13 @@ class ExportedState(TypedDict):
 
 
 EXPORT_STATE = Operation(
-    "export_state", ExportState, ExportedState, "admin", "group leader", audit="first read"
+    "export_state",
+    ExportState,
+    ExportedState,
+    "admin",
+    "group leader",
+    audit="first read",
+    page_bytes=256 * KIB,
 )
 """The next bytes of a fenced partition's state, perhaps none. If the leader cannot continue `stream` at
 `position`, it starts another at position 0."""

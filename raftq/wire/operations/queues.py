@@ -6,10 +6,12 @@ from raftq import levels
 from raftq.ids import GroupId, QueueId
 from raftq.limits import (
     DELAY_MICROS_MAX,
+    KIB,
     MAX_ACK_RANGES,
     MAX_KEY_BYTES,
     MAX_LISTED_KEYS,
     MAX_REASON_BYTES,
+    MIB,
 )
 from raftq.wire.control import LETTERS_MAX
 from raftq.wire.operations.declaration import (
@@ -480,7 +482,9 @@ class Letter(LetterFacts):
 
 
 Letters = TypedDict("Letters", {"letters": list[Letter], "more": list[Position]})
-DEAD_LETTERS = Operation("dead_letters", ListLetters, Letters, "receive", "all group leaders")
+DEAD_LETTERS = Operation(
+    "dead_letters", ListLetters, Letters, "receive", "all group leaders", page_bytes=512 * KIB
+)
 """`more` lists the `partition` and `after_offset` of the pages that follow."""
 
 
@@ -540,7 +544,13 @@ class KeyPage(TypedDict):
 
 
 READ_KEY = Operation(
-    "read_key", ReadKey, KeyPage, "receive", "partition leader", needs=levels.KEY_INDEX
+    "read_key",
+    ReadKey,
+    KeyPage,
+    "receive",
+    "partition leader",
+    needs=levels.KEY_INDEX,
+    page_bytes=MIB,
 )
 """A linearizable read of up to `limit` retained messages with this `key_hash` in [`start`, `stop`), without
 duplicates. Take the `offsets` of each batch, and compare their keys, because hashes can collide.

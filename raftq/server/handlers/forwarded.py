@@ -1,0 +1,140 @@
+"""Forwards a client's RECEIVE or READ to the leader, within this node's memory for responses.
+
+A response cannot be left in the link, where it would hold up Raft, so this node must have room for it when
+it arrives. That is simple for a request that does not wait: it reserves first. But a long poll may wait for
+an hour, and a node may forward thousands. So:
+
+- A few waiting receives keep their reservation, and wait on the leader as credit.
+- Every other waiting receive first tries without waiting. If it gets nothing, it frees its memory and
+  *watches*, which delivers nothing. When the leader reports a message, it starts over.
+- A waiting read holds no memory. If a read's response does not fit, that is dropped, and the read is
+  repeated in its turn. A receive must not do this, because its deliveries would run out meanwhile.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+from raftq.ids import GroupId
+from raftq.limits import MAX_RECEIVE_BYTES
+from raftq.machine import Buffer
+from raftq.queue.structures.message_bytes import SMALL_BATCH_BYTES
+from raftq.server.context import NodeContext
+from raftq.server.handlers.dispatch import NOTHING
+from raftq.server.routing.request import Request
+from raftq.server.routing.response_sizes import remote_delivery_need, remote_need
+from raftq.server.routing.router import Router
+from raftq.wire import reading, requests
+from raftq.wire.frames import FrameKind
+
+_EMPTY_DELIVERED = b"".join(NOTHING)
+
+
+class ForwardedReceives:
+    """Forwards the receives of this node's own clients."""
+
+    def __init__(self, context: NodeContext, router: Router) -> None:
+        self._context = context
+        self._router = router
+
+    def forward(self, request: Request, receive: requests.Receive) -> None:
+        if receive.notify_only or not request.is_for_own_client:
+            self._router.forward(request, receive.group)
+            return
+        need = remote_delivery_need(
+            self._context,
+            receive.group,
+            receive.queue,
+            receive.subscription,
+            max_messages=receive.max_messages,
+            max_bytes=receive.max_bytes,
+        )
+        granted = self._router.reserve(request, need)
+        if not granted:
+            if receive.wait_us and not request.is_answered:
+                # Only a first attempt waits, so it is certain that this number has no deliveries.
+                request.on_cancel = partial(request.answer, FrameKind.DELIVERED, *NOTHING)
+            return
+        if receive.wait_us and self._may_stand(request, receive):
+            self._router.forward(request, receive.group)
+            return
+        at_once = receive._replace(wait_us=0)
+        if granted < need.wanted:
+            at_once = at_once._replace(max_bytes=min(receive.max_bytes, granted))
+        until = self._context.now() + receive.wait_us
+        self._attempt(request, at_once, partial(self._tried, request, receive, until))
+
+    def _may_stand(self, request: Request, receive: requests.Receive) -> bool:
+        """The messages are not published yet, so they may be as large as the queue allows."""
+        message_bytes = self._context.metadata.max_message_bytes(receive.queue)
+        asked = min(receive.max_bytes, receive.max_messages * message_bytes)
+        assert request.reservation is not None, "it has reserved"
+        return request.reservation.stand(max(asked, message_bytes, SMALL_BATCH_BYTES))
+
+    def _attempt(
+        self,
+        request: Request,
+        receive: requests.Receive,
+        answered: Callable[[int, tuple[Buffer, ...]], None],
+    ) -> None:
+        attempt = request.attempt(b"".join(requests.encode_receive(receive)), answered)
+        self._router.forward(attempt, receive.group)
+
+    def _tried(
+        self,
+        request: Request,
+        receive: requests.Receive,
+        until: int,
+        kind: int,
+        parts: tuple[Buffer, ...],
+    ) -> None:
+        wait_us = until - self._context.now()
+        is_empty = kind == FrameKind.DELIVERED and list(parts) == [_EMPTY_DELIVERED]
+        if not is_empty or wait_us <= 0 or request.is_cancelled:
+            request.answer(kind, *parts)
+            return
+        request.free_memory()
+        # In a watch, `prefetch` has another meaning.
+        watch = receive._replace(notify_only=True, prefetch=False, wait_us=wait_us)
+        self._attempt(request, watch, partial(self._watched, request, receive, until))
+
+    def _watched(
+        self,
+        request: Request,
+        receive: requests.Receive,
+        until: int,
+        kind: int,
+        parts: tuple[Buffer, ...],
+    ) -> None:
+        if kind != FrameKind.READY:
+            request.answer(kind, *parts)
+        elif request.is_cancelled:
+            request.answer(FrameKind.DELIVERED, *NOTHING)
+        else:
+            rest = receive._replace(wait_us=max(until - self._context.now(), 1))
+            request.body = memoryview(b"".join(requests.encode_receive(rest)))
+            self._router.handle(request)
+
+
+def forward_read(router: Router, request: Request, read: reading.Read, group: GroupId) -> None:
+    if not request.is_for_own_client:
+        router.forward(request, group)
+        return
+    reserved = 0
+    if read.wait_us:
+        request.free_memory()
+    else:
+        expected = max(min(read.max_bytes, MAX_RECEIVE_BYTES), SMALL_BATCH_BYTES)
+        if not (reserved := router.reserve(request, remote_need(expected))):
+            return
+
+    def answered(kind: int, parts: tuple[Buffer, ...]) -> None:
+        size = sum(map(len, parts))
+        # The allowance is for the response's own fields, which `max_bytes` does not count.
+        if size > reserved + SMALL_BATCH_BYTES:
+            request.free_memory()
+            request.body = memoryview(b"".join(reading.encode_read(read._replace(wait_us=0))))
+            if not router.reserve(request, remote_need(size)):
+                return
+        request.answer(kind, *parts)
+
+    router.forward(request.attempt(request.body, answered), group)

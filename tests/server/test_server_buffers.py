@@ -1,0 +1,371 @@
+"""A node's requests and responses stay within its budget, and everybody is served."""
+
+import asyncio
+
+import pytest
+from server_world import World, bodies_of, read_bodies
+
+from raftq import batch
+from raftq.errors import Busy, InvalidArgument
+from raftq.limits import KIB, MIB, SECOND
+from raftq.server import read_buffer_memory
+from raftq.wire import cbor, reading, requests
+from raftq.wire.frames import FrameKind
+
+BUDGET = 4 * MIB
+HALF = BUDGET // 2
+MESSAGE = 200 * KIB
+OVERDRAFT = HALF // 4
+"""A response may exceed its reservation by a quarter."""
+
+
+class Scene:
+    """A queue with a backlog of large messages, in a cluster with a small budget."""
+
+    def __init__(self, world, messages=8, **config):
+        self.world = world
+        admin = world.connect()
+        self.queue = admin.create("images", **config)
+        self.group = self.queue["partitions"][0]["group"]
+        self.leader = world.leader(self.group)
+        self.follower = next((name for name in world.names if name != self.leader), None)
+        self.admin = world.connect(self.leader)
+        self.bodies = [bytes([number]) * MESSAGE for number in range(messages)]
+        self.peaks = dict.fromkeys(world.names, 0)
+
+    def fill(self, subscriptions=0):
+        for number in range(subscriptions):
+            self.admin.control(
+                do="subscribe", name="images", subscription=f"s{number}", start="latest"
+            )
+        for body in self.bodies:
+            self.admin.publish(self.queue, [body])
+
+    def buffers(self, name=None):
+        return self.world.nodes[name or self.leader].context.buffers
+
+    def consumer(self, name=None):
+        client = self.world.connect(name or self.leader)
+        return client, client.open_session(self.group)
+
+    def ask_read(self, client, offset=0, wait_us=0):
+        read = reading.Read(self.queue["id"], 0, offset, 8 * MIB, wait_us)
+        return client.ask(FrameKind.READ, *reading.encode_read(read))
+
+    def stall(self, count, name=None):
+        """Clients that ask for the backlog and read nothing."""
+        clients = [self.world.connect(name or self.leader) for _ in range(count)]
+        for client in clients:
+            client.transport.pause_reading()
+            for _ in range(4):
+                self.ask_read(client)
+        return clients
+
+    def until(self, condition, seconds=10):
+        """Wait, and note the most that each node's write buffers really hold."""
+
+        def observed():
+            for name, node in self.world.nodes.items():
+                unsent = sum(each._unsent_bytes() for each in node.listener.connections.values())
+                self.peaks[name] = max(self.peaks[name], unsent)
+            return condition()
+
+        self.world.until(observed, seconds)
+
+    def assert_bounded_and_freed(self):
+        assert max(self.peaks.values()) <= HALF + OVERDRAFT, self.peaks
+        pools = [self.buffers(name) for name in self.world.nodes]
+        self.world.until(
+            lambda: not any(each.requests.used or each.responses.used for each in pools)
+        )
+        assert not any(each.responses.waiting for each in pools)
+        assert not self.world.failures
+
+
+@pytest.fixture
+def one():
+    with World("n1", buffer_bytes=BUDGET) as world:
+        yield Scene(world)
+
+
+@pytest.fixture
+def three():
+    with World(groups=1, buffer_bytes=BUDGET) as world:
+        yield Scene(world)
+
+
+@pytest.mark.parametrize("wait_us", [0, 5 * SECOND])
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_a_fleet_that_returns_to_a_backlog_is_served_within_the_budget(three, through, wait_us):
+    three.fill(subscriptions=20)
+    term = three.world.group(three.leader, three.group).raft.term
+    fleet = [three.consumer(getattr(three, through)) for _ in range(20)]
+    asked = [
+        client.ask_receive(session, three.queue, subscription=f"s{number}", wait_us=wait_us)
+        for number, (client, session) in enumerate(fleet)
+    ]
+    three.until(lambda: all(asked))
+    for (client, _), heard in zip(fleet, asked, strict=True):
+        got = bodies_of(client.delivered(heard))
+        assert got
+        assert got == three.bodies[: len(got)]
+    assert three.world.group(three.leader, three.group).raft.term == term
+    three.assert_bounded_and_freed()
+
+
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_one_message_for_many_waiting_consumers_and_readers_stays_within_the_budget(three, through):
+    three.bodies = []
+    three.fill(subscriptions=12)
+    fleet = [three.consumer(getattr(three, through)) for _ in range(12)]
+    receives, reads = [], []
+    for number, (client, session) in enumerate(fleet):
+        changes = {"subscription": f"s{number}", "wait_us": 60 * SECOND}
+        receives.append(client.ask_receive(session, three.queue, **changes))
+        reads.append(three.ask_read(client, wait_us=60 * SECOND))
+    three.world.run(0.5)
+    body = b"x" * (600 * KIB)
+    three.admin.ask_publish(three.queue, [body])
+    three.until(lambda: all(receives) and all(reads))
+    for (client, _), receive, read in zip(fleet, receives, reads, strict=True):
+        assert bodies_of(client.delivered(receive)) == [body]
+        assert read_bodies(reading.decode_batches(client.reply(read)[1])) == [body]
+    three.assert_bounded_and_freed()
+
+
+def test_without_a_shortage_a_receive_gets_all_that_it_asks_for():
+    with World("n1") as world:
+        scene = Scene(world)
+        scene.fill()
+        client, session = scene.consumer()
+        assert bodies_of(client.receive(session, scene.queue)) == scene.bodies
+
+
+def test_a_receive_that_waits_for_memory_holds_no_delivery_and_blocks_nothing_else(one):
+    one.fill()
+    worker, worker_session = one.consumer()
+    held = worker.receive(worker_session, one.queue, max_messages=1)
+    client, session = one.consumer()
+    stalled = one.stall(20)
+    one.until(lambda: one.buffers().responses.waiting)
+    one.world.run(0.2)
+
+    heard = client.ask_receive(session, one.queue, max_messages=1, visibility_us=SECOND)
+    began = one.world.loop.now
+    assert worker.settle(worker_session, one.queue, held) == ()
+    worker.publish(one.queue, [b"small"])
+    assert worker.ping()
+    assert one.world.loop.now - began < SECOND // 5
+    one.world.run(1.5)
+    assert not heard
+
+    one.until(lambda: heard)
+    delivered = client.delivered(heard)
+    assert bodies_of(delivered) == one.bodies[1:2]
+    assert delivered.deliveries[0].ranges[0].delivery_count == 1
+    assert client.settle(session, one.queue, delivered) == ()
+    assert one.buffers().responses.disconnected
+    for each in stalled:
+        each.transport.abort()
+    one.assert_bounded_and_freed()
+
+
+def test_a_client_that_pipelines_and_does_not_read_takes_only_its_share(one):
+    one.fill()
+    greedy = one.world.connect()
+    greedy.transport.pause_reading()
+    asked = [one.ask_read(greedy) for _ in range(100)]
+    one.world.run(0.2)
+    began = one.world.loop.now
+    assert read_bodies(one.admin.read(one.queue))
+    assert one.world.loop.now - began < SECOND // 10
+    one.world.run(5)
+    greedy.transport.resume_reading()
+    one.until(lambda: all(asked), 60)
+    assert {heard[0][0] for heard in asked} == {FrameKind.BATCHES}
+    one.assert_bounded_and_freed()
+
+
+def test_a_cancelled_receive_and_a_lost_connection_leave_the_line(one):
+    one.fill()
+    client, session = one.consumer()
+    stalled = one.stall(20)
+    one.until(lambda: one.buffers().responses.waiting)
+    one.world.run(0.2)
+    heard = client.ask_receive(session, one.queue)
+    client.transport.writelines(client.wire.cancel(heard.stream))
+    assert client.delivered(heard, seconds=0.5).deliveries == ()
+    for each in stalled:
+        each.transport.abort()
+    one.assert_bounded_and_freed()
+    assert bodies_of(client.receive(session, one.queue))[0] == one.bodies[0]
+
+
+def test_receives_in_line_are_redirected_when_their_leader_steps_down(three):
+    three.fill()
+    client, session = three.consumer()
+    stalled = three.stall(20)
+    three.until(lambda: three.buffers().responses.waiting)
+    three.world.run(0.2)
+    heard = client.ask_receive(session, three.queue)
+    three.world.isolate(three.leader)
+    three.until(lambda: heard, 2.5)
+    assert heard[0][0] == FrameKind.ERROR
+    for each in stalled:
+        each.transport.abort()
+    three.assert_bounded_and_freed()
+
+
+def test_a_message_larger_than_the_budget_is_sent_and_received_alone():
+    with World(groups=1, buffer_bytes=1 * MIB) as world:
+        scene = Scene(world, max_message_bytes=2 * MIB)
+        body = b"x" * (2 * MIB)
+        client, session = scene.consumer(scene.follower)
+        client.publish(scene.queue, [body])
+        assert bodies_of(client.receive(session, scene.queue)) == [body]
+        assert read_bodies(client.read(scene.queue)) == [body]
+
+
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_leases_stay_within_the_budget(through):
+    with World(groups=1, buffer_bytes=BUDGET) as world:
+        scene = Scene(world, messages=24)
+        scene.fill()
+        fields = {"group": scene.group, "queue": scene.queue["id"], "subscription": "default"}
+        fleet = [world.connect(getattr(scene, through)) for _ in range(8)]
+        asked = [
+            client.ask(
+                FrameKind.CONTROL,
+                cbor.encode({"do": "lease", "max_messages": 3, "request_id": str(id_), **fields}),
+            )
+            for id_, client in enumerate(fleet)
+        ]
+        scene.until(lambda: all(asked))
+        leased = []
+        for client, heard in zip(fleet, asked, strict=True):
+            reply = cbor.decode(client.reply(heard)[1], max_bytes=8 * MIB)
+            bodies = bodies_of(requests.decode_delivered(memoryview(reply["delivered"])))
+            assert bodies
+            leased += bodies
+        assert len(set(leased)) == len(leased)
+        scene.assert_bounded_and_freed()
+
+
+def test_two_nodes_that_forward_to_each_other_do_not_wait_for_each_other():
+    with World(groups=3, buffer_bytes=1 * MIB) as world:
+        admin = world.connect()
+        queue = admin.create("images", partitions=3)
+        for partition in range(3):
+            admin.publish(queue, [b"x" * MESSAGE], partition=partition)
+        asked = []
+        for name in world.names:
+            for partition in list(range(3)) * 3:
+                read = reading.Read(queue["id"], partition, 0, MIB, 0)
+                asked.append((world.connect(name), read))
+        heard = [client.ask(FrameKind.READ, *reading.encode_read(read)) for client, read in asked]
+        world.until(lambda: all(heard))
+        assert {each[0][0] for each in heard} == {FrameKind.BATCHES}
+
+
+def test_library_consumers_drain_a_backlog_once_and_in_order_under_a_shortage():
+    bodies = [bytes([number]) * (100 * KIB) for number in range(12)]
+
+    async def scenario(client):
+        await client.create_queue("images")
+        names = [f"s{number}" for number in range(8)]
+        for name in names:
+            await client.subscribe("images", name)
+        await client.send_many("images", bodies)
+
+        async def drain(name):
+            async with client.consumer("images", subscription=name, prefetch=100) as consumer:
+                return [await anext(consumer) for _ in bodies]
+
+        for messages in await asyncio.gather(*map(drain, names)):
+            assert [message.body for message in messages] == bodies
+            assert {message.delivery_count for message in messages} == {1}
+
+    with World("n1", buffer_bytes=1 * MIB) as world:
+        world.carry_out(scenario)
+
+
+# --- Requests -----------------------------------------------------------------------------------
+
+
+def begin_upload(scene, client, size, sent):
+    """Write the first `sent` bytes of a publish. Returns its reply and the rest."""
+    data = batch.encode([b"u" * size], queue=scene.queue["id"], partition=0)
+    parts = requests.encode_publish(requests.Publish(requests.ACKS_QUORUM, 0, data))
+    stream, vectors = client.wire.request(FrameKind.PUBLISH, *parts)
+    frame = b"".join(vectors)
+    client.transport.write(frame[:sent])
+    return client.expect(stream), frame[sent:]
+
+
+def test_a_send_that_does_not_fit_is_refused_from_its_header_on_and_the_connection_goes_on(one):
+    first, second = one.world.connect(), one.world.connect()
+    stored, first_rest = begin_upload(one, first, MIB, sent=MIB - 1)
+    one.world.run(0.2)
+    refused, second_rest = begin_upload(one, second, MIB, sent=12)
+    with pytest.raises(Busy, match=r"buffer memory of node n1 is full.*--buffer-memory") as caught:
+        second.reply(refused, seconds=0.1)
+    assert caught.value.outcome == "not_applied"
+    second.transport.write(second_rest)
+    assert second.publish(one.queue, [b"small"]).base_offset == 0
+    first.transport.write(first_rest)
+    assert requests.decode_published(first.reply(stored)[1]).base_offset == 1
+    one.assert_bounded_and_freed()
+
+
+def test_headers_without_bodies_take_no_memory_from_others(one):
+    for _ in range(20):
+        begin_upload(one, one.world.connect(), MIB, sent=12)
+    one.world.run(0.1)
+    assert one.admin.publish(one.queue, [b"x" * MIB]).base_offset == 0
+
+
+def test_a_stalled_upload_is_refused_when_another_needs_its_memory(one):
+    stalled = one.world.connect()
+    refused, rest = begin_upload(one, stalled, MIB, sent=MIB - 1)
+    one.world.run(4)
+    assert not refused
+    assert one.admin.publish(one.queue, [b"x" * MIB]).base_offset == 0
+    with pytest.raises(Busy):
+        stalled.reply(refused)
+    stalled.transport.write(rest)
+    assert stalled.ping()
+    one.assert_bounded_and_freed()
+
+
+def test_forwarded_sends_count_on_both_nodes_until_they_are_answered(three):
+    clients = [three.world.connect(three.follower) for _ in range(16)]
+    asked = [client.ask_publish(three.queue, [b"x" * MESSAGE]) for client in clients]
+    used = []
+    three.until(lambda: used.append(three.buffers(three.follower).requests.used) or all(asked))
+    assert MESSAGE < max(used) <= HALF
+    stored = [heard for heard in asked if heard[0][0] == FrameKind.PUBLISHED]
+    assert three.admin.publish(three.queue, [b"next"]).base_offset == len(stored) > 0
+    three.assert_bounded_and_freed()
+
+
+# --- The option ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("given", "container", "expected"),
+    [
+        (None, None, 256 * MIB),
+        (None, 512 * MIB, 128 * MIB),
+        (None, 8192 * MIB, 256 * MIB),
+        ("1GiB", None, 1024 * MIB),
+        (32 * MIB, 512 * MIB, 32 * MIB),
+    ],
+)
+def test_the_budget_follows_the_container_unless_it_is_given(given, container, expected):
+    assert read_buffer_memory(given, container) == expected
+
+
+@pytest.mark.parametrize("given", [0, True, "256", "-1MiB", "256M", "much", "512MiB"])
+def test_a_budget_that_cannot_work_is_refused(given):
+    with pytest.raises(InvalidArgument, match="buffer_memory"):
+        read_buffer_memory(given, 512 * MIB)
