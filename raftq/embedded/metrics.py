@@ -57,6 +57,18 @@ class NodeCollector(Collector):
         self._commits = Histogram()
         self._syncs = Histogram()
 
+    def _cut_links(self) -> Metric:
+        links = self._node.host.links
+        cut = links.cut()
+        gauge = GaugeMetricFamily(
+            "raftq_link_is_cut",
+            "1 while the peer is reached only through another node, or its link passes only small packets.",
+            labels=["peer"],
+        )
+        for member in links.identity.members:
+            gauge.add_metric([member.name], member.name in cut)
+        return gauge
+
     def collect(self) -> Iterator[Metric]:
         node = self._node
         identity = node.host.identity
@@ -80,6 +92,7 @@ class NodeCollector(Collector):
             "Peer nodes that are connected only through another node.",
             value=len(node.host.links.tunnelled()),
         )
+        yield self._cut_links()
         yield GaugeMetricFamily(
             "raftq_client_connections",
             "Open client connections.",

@@ -89,6 +89,11 @@ class Link:
         return self.is_up and self.via is None
 
     @property
+    def is_cut(self) -> bool:
+        """Whether the peer is alive, but the direct path to it does not work."""
+        return self.is_up and self.via is not None
+
+    @property
     def is_responsive(self) -> bool:
         """Whether data arrived recently. A partitioned peer's link stays up longer than this."""
         return self._connection is not None and self._connection.is_responsive

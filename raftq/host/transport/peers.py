@@ -161,6 +161,9 @@ class Peers:
         """The peers that are linked only through another node, and that node."""
         return {name: link.via for name, link in self._links.items() if link.is_up and link.via}
 
+    def cut(self) -> list[str]:
+        return [name for name, link in self._links.items() if link.is_cut]
+
     def check(self, hello: Handshake, dialled: str | None) -> None:
         """Raises: ClusterMismatch if the peer may not be linked to this node."""
         identity = self.identity
