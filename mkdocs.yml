@@ -143,4 +143,5 @@ nav:
       - 0035 Conditional appends: decisions/0035-conditional-appends.md
       - 0036 The key index: decisions/0036-key-index.md
       - 0037 The archive's chain: decisions/0037-archive-chain.md
+      - 0038 The buffer budget: decisions/0038-buffer-budget.md
       - Differences from the Raft paper: decisions/raft-divergence.md
