@@ -17,7 +17,8 @@ Rules:
 from array import array
 from collections.abc import Callable, Sequence
 from itertools import product
-from struct import Struct, error, pack
+from struct import Struct, pack
+from struct import error as struct_error
 from typing import Final
 
 import msgspec
@@ -54,7 +55,7 @@ Its first single is taken in any case, so that messages with large headers still
 _OBJECT_BYTES: Final = 48
 """A message with a key or headers counts this much more, for the objects that hold them."""
 _SINGLE_BYTES: Final = MAX_HEADERS_BYTES
-"""The largest single, uncompressed. Larger ones are left to `Batch`, which copies them once less.
+"""The largest single, uncompressed. Larger ones are left to `Batch`, which makes one copy fewer of their bytes.
 
 It must not be higher: the loop has no other check that a message's headers are within their limit.
 """
@@ -76,18 +77,14 @@ _FIELDS: Final = Struct(
     "I"  # The only value of the first column, body_length.
 )
 _NO_TIMERS: Final = bytes(48)
-"""Neighbours mostly have equal timers, so a run verifies them only when they change.
-
-It does not remember those of a single with rare columns. They may be the bounds of such a column,
-and invalid without it.
-"""
-# The header and the padded body_length take 136 bytes. The next column is key_length, or without a key
-# header_length. With both, 4 bytes of padding and the key_hash lie between them.
+"""The timers of a single without any delay or expiry, which are always valid."""
+# The header (128 bytes) and the padded body_length (8) are skipped. The next column is key_length, or
+# without a key header_length. With both, padding (4) and the key_hash (8) lie between them.
 _ONE_LENGTH: Final = Struct("<136xI")
 _BOTH_LENGTHS: Final = Struct("<136xI12xI")
 _CHECKED_FLAGS: Final = KEYS | HEADERS | DEDUP
 """Other columns are rare in a single, and are left to `verify`."""
-_HEAD: Final = slice(CHECKED_BYTES)
+_HEAD: Final = slice(0, CHECKED_BYTES)
 _PAYLOAD: Final = slice(HEADER_BYTES, None)
 
 
@@ -151,7 +148,7 @@ def read_singles(
                 shape, payload_bytes, address, body_bytes, time, max_time, timers, key_bytes,
                 checksum, body_length,
             ) = _FIELDS.unpack_from(data)  # fmt: skip
-            if shape != known_shape:
+            if shape != known_shape:  # Otherwise the previous single's layout still applies.
                 layout = _LAYOUTS[shape]
                 body_start = layout.body_start
                 known_shape = shape
@@ -160,12 +157,15 @@ def read_singles(
             if (
                 xxh3_64_intdigest(data[_PAYLOAD], xxh3_64_intdigest(data[_HEAD])) != checksum
                 or address != own_address  # An intact batch may be another partition's.
+                # The sizes must agree with each other, or the slices below would take wrong bytes.
                 or payload_bytes + HEADER_BYTES != size or body_length != body_bytes
                 or time != max_time or time > TIMESTAMP_MICROS_MAX  # One message has one time.
             ):  # fmt: skip
                 break
+            # Neighbours mostly have equal timers, so these are verified only when they change.
             if layout.has_rare_columns or timers != valid_timers:
                 verify(data)
+                # The minimum and maximum of a rare column would be invalid in a single without it.
                 valid_timers = _NO_TIMERS if layout.has_rare_columns else timers
             key_start = body_start + body_bytes
             full_size = key_start  # This becomes the batch's uncompressed size.
@@ -181,7 +181,7 @@ def read_singles(
                 room -= key_length + header_length + _OBJECT_BYTES
                 if key_length > MAX_KEY_BYTES or (room < 0 and offset > first_offset):
                     break
-            if key_bytes != key_length:
+            if key_bytes != key_length:  # Otherwise key and headers would be split wrongly.
                 break
             if layout.codec:
                 # Compression must have saved space, and a small batch must not expand without limit.
@@ -200,7 +200,7 @@ def read_singles(
             log_times.append(log_time)
             sizes.append(full_size)
             offset += 1
-    except (KeyError, error, RaftqError):
+    except (KeyError, struct_error, RaftqError):
         pass  # Rule 1: an unknown shape, too few bytes, or an invalid batch.
     if not bodies:
         return None

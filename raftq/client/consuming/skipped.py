@@ -1,7 +1,7 @@
 """The backlog of busy keys, which a worker skips to reach the messages behind it.
 
-A worker handles the messages of one key in order. A queue without order per key delivers its oldest message
-first, whatever the key, so one busy key can fill the worker's buffer while its other slots are idle. The
+A worker runs one handler at a time for each key, even if its queue pays no attention to keys. Such a queue
+delivers its oldest message first, so one busy key can fill the worker's buffer while other slots are idle. The
 worker then *skips* that key's surplus: it drops the messages from memory and remembers only their offsets.
 It keeps their deliveries alive, so that the queue delivers what lies behind them.
 
@@ -80,15 +80,15 @@ class _Backlog:
     """One key's skipped messages."""
 
     chunks: list[_Chunk] = field(default_factory=list)
-    """A heap, so the first chunk has the oldest message. A backlog without chunks is removed."""
+    """A heap, whose first chunk has the oldest message. Callers rely on one, so an empty backlog is removed."""
     buffered: int = 0
     """How many messages of the key are in the worker's buffer."""
     expected: int = 0
     """How many were requeued and have not come back, and so are thought to be still in the queue."""
     used: int = 0
-    """How many were requeued since the last offer, less those that came back and were skipped again.
+    """Estimates how many messages the workers have taken from the backlog since the last offer.
 
-    The others have found a place in the buffer of this worker or of another, or still wait in the queue.
+    It is the number requeued, less those that came back and were skipped again, and can be negative.
     """
 
 
@@ -114,7 +114,10 @@ class SkippedMessages:
                 backlog.expected = max(backlog.expected - count, 0)
 
     def skip(self, buffered: Iterable[AnyMessage], quota: int) -> list[AnyMessage]:
-        """Skip all but `quota` messages of each key. Returns those that the caller must drop from its buffer."""
+        """Skip all but the first `quota` messages of each key, and return those that must leave the buffer.
+
+        `buffered` must be in the order in which each key's messages will be handled (rule 1).
+        """
         self._quota = quota
         kept = Counter[_Key]()
         by_chunk = defaultdict[tuple[_Key, Target, int], list[AnyMessage]](list)
@@ -123,7 +126,7 @@ class SkippedMessages:
             _, message_key = key
             backlog = self._backlogs.get(key)
             follows_skipped = backlog is not None and message.offset > backlog.chunks[0].offsets[0]
-            # Messages without a key do not wait for each other, so they have no quota.
+            # Messages without a key do not wait for each other, so they have no quota and no backlog.
             if follows_skipped or (message_key and kept[key] >= quota):
                 by_chunk[key, message.source.target, message.source.delivery].append(message)
             else:
@@ -147,7 +150,7 @@ class SkippedMessages:
         )
         backlog = self._backlogs.setdefault(_key(first), _Backlog())
         heappush(backlog.chunks, chunk)
-        # A redelivered message is taken for one that was requeued here, and that no worker had room for.
+        # A redelivered message was probably requeued here. It is skipped again, so no worker had room for it.
         redelivered = [message for message in messages if message.delivery_count > 1]
         backlog.used -= len(redelivered)
         self.count += len(messages)
@@ -183,7 +186,7 @@ class SkippedMessages:
     def started(self, message: BaseMessage) -> bool:
         """Note that a message has left the buffer for a handler, and refill its key if necessary.
 
-        Returns whether its key has a backlog. If not, the skipping has just let another key through.
+        Returns whether its key has a backlog. If it has none, skipping has paid off: it has reached another key.
         """
         key = _key(message)
         backlog = self._backlogs.get(key)
@@ -194,13 +197,11 @@ class SkippedMessages:
         return True
 
     def _refill(self, key: _Key, backlog: _Backlog) -> None:
-        if (
-            backlog.expected
-        ):  # Requeuing more than the buffer takes would only have them skipped again.
-            return
+        if backlog.expected:
+            return  # Requeuing more than the buffer takes would only have them skipped again.
         missing = self._missing(backlog)
         if missing:
-            self.due.setdefault(key, missing)
+            self.due.setdefault(key, missing)  # A larger offer may be due, and must not shrink.
 
     def _missing(self, backlog: _Backlog) -> int:
         """Return how many messages would fill the key's quota, once less than half of it is left.
@@ -271,7 +272,10 @@ class SkippedMessages:
     # --- Keeping the deliveries alive --------------------------------------------------------
 
     def add_deliveries(self, runs: Runs) -> None:
-        """Add one message of each delivery to the `runs` to extend. That extends the whole delivery."""
+        """Add the deliveries of the skipped messages to `runs`, whose visibility timeouts the caller renews.
+
+        One message stands for its whole delivery.
+        """
         one_per_delivery = {(chunk.target, chunk.delivery): chunk for chunk in self._chunks()}
         for chunk in one_per_delivery.values():
             runs.setdefault(chunk.target, []).extend(chunk.items(1))

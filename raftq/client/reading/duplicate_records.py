@@ -8,7 +8,7 @@ The records are complete from the offset `recorded_from` on. Below it, they may 
 
 - The messages were published below feature level 3, when the reason for a discard could be lost. Such a
   discard is *unexplained*. Nodes of release 0.2.0 give no reasons at all.
-- The messages are *folded*: they are finished, but an older one keeps the log from being truncated, so the
+- The messages are *folded*: they are finished, but an older one keeps them from being truncated, so the
   partition has replaced their records by totals. Messages that are still needed may lie between them.
 
     offset       0             1         2       3         4         5

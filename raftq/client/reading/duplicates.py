@@ -1,8 +1,9 @@
-"""Tells a reader which messages of a batch are duplicates, and which it cannot know that of.
+"""Tells a reader which messages of a batch are duplicates, and for which messages that is no longer known.
 
 A duplicate is a stored message that deduplication has kept from every subscription. A reader marks it or
-leaves it out. The partition records which offsets are duplicates; `duplicate_records.py` fetches those
-records, and explains the two ways in which they can be missing.
+leaves it out. The partition records these offsets as `repeated`, and the operation `unsettled` reports them
+in pages, which `duplicate_records.py` collects. A record can be missing in two ways. A message is *folded* if
+the partition has dropped its record to save memory. A discard is *unexplained* if its reason was not recorded.
 
 Rules:
 
@@ -37,7 +38,7 @@ class Duplicates:
         self.known_until = 0
         """A batch with dedup ids that ends after this offset needs a call of `learn` first."""
         self.folded = ListedOffsets()
-        """The finished messages whose records are gone. The reader reports them as a gap (rule 1)."""
+        """The offsets of the folded messages. The reader reports them as a gap (rule 1)."""
         self._records = DuplicateRecords()
         self._are_skipped = are_skipped
         self._reads = reads
@@ -49,14 +50,15 @@ class Duplicates:
         Returns the first retained offset. The caller must yield no message below it (rule 1).
         """
         may_discard_others = any(map(self._reads.info.config.get, _DISCARDING_OPTIONS))
+        # This chooses which unexplained discards count as duplicates (rule 2).
         unexplained = Unexplained.NONE if may_discard_others else Unexplained.ALL
         records = DuplicateRecords(start, stop, unexplained=unexplained, lists_folded=True)
         try:
             await records.fetch(partial(self._reads.unsettled, self._partition))
         except (ProtocolError, UnsupportedVersion) as error:
             if isinstance(error, ProtocolError) and not older_nodes.lacks_operation(error):
-                raise
-            if self._are_skipped:
+                raise  # This is a real fault, not a node that is too old.
+            if self._are_skipped:  # See rule 3.
                 raise older_nodes.too_old("this node does not report duplicates") from error
         # This request must follow the pages. It then covers whatever retention has removed meanwhile,
         # and fails if the pages came from a new queue of the same name.
@@ -70,7 +72,7 @@ class Duplicates:
     def candidates(self, start: int, stop: int) -> set[int]:
         """Return the offsets that may be duplicates, so that only their headers need reading for `among`."""
         records = self._records
-        if not (records.repeated.starts or records.unexplained.starts):
+        if not (records.repeated.starts or records.unexplained.starts):  # Neither has any range.
             return set()
         return records.duplicates_within(start, stop)
 

@@ -6,7 +6,8 @@
 
 A *gap* is a range of offsets that are no longer retained. *Skipped* offsets (`skipped.py`) were left out
 when a standby was promoted; they are no gap. A *single* is a batch of one message, and a *run* is a sequence
-of singles with consecutive offsets, which is decoded in one step.
+of singles with consecutive offsets, which is decoded in one step. A message is *folded* if its partition no
+longer records whether it was a duplicate (`duplicate_records.py`).
 
 Rules:
 
@@ -64,7 +65,7 @@ class _ReadSource(Source):
 
 
 def reader_target(info: QueueInfo, partition: Partition) -> Target:
-    """Return the target of messages that are read and not received: it has no subscription or session."""
+    """Return the target of a reader's messages. Unlike a consumer's, it has no subscription or session."""
     return Target(
         queue=info.name,
         queue_id=info.id,
@@ -140,15 +141,21 @@ class PartitionReader(Generic[AnyMessage]):
             self._note_retained(retained.stop)
 
     async def fetch(self, *, wait_us: int, share: int = 1) -> None:
-        """Get the next batches, once `unpack` has returned False. `share` partitions are read at once."""
+        """Get the next batches, once `unpack` has returned False.
+
+        `share` is the number of partitions that are being fetched at once, and so share one buffer.
+        """
         start = Offset(self._next)
         self._decrypt = await self._reads.opener()
         reply = await self._ahead.read(start, self.end, wait_us=wait_us, share=share)
         self._check_exists(reply.end_offset)
         batches = fields_of(reply.batches)
+        # A node sends the first batch that it has from `start` on. So the offsets before that batch are
+        # gone, and if it sends none, so are all up to the partition's end.
         first_sent = _base_offset(batches[0]) if batches else reply.end_offset
         retained_from: int = max(reply.first_offset, first_sent)
 
+        # This follows the READ, whose reply usually says that nothing is skipped and so saves a request.
         if start < reply.end_offset:
             self._skipped = await self._reads.skipped(self.number)
         if self._skipped:
@@ -175,7 +182,7 @@ class PartitionReader(Generic[AnyMessage]):
         if self._seeks_earliest:  # What is gone before the reader begins is no gap.
             self._next = first
             self._seeks_earliest = False
-        # Batches that were fetched earlier can still be unpacked, and must not be reported as a gap.
+        # Batches beyond an earlier `end` may be left over. They can still be unpacked, and are no gap.
         if not self._batches:
             self._retained_from = first
 
@@ -218,8 +225,7 @@ class PartitionReader(Generic[AnyMessage]):
             del batches[:used_up]
         return True
 
-    # The methods below run for each batch or run. They build sources with positional arguments, which is
-    # faster. The two zeros are the delivery and the delivery count, which a read does not have.
+    # The methods below run for each batch or run, so they use positional arguments, which are faster.
 
     def _take(self, batches: list[BatchFields]) -> int:
         """Unpack the first batch or run into `ready`, and return how many batches are used up."""
@@ -239,6 +245,7 @@ class PartitionReader(Generic[AnyMessage]):
         run_end = min(start + len(bodies), self.end)
         # Unpacking stops before folded messages, which `unpack` then reports as a gap.
         stop = Offset(self._duplicates.folded.next_start(start, run_end))
+        # The two zeros are the delivery and the delivery count, which a read does not have.
         source = SinglesSource(self._target, unpacking.settler, run, batches[0], 0, 0, start, stop)
         unpacking.times.saw(*run.times)
         messages = list(map(unpacking.kind, bodies, range(start, stop), repeat(source)))
@@ -247,9 +254,8 @@ class PartitionReader(Generic[AnyMessage]):
         for offset in self._duplicates.candidates(start, stop):
             _, _, _, data = batches[offset - start]
             header = read_header(data)
-            if (
-                header.flags & DEDUP
-            ):  # A message without a dedup id was discarded for another reason.
+            # A message without a dedup id was discarded for another reason.
+            if header.flags & DEDUP:
                 duplicates.update(self._duplicates.among(header, offset, offset + 1))
         if duplicates:
             source.duplicates = duplicates
@@ -285,6 +291,7 @@ class PartitionReader(Generic[AnyMessage]):
             return 1
         # Unpacking stops before folded messages. The batch then stays, for the messages after them.
         stop = Offset(self._duplicates.folded.next_start(start, batch_end))
+        # The two zeros are the delivery and the delivery count, which a read does not have.
         source = _ReadSource(self._target, unpacking.settler, batch, stored, 0, 0, start, stop)
         # In a batch without dedup ids, any discarded message was discarded for another reason.
         duplicates = self._duplicates.among(header, start, stop) if header.flags & DEDUP else ()

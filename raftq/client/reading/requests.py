@@ -300,9 +300,7 @@ class QueueReads:
                 return await request()
             except QueueNotFound as error:
                 self._router.forget(self.info.name)
-                if " has moved to " in str(
-                    error
-                ):  # It is in another cluster, so waiting is useless.
-                    raise
+                if " has moved to " in str(error):
+                    raise  # It is in another cluster, so waiting is useless.
                 await self.refresh()
                 await deadline.after(Busy(str(error)))

@@ -22,8 +22,9 @@ Rules:
    gives up and never deletes anything, because a peer with the only copy may come back.
 5. A snapshot is fetched instead of entries if the one that the log starts from is lost, or if applying
    waits for entries that no peer has, perhaps because all have compacted them. It skips the hole.
-6. A skipped hole disappears when this log is compacted past it. Compaction goes only up to the older of
-   two snapshots, so the leader of an idle group appends entries to cause them (`serve.py`).
+6. A hole that no peer can fill disappears when this log is compacted past it. That takes two snapshots
+   after the hole, which this replica asks itself for (`holes_are_stuck`). A snapshot is taken only when
+   an entry is applied, so the leader of an idle group appends one when it gets a request (`serve.py`).
 7. The Raft core reads the configuration and the last entry only when it starts. If the repair restores
    one of them, the core must be replaced (`coordinator.py`).
 """
@@ -79,7 +80,11 @@ class RepairProgress(Protocol):
 
 
 class RepairFetcher:
-    """Fetches one replica's lost entries and snapshots from its peers."""
+    """Fetches one replica's lost entries and snapshots from its peers.
+
+    `draw(n)` returns a random number below n, so that replicas do not all ask one peer at one time.
+    `finish_snapshot` loads a fetched snapshot and finishes its writer, which then calls `_snapshot_written`.
+    """
 
     def __init__(
         self,
@@ -177,8 +182,8 @@ class RepairFetcher:
         log = self._group.log
         if log.damage or self._progress.needs_snapshot:
             return False
-        # The log may normally be compacted up to an index that its own snapshots set. If it may be
-        # compacted further, that is because it continues from a peer's snapshot at that index.
+        # `snapshots.bound` is how far this replica's own snapshots let the log be compacted. The limit
+        # in force, `compaction.bound`, is higher only if the log continues from a peer's snapshot there.
         compactable_through = log.compaction.bound
         continues_from_peer = compactable_through > log.snapshots.bound
         return continues_from_peer and log.holes[-1].last <= compactable_through
@@ -266,12 +271,12 @@ class RepairFetcher:
 
     @property
     def _blocks_apply(self) -> bool:
-        """Whether applying waits for a lost entry that no local snapshot covers."""
+        """Whether the state machine waits for a lost entry that no local snapshot covers."""
         log = self._group.log
         # This is the index of the entry that the core could not read in order to apply it, or 0.
         awaited = self._group.raft.unreadable
         if awaited <= log.snapshot.index:
-            return False
+            return False  # It waits for none, or a local snapshot takes it past that entry.
         return any(hole.first <= awaited <= hole.last for hole in log.holes)
 
     def _next_hole(self) -> Hole | None:
@@ -484,7 +489,11 @@ class RepairFetcher:
         if message.index <= group.applied_index and not self._progress.needs_snapshot:
             return  # It would not skip the hole.
         # The index of this log's own snapshot is committed, so every replica has the same history there.
-        if log.snapshot.index != message.index and log.chain(message.index) != message.chain:
+        # At any other index, the chain value must prove that.
+        has_same_history = (
+            message.index == log.snapshot.index or log.chain(message.index) == message.chain
+        )
+        if not has_same_history:
             return
         try:
             membership = decode(message.membership)
@@ -516,8 +525,10 @@ def may_be_in_flight(group: ReplicaView, peer: ReplicaId, waited: int) -> bool:
     if (node := group.nodes.get(peer)) is None:
         return False
     link = group.delays.link(node)
-    # A link's rate is measured only while the peer's heartbeats are stuck behind other data.
+    # A link's rate is 0 unless the peer's heartbeats are stuck behind other data. `unanswered` is the
+    # time for which the peer has been sending without responding to a probe.
     is_backlogged = link.rate > 0 or link.unanswered > SLOW_MICROS
+    # `stretch` lengthens the timeout to suit a slow cluster.
     is_early = waited < group.delays.stretch(REPAIR_TIMEOUT_MICROS, [node])
     return link.is_up and (is_backlogged or is_early)
 

@@ -63,7 +63,8 @@ class _Received(NamedTuple):
 class KeptFetcher:
     """Fetches one replica's missing kept batches.
 
-    The repair is a generator, which `tick` advances by one short step. What it yields has no meaning.
+    The repair is a generator, which `tick` advances by one short step. Each step yields a number, whose
+    value does not matter.
     """
 
     def __init__(self, group: ReplicaView, send: Callable[[RepairMessage], None]) -> None:
@@ -76,7 +77,7 @@ class KeptFetcher:
         self._request: BatchesRequest | None = None
         """The latest request."""
         self._response: BatchesResponse | None = None
-        self._unexhausted: set[ReplicaId] = set()
+        self._may_have_more: set[ReplicaId] = set()
         """The peers that may have more than this pass has stored from them."""
         self._unreachable: set[ReplicaId] = set()
         """The peers that left a request of this pass without a valid response."""
@@ -128,8 +129,8 @@ class KeptFetcher:
     def _is_log_ready(self, machine: Retaining) -> bool:
         """Whether rule 1 allows a pass."""
         log = self._group.log
-        truncation_point, _ = machine.released
-        # A log that starts at a peer's snapshot is about to be extended back to the truncation point.
+        truncation_point, _chain = machine.released
+        # A log that starts at a peer's snapshot, above the truncation point, is about to be extended back to it.
         # The batches in between will then arrive as entries (`fetch.py`), not as kept batches.
         will_grow_backwards = log.compaction.can_begin_before(truncation_point)
         if log.holes or log.needs_snapshot or will_grow_backwards:
@@ -141,7 +142,7 @@ class KeptFetcher:
         store = group.log.kept
         # The check begins first, so that any loss during the pass voids `declare_complete`.
         declare_complete = store.begin_check()
-        yield from store.reread_damage()
+        yield from store.reread_damage()  # A read error may have been transient.
         yield from self._fetch_from_all_peers(machine)
         held_for_mirror = ""
         for key, ranges in self._gaps(machine):
@@ -151,9 +152,11 @@ class KeptFetcher:
                 if needed is not None:
                     self.lacks = f"no reachable replica has offset {needed} {place}"
                     return  # Rule 2.
-                # What is not needed, but may still be read again, is held for a mirror.
-                unread = machine.settled(key.queue, key.partition, Offset(start), Offset(stop))
-                if unread != [(start, stop)] and not held_for_mirror:
+                # `settled` leaves out what may be read again. No consumer needs these offsets, so
+                # any that it leaves out are held for a mirror.
+                unheld = machine.settled(key.queue, key.partition, Offset(start), Offset(stop))
+                is_held = unheld != [(start, stop)]
+                if is_held and not held_for_mirror:
                     held_for_mirror = f"offsets {start} to {stop - 1} {place}"
             yield 1
         if self._must_wait_for_voters(held_for_mirror, began_at):
@@ -169,12 +172,12 @@ class KeptFetcher:
     def _must_wait_for_voters(self, held_for_mirror: str, began_at: Micros) -> bool:
         """Whether rule 3 or 4 forbids giving up the settled messages yet. It notes why in `lacks`."""
         group = self._group
-        # After a forced recovery, `nodes` lists replicas that are no longer members, or not yet.
+        # After an operator has forced a new membership on the group, `nodes` may list other replicas too.
         voters = set(filter(group.raft.membership.is_voter, group.nodes))
         # A voter on this node is this replica, or the one that it replaces, which will never respond.
         own_node = group.nodes.get(group.replica)
         other_voters = {voter for voter in voters if group.nodes[voter] != own_node}
-        awaited = self._unexhausted & other_voters
+        awaited = self._may_have_more & other_voters
         if held_for_mirror and awaited:
             self.lacks = f"waiting for the other replicas, which may have {held_for_mirror}"
             majority_responded = 2 * len(awaited) < len(voters)
@@ -199,7 +202,7 @@ class KeptFetcher:
 
     def _fetch_from_all_peers(self, machine: Retaining) -> Iterator[int]:
         group = self._group
-        self._unexhausted.clear()
+        self._may_have_more.clear()
         self._unreachable.clear()
         # Followers are asked first, which leaves the leader little to send.
         leader = group.raft.leader
@@ -209,8 +212,8 @@ class KeptFetcher:
             try:
                 yield from self._store(self._fetch(peer, machine))
             except OSError as error:
-                # The fault is local, but the peer's batches are not stored and must not be given up.
-                self._unexhausted.add(peer)
+                # The fault is local, but the peer's batches are not stored, so rule 3 still waits for it.
+                self._may_have_more.add(peer)
                 _log.warning("cannot write kept files", group=group.group, error=str(error))
 
     def _store(self, fetched: Iterator[_Received | None]) -> Iterator[int]:
@@ -241,12 +244,12 @@ class KeptFetcher:
             while wanted:
                 response = yield from self._request_batches(peer, gaps.key, wanted)
                 if response is None:
-                    self._unexhausted.add(peer)
+                    self._may_have_more.add(peer)
                     self._unreachable.add(peer)
                     return
                 if not response.is_whole:
                     # The peer has holes in its log, or batches that it has not applied yet.
-                    self._unexhausted.add(peer)
+                    self._may_have_more.add(peer)
                 yield _Received(gaps.key, list(map(StoredBatch._make, response.batches)))
                 # The peer has sent all that it has below `response.stop`.
                 wanted = [
@@ -263,6 +266,7 @@ class KeptFetcher:
         kept = machine.kept_of(gaps.key.queue, gaps.key.partition)
         has_audit_retention = kept is not None and kept.audit_micros != 0
         is_disk_low = self._group.log.is_pressed
+        # A replica that is short of space gives up its audit history anyway.
         if has_audit_retention and not is_disk_low:
             # Audits want the settled batches that are young enough. The age of a missing batch is
             # unknown here, so this asks for all, and a later merge drops those that are too old.
@@ -303,6 +307,7 @@ def _is_valid(response: BatchesResponse, request: BatchesRequest) -> bool:
             check_batch(batch.data, batch.base_offset, batch.count)
     except RaftqError:
         return False
+    # The batches are stored under the requested key, so they must not be another partition's.
     requested = Key(request.queue, request.partition, request.arrival)
     received = Key(response.queue, response.partition, response.arrival)
     # After a response that ends where the request began, the same request would be sent for ever.

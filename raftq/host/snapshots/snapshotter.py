@@ -73,19 +73,15 @@ class Snapshotter:
         self._bytes_since += entry.size
         self._commands_since += commands
         # This runs for every entry, so the remainders are tested here, without a call.
+        index = entry.index
         checkpoint_entries = self._tuning.checkpoint_entries
         snapshot_entries = self._tuning.snapshot_entries
-        if entry.index % checkpoint_entries == 0 and self._counts(
-            entry.index // checkpoint_entries
-        ):
-            self._checkpoint(entry.index)
+        if index % checkpoint_entries == 0 and self._counts(index // checkpoint_entries):
+            self._checkpoint(index)
         # The cost comes first, because that call must count every entry.
         is_due = (
             self._add_replay_cost(commands)
-            or (
-                entry.index % snapshot_entries == 0
-                and self._counts(entry.index // snapshot_entries)
-            )
+            or (index % snapshot_entries == 0 and self._counts(index // snapshot_entries))
             or self._bytes_since >= self._tuning.snapshot_bytes
             or self._has_many_commands()
         )

@@ -4,9 +4,11 @@ The *truncation point* is the entry up to which a group no longer needs its log.
 `released`. An *ordinary* truncation stops before the first entry that a consumer or an audit needs.
 If a few old messages hold that point back, a *passing* truncation goes beyond them, and each replica
 copies them to its kept files before it deletes their entries (`passing.py`, `keeper.py`). After a
-group's first passing truncation, all its truncations are of that kind.
+group's first passing truncation, needed messages may lie below the truncation point, so the state
+machine refuses ordinary ones from then on.
 
-A truncation also gives new *bounds* to the partitions that it affects:
+A truncation also gives new *bounds* to the partitions that it affects. These are offsets, not entries,
+although the lower one is stored under the name `released` too:
 
                   released                      passed
     -----------------|-----------------------------|--------------------->  offsets
@@ -79,11 +81,13 @@ class Truncator:
     ) -> Iterator[int]:
         """Propose the furthest worthwhile truncation, in steps.
 
-        An ordinary truncation can reach `unneeded_through`, and a passing one `compaction_bound`.
-        `audit_limits` has, for each partition, the last entry that is beyond its audit retention.
+        An ordinary truncation can reach `unneeded_through`. A passing one can reach `compaction_bound`,
+        the last entry that this replica's snapshots let it delete, where `passing.weigh` stops.
+        A partition's *audit limit* is the last entry that is beyond its audit retention. `audit_limits`
+        has the distinct ones, and is empty only if the group has no partition.
         """
         passing_point = Index(0)
-        if unneeded_through < compaction_bound:
+        if unneeded_through < compaction_bound:  # Otherwise passing could get no further.
             passing_point = yield from self._passing_point(
                 unneeded_through, audit_limits, history, now
             )
@@ -102,6 +106,7 @@ class Truncator:
         if not self._is_weighing_due(now):
             return Index(0)
         self._last_weighing = _Weighing(time=now, bytes_written=log.bytes_written)
+        # Up to the lowest limit no partition's audit wants an entry, and after the highest all do.
         weights = yield from passing.weigh(
             log,
             machine,
@@ -111,6 +116,8 @@ class Truncator:
             old_for_some=max(audit_limits),
         )
         through = passing.choose(weights, self._tuning, has_room=not log.is_pressed)
+        # `enable_passing_command` returns None once the level is active. It is asked again after the
+        # proposal, which may have been refused.
         if through > 0:
             activation = machine.enable_passing_command()
             if activation is not None:
@@ -122,7 +129,7 @@ class Truncator:
         """Weighing visits every batch, so it waits until its result can have changed much."""
         log = self._group.log
         last = self._last_weighing
-        if last is None or log.is_pressed:
+        if last is None or log.is_pressed:  # A disk that is short of space cannot wait.
             return True
         new_bytes = log.bytes_written - last.bytes_written
         has_grown = new_bytes >= passing.worthwhile_bytes(self._tuning) / 2
@@ -155,7 +162,7 @@ class Truncator:
                 return
             chain = log.chain(last)
             if chain is None:
-                return
+                return  # The command must carry this entry's hash, from which the log then continues.
             if is_passing:
                 command = machine.release_past_command(last, chain, bounds)
             else:
@@ -167,25 +174,34 @@ class Truncator:
     def _plan_partition(
         self, plan: TruncationPlan, needs: Kept, history: History, *, is_passing: bool
     ) -> None:
-        """Add a partition's new bounds to the plan. Most idle partitions have none, and cost no command."""
+        """Add a partition's new bounds to the plan. Most idle partitions have none, and cost no command.
+
+        `needs` has what the state machine requires of the partition, and its present bounds.
+        """
         extent = self._group.log.extent
         first_remaining = extent.first_offset_after(needs.queue, needs.partition, plan.through)
+        # A message is gone only if no consumer needs it and its batch leaves the log.
         gone_below = needs.needed_from
         if first_remaining is not None:
             gone_below = min(gone_below, first_remaining)
         passed = needs.passed
         if is_passing:
             passed = needs.end if first_remaining is None else first_remaining
-            # These entries may be within the audit retention, so settled bodies may have to stay too.
+            # These entries may be within the audit retention, which begins at the offset `history.start`.
+            # Settled bodies from there on have to stay too.
             gone_below = min(gone_below, passed, history.start(needs))
+            # The partition may be named just for `passed`, and its other bound must not move back then.
             gone_below = max(gone_below, needs.released)
         drops_messages = gone_below > needs.released
         has_new_entries = plan.through > plan.after
         # Naming a partition that has no batch left in the log lets the state machine stop listing it
         # for every compaction pass.
-        is_empty = first_remaining is None and gone_below == needs.released
+        is_empty_and_unchanged = first_remaining is None and gone_below == needs.released
         passes_messages = passed > needs.passed
-        if not (drops_messages or (has_new_entries and (is_empty or passes_messages))):
+        is_named = drops_messages or (
+            has_new_entries and (is_empty_and_unchanged or passes_messages)
+        )
+        if not is_named:
             return
         first_stored = extent.first_offset_after(needs.queue, needs.partition, plan.after)
         first_entry = None

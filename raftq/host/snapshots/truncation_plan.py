@@ -2,7 +2,8 @@
 
 A truncation command moves the truncation point to a later entry, and names partitions with their new
 *bounds*, the lowest offsets that they keep. Applying it takes time for each partition, and a group
-can have thousands. So a command names about `BOUNDS_PER_COMMAND`, and covers only a part of the way.
+can have thousands. So a command covers only a part of the way. It names up to `BOUNDS_PER_COMMAND`
+partitions that have a batch in its entries, and as many again that have none.
 
 Rules:
 
@@ -69,8 +70,8 @@ class TruncationPlan:
         while last < self.through:
             last = Index(last + 1)  # Rule 2.
             bounds: list[PastBound] = []
-            # Every command uses up an entry. While the anytime bounds need several more commands,
-            # each advances by only one, so that entries are left for the others.
+            # A command advances by more than one entry only if it can carry all remaining anytime
+            # bounds. Otherwise the entries could run out, and leave too many for the last command.
             if len(anytime) <= BOUNDS_PER_COMMAND:
                 while due and len(bounds) < BOUNDS_PER_COMMAND:
                     earliest = heappop(due)

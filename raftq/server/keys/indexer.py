@@ -77,7 +77,7 @@ class ReplicaIndexes:
     def changed(self) -> list[Key]:
         """Return the indexes that may have got work since the last call. Some may be listed twice."""
         machine = machine_of(self._group)
-        changed_queues = machine.take_changed("key index")
+        changed_queues = machine.take_changed(reader="key index")
         # The existing indexes are listed too, so that those of partitions that have gone are deleted.
         if changed_queues is None:  # The state machine cannot tell, so any queue may have changed.
             queues = dict.fromkeys(machine.queues())
@@ -87,7 +87,8 @@ class ReplicaIndexes:
             keys = [key for key in self._indexes if key.queue in queues]
         for queue in queues:
             for partition in machine.partitions_of(queue):
-                # It is None without `index_keys`, and empty until the first message with a key.
+                # `versions` has the last offset of each key hash. It is None without `index_keys`, and
+                # empty until the first message with a key. In both cases no index is needed.
                 if partition.versions:
                     keys.append(_key(partition))
         return keys
@@ -121,7 +122,8 @@ class ReplicaIndexes:
             index = KeyIndex(self._files, key, ())
             self._indexes[key] = index
         index.retain_from(partition.earliest)
-        if key in self._unverified:  # Rule 2.
+        if key in self._unverified:
+            # Rule 2. A log loses only its end, so a run that matches vouches for the earlier ones.
             while index.runs and not self._matches_log(partition, index.runs[-1]):
                 index.drop_from(index.runs[-1].start)
                 index.retain_from(partition.earliest)
@@ -149,7 +151,7 @@ class ReplicaIndexes:
         index = self._open(partition)
         try:
             # A merge drops the rows of messages that are gone: those below the earliest offset, and
-            # those in the folded ranges above it.
+            # the *folded* ones above it, which are settled and of which only totals are left.
             is_merging = index.merge_step(partition.earliest, partition.folded, reserve_bytes)
         except DamagedRun as damage:
             rebuild(index, damage)
@@ -164,7 +166,10 @@ class ReplicaIndexes:
         return is_merging or has_new_run or index.end < partition.next_offset
 
     def _is_moving_away(self, key: Key) -> bool:
-        """If its move is aborted, such a partition is in service here again, and needs its index."""
+        """Return whether the partition is being exported to another group.
+
+        If that move is aborted, the partition is in service here again, and needs its index.
+        """
         transit = machine_of(self._group).transit(key.queue, key.partition)
         if transit is None or transit.export is None:
             return False
@@ -178,10 +183,10 @@ class ReplicaIndexes:
 def _may_lack(partition: Partition, start: int, stop: int) -> bool:
     """Return whether an intact replica may store no message in [start, stop).
 
-    That holds for messages that are gone or known to be lost, and for the offsets that a recovery or
-    a promotion has skipped.
+    That holds for messages that are gone or known to be lost, which `Partition.may_lack` tells. It also
+    holds for the offsets that were skipped when a standby queue was promoted to a primary.
     """
-    not_skipped = skipped(partition).missing(start, stop)
+    not_skipped = skipped(partition).missing(start, stop)  # These are the ranges outside that set.
     return all(partition.may_lack(low, high) for low, high in not_skipped)
 
 

@@ -64,10 +64,11 @@ class ReadKeyOperation:
     async def _read_key(self, call: ServerCall, fields: ops.ReadKey) -> ops.KeyPage:
         known_queue(call, fields)
         confirmed = Signal[object](loop=call.context.loop)
-        call.group.read_with_early_acks(lambda error, _: confirmed.set(error))  # Rule 1.
+        # Rule 1. Some writes are acknowledged before their commit, and this waits for those too.
+        call.group.read_with_early_acks(lambda error, _: confirmed.set(error))
         error = await confirmed
         if isinstance(error, RaftqError):
-            raise error.with_traceback(None)
+            raise error
         partition = open_partition(call.machine, *call.partition)
         if partition.versions is None:
             raise InvalidArgument(
@@ -89,6 +90,7 @@ class ReadKeyOperation:
                 offsets = [offset for offset in offsets if not skipped.overlaps(offset, offset + 1)]
             _fill_page(page, self.indexer.of(call.group), partition, offsets)
         except (Corrupted, OSError) as problem:
+            # The error says that the fault is this replica's, and not the request's.
             raise ReplicaDamaged(f"the key cannot be read here: {problem}") from problem
         return page
 
@@ -114,9 +116,8 @@ class ReadKeyOperation:
             return list(islice(offsets, limit))
         except DamagedRun as damage:
             rebuild(index, damage)
-            self.indexer.postpone(
-                call.group, index.key
-            )  # It goes on even if the client does not retry.
+            # The background work finishes the rebuild, even if the client does not retry.
+            self.indexer.postpone(call.group, index.key)
         raise _being_built(fields["name"], index, partition)
 
 
@@ -136,7 +137,8 @@ def _skip_gone(partition: Partition, offset: int, *, reverse: bool) -> int:
     if not partition.is_gone(offset, offset + 1):
         return offset
     if reverse:
-        # This is a binary search for the lowest start from which everything up to `offset` is gone.
+        # This is a binary search for the lowest start from which everything up to `offset` is gone:
+        # the key is False for all starts below that one, and True from there on.
         return bisect_left(range(offset), True, key=lambda start: partition.is_gone(start, offset))
     return partition.first_needed(offset) - 1
 
@@ -146,7 +148,8 @@ def _fill_page(
 ) -> None:
     """Add the retained messages among `offsets`, until the page is full. Raises: Corrupted, OSError."""
     # Above the earliest offset, messages can be missing for two reasons: a forced recovery has accepted
-    # their loss, or they were settled below `keep_from`, where settled messages are not retained.
+    # their loss, or they are settled and below `keep_from`, the offset from which a log retains settled
+    # messages. `may_lack` tests both, and is not asked about each offset if neither is possible.
     if partition.lost or partition.keep_from > partition.earliest:
         offsets = [offset for offset in offsets if not partition.may_lack(offset, offset + 1)]
     position = 0
@@ -163,25 +166,28 @@ def _fill_page(
         end = position + 1
         while end < len(offsets) and offsets[end] in in_batch:
             end += 1
-        rows = list(_rows(partition, batch, offsets[position:end]))
+        wire_batches = list(_wire_batches(partition, batch, offsets[position:end]))
         read_bytes += len(batch.data)
-        page_bytes += sum([len(data) for _base_offset, _log_time, data, _offsets in rows])
+        page_bytes += sum([len(data) for _base_offset, _log_time, data, _offsets in wire_batches])
         # The first batch is sent whatever its size, or the read could never get past it.
         if position > 0 and (page_bytes > _PAGE_BYTES or read_bytes > _READ_BYTES):
             page["last"] = offsets[position - 1]
             return
-        page["batches"] += rows
+        page["batches"] += wire_batches
         position = end
 
 
-def _rows(partition: Partition, stored: StoredBatch, offsets: list[int]) -> Iterator[ops.KeyBatch]:
+def _wire_batches(
+    partition: Partition, stored: StoredBatch, offsets: list[int]
+) -> Iterator[ops.KeyBatch]:
     """Yield these messages of one batch in wire form: each in a batch of its own, or the whole batch."""
     header = read_header(stored.data)
     base = stored.base_offset
     if header.flags & DEDUP:
         # A message with a repeated dedup id is stored with its batch, but is no message of the key.
         offsets = [offset for offset in offsets if not is_duplicate(partition, offset)]
-    # A compressed batch is not cut, because that would take decompressing it on the node.
+    # A compressed batch is not cut, because that would take decompressing it on the node. Neither is one
+    # of which most messages are wanted: the pieces would save few bytes, and each needs a header.
     is_small_share = 2 * len(offsets) <= header.count
     is_cutting_cheaper = len(offsets) * _CUT_BYTES < len(stored.data)
     if not header.codec and is_small_share and is_cutting_cheaper:

@@ -1,8 +1,9 @@
 """Runs a change of a subscription: it surveys the queue's groups, takes the planned step, and repeats.
 
 Each partition has its own *copy* of a subscription, and a change must reach all or none. While it runs,
-the copies are *pending*: each has a *marker*, a hidden cursor whose offset is the coordinator's fencing
-*token*. `plan.py` chooses the steps, and `copies.py` takes them in each group.
+the copies are *pending*: each has a *marker*, which holds the coordinator's fencing *token*. A marker is
+stored as a cursor, the named offset in which a reader keeps its position. `plan.py` chooses the steps
+("mark", "create", "confirm", "delete" or "expire"), and `copies.py` takes them in each group.
 
 A change has a *goal*: to "create", "delete" or "expire" the subscription, to "complete" one that some
 partitions have, or to "recover" from an interrupted change.
@@ -118,7 +119,10 @@ def _queue(context: NodeContext, queue_id: QueueId) -> Queue:
 
 
 class SubscriptionCoordinator:
-    """Serves the changes of the queues whose first partition this node leads. `renew` records a use."""
+    """Serves the changes of the queues whose first partition this node leads.
+
+    `renew` records that a subscription is in use, which puts off its expiry (`upkeep.py`).
+    """
 
     def __init__(self, renew: Callable[[Group, QueueId, str], Awaitable[None]]) -> None:
         self._renew = renew
@@ -186,7 +190,8 @@ class _Change:
             step = plan.next_step(copies, goal, self._token, is_idle=is_idle)
             if step is None:
                 return
-            # A partition that has the maximum number of cursors has no room for a marker.
+            # A partition that has the maximum number of cursors has no room for a marker. Rather than
+            # fail, the change is made there directly, in a round of its own. `split.step` has the others.
             without_room = _copies_in(survey for survey in surveys if not survey["can_mark"])
             split = plan.split(step, without_room)
             if split.direct_partitions:
@@ -196,7 +201,7 @@ class _Change:
                 continue
             self._choose_token(copies)
             await self._take(split.step, self._spec_for_new_copies(surveys))
-            if step.action == "confirm":
+            if split.step.action == "confirm":
                 return  # That is always the last step, so another survey would tell nothing.
         raise Busy(f"subscription {self.spec.name!r} keeps changing; retry", outcome="unknown")
 
@@ -220,7 +225,10 @@ class _Change:
             self._token = highest + 1 + self._entropy.bits(40)
 
     def _spec_for_new_copies(self, surveys: Sequence[ops.SubscriptionSurvey]) -> SubscriptionSpec:
-        """An older version of raftq may have left copies in only some partitions. Their settings stay."""
+        """Return the settings of an existing copy, if there is one, so that all copies agree.
+
+        An earlier release may have left copies in only some partitions.
+        """
         for survey in surveys:
             if survey["specs"]:
                 return SubscriptionSpec(*survey["specs"][0])
@@ -247,8 +255,8 @@ class _Change:
         # Every response is awaited, so that no step is still in flight when the change is undone.
         for result in await self._cluster.each(requests):
             if isinstance(result, WireError):
-                # Busy alone would tell the caller that nothing has happened, although the other groups
-                # may have taken the step.
+                # One group's error becomes that of the whole change. Busy alone would tell the caller
+                # that nothing has happened, although the other groups may have taken the step.
                 raise whole_error(result, may_have_effect=isinstance(result, Busy))
 
 

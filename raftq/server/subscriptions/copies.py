@@ -69,9 +69,8 @@ class SubscriptionCopies:
         name = fields["subscription"]
         action = fields["action"]
         async with self._locks.hold((fields["group"], queue)):  # Rule 2.
-            call.lead(
-                fields["group"]
-            )  # The leadership may have ended during the wait for the lock.
+            # The leadership may have ended during the wait for the lock.
+            call.lead(fields["group"])
             partitions = _partitions(call, fields)
             surveyed = [Copy(*row) for row in fields["copies"]]
             if [_copy(partition, name) for partition in partitions] != surveyed:  # Rule 1.
@@ -108,9 +107,8 @@ class SubscriptionCopies:
         if self._locks.is_held((fields["group"], queue)):
             # The applied state does not show the step's commands yet, so the response could be stale.
             raise Busy("a subscription of the queue is changing", retry_after=RETRY_SOON_SECONDS)
-        if (
-            queue not in call.context.metadata.standbys
-        ):  # A standby's partitions are never in service.
+        # A standby's partitions are never in service.
+        if queue not in call.context.metadata.standbys:
             check_available(call.machine, queue, numbers)
         partitions = call.machine.partitions_of(queue)
         holds = {
@@ -164,9 +162,8 @@ def _can_mark(partition: Partition, name: str) -> bool:
 def _must_stay(partition: Partition, name: str) -> bool:
     """Return whether rule 4 forbids marking this copy."""
     if token_of(partition, name):
-        return (
-            False  # Marking a pending copy only changes its token, which every recovery has to do.
-        )
+        # Marking a pending copy only changes its token, which every recovery has to do.
+        return False
     others = (_copy(partition, other) for other in partition.subscriptions if other != name)
     return not any(copy.state == "present" and not copy.token for copy in others)
 

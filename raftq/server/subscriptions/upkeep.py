@@ -78,7 +78,7 @@ class _Use:
     idle_at: int = 0
     """From then on, this group agrees to an expiry."""
     may_be_in_use: bool = False
-    """Whether it was in use at the last look, or a receive has come since. `idle_at` does not count that yet."""
+    """Whether it was in use at the last look, or a receive has come since. The next look then raises `idle_at`."""
     retry_at: int = 0
     """When to ask the other groups again whether it may expire."""
 
@@ -132,7 +132,7 @@ class SubscriptionUpkeep:
         self._waiters = waiters
         self._leaderships: dict[Group, _Leadership] = {}
         self._running: dict[_Job, list[Done]] = {}
-        """The jobs under way, each with the callbacks of all who wait for it."""
+        """The jobs under way, each with the callbacks of all who wait for it. So many receives share one job."""
         context.events.tick.listen(self._tick)
         context.events.deposed.listen(lambda group: self._leaderships.pop(group, None))
 
@@ -144,7 +144,7 @@ class SubscriptionUpkeep:
     # --- Receivers ----------------------------------------------------------------------------
 
     def needs(self, group: Group, queue: QueueId, name: str) -> Work | None:
-        """Return what must be done before a receive is served here. Asking counts as use.
+        """Note a receive as a use of the subscription, and return what must be done before it is served here.
 
         A missing copy comes first, since a creation also finishes any interrupted change. A pending copy
         comes before a renewal, since it may be deleted. This runs for every receive.
@@ -198,8 +198,10 @@ class SubscriptionUpkeep:
     async def prepare(self, group: Group, queue: QueueId, name: str) -> None:
         """Wait until a receiver that must not create its subscription may be served. Raises: RaftqError."""
         work = self.needs(group, queue, name)
-        if work is None or not self.is_queue_wide or not _holding(group, queue, name):
+        if work is None or not self.is_queue_wide:
             return
+        if not _holding(group, queue, name):
+            return  # The caller's own command finds that this group lacks the subscription.
         if work == "create":
             work = "complete"  # That adds missing copies, but never brings a subscription back.
         outcome = Signal[RaftqError | None](loop=self._context.loop)
@@ -215,7 +217,7 @@ class SubscriptionUpkeep:
         """Record a use, if that is due. Raises: RaftqError."""
         if not group.leading:
             raise group.redirect()
-        if self.needs(group, queue, name) == "renew":
+        if self.needs(group, queue, name) == "renew":  # `prepare` would do other work too.
             await self.prepare(group, queue, name)
 
     def _do(self, work: Work, group: Group, queue: QueueId, name: str) -> Coroutine[Any, Any, Any]:
@@ -248,6 +250,7 @@ class SubscriptionUpkeep:
             return True  # A receive may be waiting for that record.
         for partition in _holding(group, queue, name):
             subscription = partition.subscriptions[name]
+            # It is busy while it has messages in flight, or some that wait for the delivery rate.
             # While it is joining or its queue is paused, even live consumers get nothing from it.
             if subscription.is_busy or subscription.is_joining or partition.config.paused:
                 return True
@@ -267,13 +270,15 @@ class SubscriptionUpkeep:
             # It is new to this leader, or was created anew, so the former times do not apply.
             use.expires_micros = expires_micros
             use.idle_at = 0
-            use.partitions = ()
+            use.partitions = ()  # This makes the next branch estimate them afresh.
         if partitions != use.partitions:
             # Another leader may have served the last use, up to an interval after the record (rule 2).
             record_age = group.raft.log_time() - recorded
             time_left = expires_micros + use.interval + _TICK_SLACK_MICROS - record_age
             if time_left <= 0:
-                time_left = _GRACE_MICROS_MAX  # Its receivers may have had no leader to turn to.
+                # Its receivers may have had no leader to turn to, so it gets its whole time again,
+                # up to a limit.
+                time_left = min(expires_micros, _GRACE_MICROS_MAX)
             use.keep_until(now + min(expires_micros, time_left))
             use.keep_until(leadership.since + _GRACE_MICROS_MIN)
             use.renew_at = now - record_age + use.interval
@@ -325,9 +330,9 @@ class SubscriptionUpkeep:
                 if token_of(partition, name):
                     unfinished[name] = "recover"
             if partition.cursors and orphaned_markers(partition):
-                unfinished[""] = (
-                    "tidy"  # A marker's name is a hash, so its subscription is unknown.
-                )
+                # A marker without a copy uses up one of the partition's cursors. Its name is a hash,
+                # so its subscription is unknown, and the job runs under the empty name.
+                unfinished[""] = "tidy"
         if not (expiring or unfinished):
             leadership.queues.pop(queue, None)
             return
@@ -380,7 +385,8 @@ class SubscriptionUpkeep:
 def _has_old_timer(partition: Partition, name: str) -> bool:
     """Return whether a copy still has the state machine's timer, from a lower feature level (rule 5).
 
-    Its record of use was not kept by rule 1, so it proves no idleness. A renewal clears the timer.
+    `check_at` is that timer's log time, or 0. Such a copy's record of use was not kept by rule 1, so it
+    proves no idleness. A renewal clears the timer.
     """
     return bool(partition.subscriptions[name].check_at)
 

@@ -1,7 +1,9 @@
 """Copies the live batches of old log entries to a kept file, so that those entries can be deleted.
 
-A batch is *live* while a consumer or an audit may read it. A *hole* is a range of entries that this
-replica lost to corruption. A copy first selects the entries that hold live batches, then reads only
+A batch is *live* while a consumer may read it, or while its queue retains it as history for audits.
+A *hole* is a range of entries that this replica lost to corruption.
+
+A copy first selects the entries that hold live batches, then reads only
 those, and then commits the file. It is a generator, so the log may change between its steps. Each step
 yields its cost in bytes, by which the caller throttles it, or 0 while it waits for the disk.
 
@@ -56,10 +58,11 @@ class Live:
         self.ranges = list(ranges)
 
     def overlaps(self, start: int, stop: int) -> bool:
-        starting_below = bisect_left(self.ranges, (stop, 0))
-        if not starting_below:
+        # Pairs sort by their starts, so this counts the ranges that start below `stop`.
+        count = bisect_left(self.ranges, (stop, 0))
+        if count == 0:
             return False
-        _, last_stop = self.ranges[starting_below - 1]
+        _, last_stop = self.ranges[count - 1]
         return last_stop > start
 
 
@@ -95,7 +98,7 @@ class _Selection:
         return None if position < 0 else Index(self._first + position)
 
     def end_of_marked(self, start: Index, count_max: int) -> Index:
-        """The entry after the consecutive marked ones from `start` on, of which it takes `count_max` at most."""
+        """The first unmarked entry from `start` on, but at most `start + count_max`."""
         low = start - self._first
         high = min(low + count_max, len(self._is_marked))
         unmarked = self._is_marked.find(0, low, high)
@@ -147,7 +150,7 @@ class Copier:
         base_before = contents.base.index
         selection = _Selection(after, through)
         is_lossless = yield from self._select(selection, partitions, find_live)
-        with store.writing() as writer:
+        with store.writing() as writer:  # Leaving this block without a commit deletes the file.
             try:
                 for step in self._read(selection):
                     if step.met_hole:
@@ -158,7 +161,9 @@ class Copier:
                     for key, batches in batches_by_key.items():
                         yield from writer.add(key, batches)
             except Corrupted:
-                return False  # The corrupted entries are a hole now, which a repair may fill.
+                # The corrupted entries become a hole. A repair may fill it before the next try, which
+                # otherwise goes on without them (rule 4).
+                return False
             if contents.resets != resets_before or contents.base.index != base_before:
                 return False  # The log has a new start, which the selection does not describe.
             copied = CopiedEntries(after=after, through=through) if is_lossless else None
@@ -220,8 +225,8 @@ class Copier:
             selection.live.setdefault(key, Live()).ranges += ranges
             for start, stop in ranges:
                 yield from self._mark_entries(selection, key, start, stop)
-            yield
-        yield
+            yield  # This counts the scan.
+        yield  # This counts the last lookup, so that many idle partitions take several steps too.
 
     def _mark_entries(
         self, selection: _Selection, key: Key, start: int, stop: int
@@ -296,6 +301,7 @@ def live_batches(entries: list[Entry], live: dict[Key, Live]) -> dict[Key, list[
         if entry.kind != COMMANDS:
             continue
         for header, body in commands(entry):
+            # Only a publish has a batch. Its header is a *stamp*, with the batch's partition and offsets.
             is_publish = len(header) == batch.STAMP_BYTES and header[0] == batch.PUBLISH
             # Compaction replaces a settled body by its digest, which is shorter than any batch.
             if not is_publish or len(body) < batch.HEADER_BYTES:

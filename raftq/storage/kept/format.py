@@ -1,7 +1,7 @@
 """Encodes kept files, which hold batches whose log entries were deleted, and the manifest that lists them.
 
 A file consists of *pieces*. A piece holds ascending batches of one partition, after a *table* that
-describes each batch. The file ends with one *row* for each piece, and a start reads only those rows.
+describes each batch. The file ends with one *row* for each piece, and a restart reads only those rows.
 
     file      pieces | a row for each | "rqkf" | version u32 | rows u32 | checksum u64 (from the rows on)
     piece     table | the batches, unchanged

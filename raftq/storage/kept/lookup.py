@@ -5,8 +5,9 @@ When old log entries are deleted, the batches that are still wanted are first co
     offsets    0 . . . 7 . . . . . 31 32 . . | 40 41 42 43 ...
                kept files: 7, 31 and 32      | the log
 
-A gap below the log is either settled messages or a loss. It is a loss if the state machine *needs* a
-message in it. Recording a loss makes the replica *incomplete*: it stops leading, and fetches from its peers.
+A gap below the log is a loss if the state machine *needs* a message in it, for example one that is not yet
+acknowledged, or a dead letter. Otherwise the gap is *settled* messages. Kept files hold some of those too, for
+audits and mirrors. Recording a loss makes the replica *incomplete*: it stops leading, and fetches from its peers.
 
 Rules:
 
@@ -124,9 +125,11 @@ class KeptLookup:
                 # This takes at least one batch, so the room is negative if not even that fits.
                 taken = available.first_bytes(room)
                 room -= taken.size
-                if room >= 0 or not batches:
+                fits = room >= 0
+                if fits or not batches:
                     batches += self._files.read(taken)
-                if room <= 0 or taken.high < available.high:
+                left_some_out = taken.high < available.high
+                if room <= 0 or left_some_out:
                     return KeptBatches(batches, is_cut=True)
             return KeptBatches(batches, is_cut=False)
 
@@ -135,6 +138,8 @@ class KeptLookup:
         try:
             return read()
         except DamagedBatches as damage:
+            # `bases` has the first offsets of the damaged batches. Without it, a table that describes
+            # a whole range of batches (a piece) is damaged.
             offset = damage.bases[0] if damage.bases else max(start, damage.piece.start)
             raise UnrecordedLossError(key, offset, damage) from damage
 
@@ -143,7 +148,8 @@ class KeptLookup:
     ) -> Offset | None:
         """The first offset in [start, stop) that must be in a kept file, or None."""
         machine = self._store.machine
-        # While `passing` is None, the group has never deleted an entry with a needed message.
+        # `passing` records the group's first truncation that went past needed messages. While it is
+        # None, all of those are in the log.
         if machine is None or machine.passing is None or not self.is_replayed():
             return None
         stop = min(stop, self._log_start(queue, partition))
@@ -152,10 +158,12 @@ class KeptLookup:
         needed = machine.first_needed(queue, partition, Offset(start), Offset(stop))
         if needed is None:
             return None
-        stored = machine.kept_of(queue, partition)
+        expected = machine.kept_of(queue, partition)
+        if expected is None:
+            return None  # The partition has been deleted.
         # Storage may be ahead, with batches of an arrival that is not applied yet. Then the state
         # machine speaks of an earlier arrival, whose batches are hidden rather than lost (rule 4).
-        if stored is None or stored.arrival < self.key(queue, partition).arrival:
+        if expected.arrival < self.key(queue, partition).arrival:
             return None
         return needed
 
@@ -188,6 +196,7 @@ class KeptLookup:
             raise error
 
     def _is_in_repair(self, key: Key, start: int, stop: int) -> bool:
+        """Whether a repair is running, and a stored piece that overlaps these offsets has known damage."""
         if self._store.is_complete:
             return False
         return any(piece in self._files.excluded for piece in self._files.pieces(key, start, stop))
@@ -195,7 +204,8 @@ class KeptLookup:
     def gaps(self, kept: Stored, end: Offset) -> Iterator[list[tuple[int, int]]]:
         """Yield, in steps, a partition's ranges without a batch that are below both `end` and the log.
 
-        The search begins at `kept.released`, below which the group has truncated everything.
+        `kept` is the state machine's record of the partition. The search begins at the offset
+        `kept.released`, below which the group has truncated everything.
         """
         key = Key(kept.queue, kept.partition, kept.arrival)
         # If all batches of this arrival are lost, storage does not know of it. It would take an
@@ -222,8 +232,8 @@ class KeptLookup:
         try:
             for kept in machine.kept():
                 key = Key(kept.queue, kept.partition, kept.arrival)
-                # From `passed` on, batches belong in the log. The newest may be applied but not yet
-                # written there, and would look lost.
+                # `passed` is the partition's first offset that belongs in the log. The newest batches
+                # may be applied but not yet written there, and would look lost.
                 for gaps in self.gaps(kept, kept.passed):
                     self.check_gaps(key, gaps)
                     yield STEP_BYTES
@@ -261,10 +271,13 @@ class KeptLookup:
         key = self.key(queue, partition)
         stop = self._log_start(queue, partition)
         part = self._recording_damage(lambda: next(self._files.slices(key, offset, stop), None))
-        return None if part is None else Micros(part.table.times[part.low])
+        if part is None:
+            return None
+        first_row = part.low
+        return Micros(part.table.times[first_row])
 
     def begin_of_newest(self, queue: QueueId, partition: Partition, size: int) -> Offset:
-        """The offset from which the partition's batches fit in `size` bytes, or 0 if all of them fit.
+        """The offset at which the partition's newest `size` bytes of batches begin, or 0 if it has no more.
 
         The caller has already found that the batches in the log fit.
         """

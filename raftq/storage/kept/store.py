@@ -302,7 +302,7 @@ class KeptStore:
         yield from wait_for(partial(self._write_manifest, encode_manifest(manifest)))
         self._to_delete = [number for number in self._to_delete if number not in unlisted]
         for number in unlisted:
-            with suppress(OSError):  # The next start finds the file again.
+            with suppress(OSError):  # The next restart finds the file again.
                 self._listings.discard(file_name(number))
 
     def _write_manifest(self, payload: bytes, done: Done) -> None:

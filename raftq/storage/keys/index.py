@@ -6,7 +6,8 @@ tail is sorted and becomes a *run*, an immutable file (`runs.py`). Small runs ar
     offsets   0 ------------------ 32768 ----- 40960 ----- 49152 --- end
               run (merged)         run         run         tail
 
-A row is *dead* once its message is gone. Lookups return dead rows too, until a merge drops them.
+A row is *dead* once its message is gone: it is below the partition's first retained offset, or the caller
+lists it among the settled ones above that. Lookups return dead rows too, until a merge drops them.
 
 Rules:
 
@@ -19,7 +20,7 @@ Rules:
 4. A merge is cancelled before any of its sources is dropped. Otherwise it would read a deleted file,
    or put its result in the place of runs that are no longer there.
 5. A merge writes under a temporary name, and deletes its sources only after the rename. A crash then
-   leaves the sources, the result or both, and a start prefers the result.
+   leaves the sources, the result or both. Either is correct, and a restart keeps only one of them.
 """
 
 from array import array
@@ -60,7 +61,7 @@ class Ranges(Protocol):
 
 
 class _DeadOffsets(NamedTuple):
-    """Sums up which offsets are dead, so that a change can be noticed cheaply."""
+    """Sums up which offsets are dead, to notice a change cheaply. A missed one only delays a rewrite."""
 
     first_retained: int
     gone_count: int
@@ -74,7 +75,7 @@ class KeyIndex:
         self.key = key
         self.runs: list[Run] = []
         # A crash may have left runs after a gap, or the sources of a merge beside its result. Of the
-        # runs with one start, the longest comes first and is used (rules 2 and 5).
+        # runs that begin at one offset, the longest comes first and is used (rules 2 and 5).
         for run in sorted(stored, key=lambda run: (run.start, -run.stop)):
             if not self.runs or run.start == self.runs[-1].stop:
                 self.runs.append(run)
@@ -110,7 +111,7 @@ class KeyIndex:
             self._files.remove(self.runs.pop(0))
 
     def drop_from(self, offset: int) -> None:
-        """Drop the run that covers `offset`, the later runs and the tail, so that they are built again."""
+        """Drop the runs that end after `offset`, so that they are built again. If there are any, the tail goes too."""
         self.cancel_merge()
         while self.runs and self.runs[-1].stop > offset:
             self._begin_tail(self.runs[-1].start)
@@ -126,6 +127,7 @@ class KeyIndex:
         base = batch.base_offset
         start = max(self.end, base)
         stop = base + batch.count
+        # This is a view with one 64-bit item for each message, or None if no message has a key.
         hashes = column(batch.data, header, "key_hash")
         if hashes:
             free_rows = TAIL_ROWS - len(self._tail_offsets)
@@ -198,7 +200,7 @@ class KeyIndex:
         """Do one step of a merge, if one is running or due, and return whether there was one.
 
         A merge drops the dead rows: those below offset `first`, and those whose offsets are in `gone`.
-        It does not begin if it could leave less than `reserve_bytes` of the disk free.
+        It does not begin if it could leave less than `reserve_bytes` of the disk free, which the log needs.
         """
         if self._merging is None:
             sources = self._runs_to_merge(first, gone)
@@ -249,7 +251,7 @@ class KeyIndex:
             result = draft._replace(rows=row_count)
             files.disk.rename(temporary_path, files.path(result))
         finally:
-            files.remove(draft, TEMPORARY)
+            files.remove_temporary(draft)  # After the rename there is none, and this does nothing.
         number = self.runs.index(sources[0])
         self.runs[number : number + len(sources)] = [result]
         for run in sources:
@@ -281,8 +283,9 @@ class KeyIndex:
                     file.write(written_pages * PAGE_BYTES, (data,))
                 del pending[:count]
                 written_rows += count
-            ends_large_merge = is_last and synced_pages > 0
-            if written_pages >= synced_pages + _UNSYNCED_PAGES or ends_large_merge:
+            # A merge that was large enough to be synced on the way is synced at its end too.
+            needs_final_sync = is_last and synced_pages > 0
+            if written_pages >= synced_pages + _UNSYNCED_PAGES or needs_final_sync:
                 synced_pages = written_pages
                 yield from self._sync(path)
             yield 1
@@ -303,7 +306,10 @@ class KeyIndex:
 
 
 def _is_mostly_dead(run: Run, first: int, gone: Ranges) -> bool:
-    """Whether most rows are dead for certain, even if every live offset has a row."""
+    """Whether most rows are certainly dead.
+
+    The run is not read, so this assumes that every live offset has a row, although only keyed messages do.
+    """
     start = max(run.start, first)
     gone_offsets = gone.count_below(run.stop) - gone.count_below(start)
     live_offsets = run.stop - start - gone_offsets

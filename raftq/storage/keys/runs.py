@@ -1,7 +1,7 @@
 """Writes, searches and merges *runs*, the immutable files of the index from key hashes to offsets.
 
 A run covers a range of one partition's offsets. It has a *row* for each message with a key, sorted by
-the key's hash and then by offset. Its name holds all its metadata, so a start opens no file.
+the key's hash and then by offset. Its name holds all its metadata, so a restart opens no file.
 
     name  keys-QUEUE-PARTITION-ARRIVAL-START-STOP-CHECKSUM-ROWS
     file  pages, all of 255 rows except the last
@@ -29,6 +29,7 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 from raftq.env import Disk, File
 from raftq.ids import Partition, QueueId
 from raftq.storage.kept.format import Key
+from raftq.storage.small_file import TEMPORARY
 
 ROW: Final = Struct(">QQ")
 PAGE_ROWS: Final = 255
@@ -54,7 +55,7 @@ class Run(NamedTuple):
     checksum: int
     """The checksum of the batch that holds offset `stop - 1`.
 
-    A start compares it with the log, which may have lost its end or been replaced since the run was made.
+    A restart compares it with the log, which may have lost its end or been replaced since the run was made.
     """
     rows: int
 
@@ -156,6 +157,7 @@ class _OpenRun:
         reads = 0
         while True:
             if reads < _INTERPOLATIONS_MAX:
+                # The hash's share of the range of hashes picks the page. The `+ 1` keeps it below `high`.
                 number = low + (high - low) * (key_hash - low_hash) // (high_hash - low_hash + 1)
             else:
                 number = (low + high) // 2
@@ -202,10 +204,17 @@ class RunFiles:
             self.remove(run)
             self._unwritten[run] = data
 
-    def remove(self, run: Run, suffix: str = "") -> None:
+    def remove(self, run: Run) -> None:
         self._unwritten.pop(run, None)
-        with suppress(OSError):  # If the file exists, the next start finds it and removes it.
-            self.disk.discard(self.path(run) + suffix)
+        self._discard(self.path(run))
+
+    def remove_temporary(self, run: Run) -> None:
+        """Remove the file that a merge writes before it renames it."""
+        self._discard(self.path(run) + TEMPORARY)
+
+    def _discard(self, path: str) -> None:
+        with suppress(OSError):  # If the file exists, the next restart finds it and removes it.
+            self.disk.discard(path)
 
     def _open(self, run: Run) -> "closing[_OpenRun]":
         if run in self._unwritten:
@@ -225,7 +234,7 @@ class RunFiles:
     ) -> Iterator[int]:
         """Yield the offsets in [start, stop) that have this key hash, descending if `reverse`."""
         if not run.rows:
-            return
+            return  # It has no page that `seek` could read.
         with self._open(run) as opened:
             number, page = opened.seek(key_hash, stop if reverse else start)
         while True:

@@ -115,11 +115,8 @@ def read_replica(planned: Planned) -> dict[tuple[int, int], DuplicateRecord]:
             planned.directory, planned.replica, start=starts[-1], stop=planned.replica.last_index
         )
         _, machine = deque(states, maxlen=1).pop()  # Only the last state is wanted.
-    except (
-        Corrupted,
-        FileNotFoundError,
-    ):  # A running node may replace a snapshot while it is read.
-        return {}
+    except (Corrupted, FileNotFoundError):
+        return {}  # A running node may replace a snapshot while it is read.
     return {
         (queue, partition): _read_machine(machine, queue, partition)
         for queue, partition, _ in machine.partitions()
