@@ -1,11 +1,17 @@
 """Clusters of release 0.2.0 report less about a partition, and mirrors derive the rest."""
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 from federation_world import audit, bodies, simulate, take_all
 
-from raftq.batch import ALWAYS_REPEATED
-from raftq.client.partitions import Columns, PartitionClient
+from raftq.batch import ALWAYS_REPEATED, encode
+from raftq.client.partitions import Columns, PartitionClient, StoredBatch
+from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying.compat import forgotten_discards
+from raftq.federation.copying.duplicates import DuplicateFinder
+from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.mirrors.mirror import producer_name
 from raftq.wire import operations as ops
 
@@ -20,6 +26,27 @@ def test_only_what_a_hold_keeps_is_known_to_be_discarded(holds, drops, expected)
     page = {"earliest": 8, "starts": [["default", 0], ["hold", 3]]}
     found = forgotten_discards(page, holds, drops=drops)
     assert (found.start, found.stop) == (expected.start, expected.stop)
+
+
+def test_a_new_leaders_records_decide_after_an_old_leaders_first_page():
+    """Offset 2 reused the id after a short window had passed, so a guess by today's window would drop it."""
+    pages = {
+        0: {"end": 3, "discarded": [(1, 2)]},
+        2: {"end": 3, "discarded": [], "repeated": [], "recorded_from": 0},
+    }
+
+    async def call(request):
+        return pages[request["start"]]
+
+    data = encode([b"body"], queue=1, partition=0, dedup_hashes=[b"d" * 16])
+    batches = [
+        StoredBatch(partition=0, base_offset=offset, log_time=log_time, data=data)
+        for offset, log_time in enumerate([100, 101, 130])
+    ]
+    queue = QueueInfo(name="q", id=1, groups=(1,), config={}, open_partitions=1)
+    finder = DuplicateFinder(SimpleNamespace(call=call), queue, partition=0)
+    history = OptionHistory(PublishOptions(dedup_window_us=60))
+    assert asyncio.run(finder.among(batches, range(3), history)) == {1}
 
 
 def test_the_audit_finds_a_discarded_copy_that_is_not_reported(monkeypatch):

@@ -118,6 +118,7 @@ class DuplicateRecords:
         self.known_until = start
         """The offset up to which the pages have been collected. The last page may take it past `stop`."""
         self.recorded_from = 0
+        """The offset from which the records are complete. It stays 0 if no page has said so."""
         self._start = start
         self._stop = stop
         self._wanted_unexplained = unexplained
@@ -153,8 +154,10 @@ class DuplicateRecords:
         if self._lists_folded:
             list_ends.append(self.folded.add_page(page.get("folded", ()), end))
         self.known_until = min(list_ends)  # See rule 1.
-        # The partition may fold more records between two pages, so the highest bound counts.
-        self.recorded_from = max(self.recorded_from, recorded_from)
+        # The partition may fold more records between two pages, so the highest bound counts. An old node
+        # states none. Taking its `end` would make a caller guess where a newer leader has records.
+        if not is_from_old_node:
+            self.recorded_from = max(self.recorded_from, recorded_from)
         self.pages.append(page)
 
     @property
