@@ -12,6 +12,11 @@ Rules:
    `Batch` then reads that one or says what is wrong with it. So each check here mirrors one in
    `format.py`, and may be stricter, but never looser: a reader would get a damaged message.
 2. A message keeps its run in memory. So a run is short, and its bodies are returned separately.
+3. The sizes in a header must agree with the columns and with the batch's length. Otherwise the slices
+   for the body, the key and the headers would take the wrong bytes.
+4. Neighbours mostly have equal *timers* (the header's delay and expiry fields), so a run remembers the last
+   valid ones, and verifies only others. It does not remember those of a single with a rare column. They may
+   be that column's minimum and maximum, which would be invalid in a single without it.
 """
 
 from array import array
@@ -157,15 +162,12 @@ def read_singles(
             if (
                 xxh3_64_intdigest(data[_PAYLOAD], xxh3_64_intdigest(data[_HEAD])) != checksum
                 or address != own_address  # An intact batch may be another partition's.
-                # The sizes must agree with each other, or the slices below would take wrong bytes.
-                or payload_bytes + HEADER_BYTES != size or body_length != body_bytes
+                or payload_bytes + HEADER_BYTES != size or body_length != body_bytes  # Rule 3.
                 or time != max_time or time > TIMESTAMP_MICROS_MAX  # One message has one time.
             ):  # fmt: skip
                 break
-            # Neighbours mostly have equal timers, so these are verified only when they change.
-            if layout.has_rare_columns or timers != valid_timers:
+            if layout.has_rare_columns or timers != valid_timers:  # See rule 4.
                 verify(data)
-                # The minimum and maximum of a rare column would be invalid in a single without it.
                 valid_timers = _NO_TIMERS if layout.has_rare_columns else timers
             key_start = body_start + body_bytes
             full_size = key_start  # This becomes the batch's uncompressed size.
@@ -181,7 +183,7 @@ def read_singles(
                 room -= key_length + header_length + _OBJECT_BYTES
                 if key_length > MAX_KEY_BYTES or (room < 0 and offset > first_offset):
                     break
-            if key_bytes != key_length:  # Otherwise key and headers would be split wrongly.
+            if key_bytes != key_length:  # See rule 3.
                 break
             if layout.codec:
                 # Compression must have saved space, and a small batch must not expand without limit.
