@@ -31,7 +31,7 @@ from raftq.archive.journal import Journal
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.retries import FinalRefusal, Retries, refusals_are_final
-from raftq.archive.rounds import Options, Rounds
+from raftq.archive.rounds import Options, Rounds, describe_refusal
 from raftq.archive.stats import ArchiveStats
 from raftq.archive.strays import describe_strays, find_strays
 from raftq.backup.locks import Lock
@@ -45,6 +45,7 @@ from raftq.limits import SECOND
 from raftq.past.cluster import Cluster, Identity
 from raftq.past.lease import LogLease
 from raftq.past.record import utc
+from raftq.wire.operations import ARCHIVER_HOLDER
 
 ROUND_SECONDS: Final = 5
 LEASE_SECONDS: Final = 600
@@ -103,6 +104,7 @@ class Archiver:
         """The journal of the previous attempt, which shows what the store should hold."""
         self._last_lease: Callable[[Cluster], LogLease] | None = None
         """Makes the previous attempt's log lease again, on a new connection."""
+        self._has_taken_lease = False
         self._reported: set[str] = set()
         """The findings that were warned of, so that a retry does not repeat them."""
 
@@ -129,7 +131,10 @@ class Archiver:
             self._retries.has_reached_cluster = True
             if self._last_lease is not None:
                 # This comes before any use of the store, which may be down for longer than a log lease lasts.
-                await self._last_lease(cluster).renew()
+                lease = self._last_lease(cluster)
+                await lease.renew()
+                for address in lease.ended_on:
+                    self._warn_once(describe_refusal(address, lease.problems[address]))
             journal = await self._open(repository, identity, stack)
             lease = await self._take_log_lease(cluster, journal.contents, stack)
             rounds = Rounds(
@@ -152,14 +157,18 @@ class Archiver:
         key = xxh3_64_intdigest(b"%d" % contents.origin.created_at) >> 1
         new_lease = partial(
             Cluster.lease,
-            holder="archive",
+            holder=ARCHIVER_HOLDER,
             hold_others=True,
             seconds=LEASE_SECONDS,
             key=key,
             release=not self._options.follow,
         )
         ends = {group: log.current.end.index for group, log in contents.logs.items()}
-        lease = await stack.enter_async_context(new_lease(cluster, after=ends))
+        # Only a new run takes back a log lease that an administrator has ended. A retry must not, because
+        # an archiver that keeps failing is the usual reason to end one.
+        lease = new_lease(cluster, after=ends, retake=not self._has_taken_lease)
+        await stack.enter_async_context(lease)
+        self._has_taken_lease = True
         # The rounds advance `lease.after` in place, so a retry renews from the last commit.
         self._last_lease = partial(new_lease, after=lease.after)
         return lease
@@ -327,9 +336,12 @@ class Archiver:
         if strays:
             lines.append(f"{store}: {describe_strays(strays)}; they are left alone")
         for line in lines:
-            if line not in self._reported:
-                self._reported.add(line)
-                self._warn(line)
+            self._warn_once(line)
+
+    def _warn_once(self, line: str) -> None:
+        if line not in self._reported:
+            self._reported.add(line)
+            self._warn(line)
 
     def _report_late_start(self, contents: Contents) -> None:
         """Say which history a new archive lacks, because an empty mount point looks like a new destination."""

@@ -85,6 +85,8 @@ class Rounds:
         self._writers: dict[GroupId, GroupWriter] = {}
         self._nodes_without_lease: set[object] = set()
         """The addresses of the nodes that have not granted the log lease, and were warned of."""
+        self._ended_on: set[object] = set()
+        """Those of them on which an administrator has ended it."""
         self._next_delete_at = 0
         self._next_prune_at = 0
 
@@ -270,6 +272,14 @@ class Rounds:
 
     def _warn_of_nodes_without_lease(self) -> None:
         for address, problem in self._lease.problems.items():
-            if address not in self._nodes_without_lease:
-                self._warn(f"{address} may compact entries before they are archived: {problem}")
+            # An administrator's act needs a restart, so an earlier, passing problem must not hide it.
+            is_newly_ended = address in self._lease.ended_on and address not in self._ended_on
+            if address not in self._nodes_without_lease or is_newly_ended:
+                self._warn(describe_refusal(address, problem))
         self._nodes_without_lease = set(self._lease.problems)
+        self._ended_on = set(self._lease.ended_on)
+
+
+def describe_refusal(address: object, problem: str) -> str:
+    """The warning about a node that does not grant the log lease."""
+    return f"{address} may compact entries before they are archived: {problem}"

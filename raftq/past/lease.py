@@ -7,6 +7,7 @@ Without one, a long replay on a busy cluster fails because its next entries are 
 - A node holds a log lease only in memory and only for a limited time, so that a reader that dies cannot
   fill its disk. The reader therefore renews it in the background.
 - A node that refuses or cannot be reached does not fail the read, which may well succeed without it.
+- Renewals do not bring back a log lease that an administrator has ended. Only a new reader takes it again.
 """
 
 import asyncio
@@ -39,6 +40,8 @@ class LogLease:
         seconds: How long the log lease lasts without a renewal.
         key: The number that tells it from the same user's other log leases; by default random.
         release: Whether leaving the block ends the log lease at once. Otherwise it expires.
+        retake: Whether entering the block takes it even if an administrator has ended an earlier log
+            lease with this `key`.
     """
 
     def __init__(
@@ -51,6 +54,7 @@ class LogLease:
         seconds: float = 60.0,
         key: int | None = None,
         release: bool = True,
+        retake: bool = False,
     ) -> None:
         self._router = router
         self._holder = holder
@@ -58,14 +62,21 @@ class LogLease:
         self._seconds = seconds
         self._key = router.outside.entropy.below(1 << 63) if key is None else key
         self._ends_on_exit = release
+        self._retakes = retake
         self._granted: dict[Address, None] = {}
         """The nodes that have ever granted it. Unlike a set, a dict keeps simulated runs repeatable."""
         self.after = {} if after is None else dict(after)
         self.problems: dict[Address, str] = {}
         """Why nodes did not grant the last renewal."""
+        self.ended_on: list[Address] = []
+        """The nodes that refused the last renewal because an administrator has ended the log lease."""
 
     async def __aenter__(self) -> Self:
         await self.renew()
+        if self._retakes and self.ended_on:
+            # A node forgets the administrator's act once the holder has ended the log lease too.
+            await self._send(self.ended_on, seconds=0)
+            await self.renew()
         self._renewing = self._router.in_background(self._keep_renewing())
         return self
 
@@ -97,12 +108,15 @@ class LogLease:
         )
         timeout = self._router.allow_network(_REQUEST_SECONDS)
         problems: dict[Address, str] = {}
+        ended_on: list[Address] = []
 
         async def send(address: Address) -> None:
             try:
                 connection = await self._router.to_address(address, timeout)
                 reply = await connection.control(request, timeout)
                 problem = reply["refused"]
+                if reply.get("is_ended"):
+                    ended_on.append(address)
             except RaftqError as error:
                 problem = str(error)
             if problem is None:
@@ -111,6 +125,7 @@ class LogLease:
                 problems[address] = problem
 
         await together(map(send, list(addresses)))
+        self.ended_on = ended_on
         return problems
 
 

@@ -1,21 +1,32 @@
 """The log leases by which readers keep what they need on this node.
 
 A log lease keeps the entries after an index whole, by lowering compaction's bound, and keeps the files
-that were listed under it (`raftq.storage.listings`). All log leases end when the disk is nearly full.
+that were listed under it (`raftq.storage.listings`). Its *owner* is the user who took it, and its *holder*
+is the reader's own text for itself. `access.log_lease_owners` ends those whose owner may no longer audit.
 
-A log lease on all groups, which is an archiver's, survives a restart: the node would otherwise compact
-before the next renewal. Its positions are not stored, so it then keeps everything until that renewal.
+Rules:
+
+1. All log leases end when the disk is nearly full, so that a reader cannot stop the node's writes.
+2. A log lease on all groups, such as an archiver's, survives a restart. The node would otherwise compact
+   before the next renewal. Its positions are not stored, so it keeps everything until that renewal.
+3. Users cannot crowd out each other, an administrator or an archiver (`_refusal_by_limits`).
+4. A log lease that an administrator has ended leaves a *tombstone*, which is stored. Taking and renewing
+   are the same request, so the holder would otherwise have it back within seconds. The tombstone goes
+   when the holder ends the log lease too, or has stopped asking for it.
 """
 
 from asyncio import AbstractEventLoop, TimerHandle
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from raftq.env import Environment
 from raftq.errors import Corrupted
 from raftq.host import Group, Host
 from raftq.ids import GroupId, Index
+from raftq.limits import SECOND
 from raftq.observability.logs import logger
+from raftq.security.permissions import User
 from raftq.storage import small_file
 from raftq.storage.sizes import Sizes
 from raftq.wire import cbor
@@ -25,22 +36,67 @@ _log = logger("raftq.server")
 
 PATH: Final = "log-leases"
 LEASES_MAX: Final = 256
+LEASES_PER_USER_MAX: Final = 64
+"""An audit takes one. So does each query of a Spark log table, and that one outlasts the query."""
+LEASES_RESERVED: Final = 64
+"""This many of `LEASES_MAX` are left to administrators, and to users who have none yet."""
+ARCHIVERS_PER_USER: Final = 4
+"""This many archivers of a user get a log lease whatever the other limits say."""
+TOMBSTONE_MICROS_MIN: Final = 600 * SECOND
+"""A holder that is cut off for longer than its short log lease lasts must still find the tombstone."""
 _CHECK_SECONDS: Final = 0.5
 
-LogLeaseKey = tuple[int, int]
-"""The user, and the number that the reader chose."""
+_ENDED: Final = "an administrator ended this log lease; start the command again to take a new one"
 
 
-@dataclass
-class _LogLease:
-    began: int
+class LogLeaseKey(NamedTuple):
+    """Identifies a log lease on every node. As text, it is the id that administrators see."""
+
+    user_id: int
+    """0 if the cluster was open."""
+    number: int
+    """The reader chooses it."""
+
+    def __str__(self) -> str:
+        return f"{self.user_id}-{self.number}"
+
+
+@dataclass(kw_only=True)
+class LogLease:
+    """One reader's hold on this node. Times are those of the monotonic clock."""
+
+    began_at: int
+    used_at: int
     holder: str = ""
-    used: int = 0
     ttl_us: int = 0
+    owner: str | None = None
+    """The user's name. The file has only the id, so after a restart the metadata supplies it."""
+    granted_revision: int | None = None
+    """The revision of the users under which it was last granted; None if it was loaded from the file."""
     after: dict[GroupId, Index] = field(default_factory=dict)
     hold_others: bool = False
     snapshots: dict[GroupId, list[Index]] = field(default_factory=dict)
-    """Those that each group had when it was first held."""
+    """The snapshots that each group had when it was first held."""
+
+    @property
+    def expires_at(self) -> int:
+        return self.used_at + self.ttl_us
+
+    @property
+    def is_archivers(self) -> bool:
+        return self.hold_others and self.holder == ops.ARCHIVER_HOLDER
+
+    def held_after(self, group: Group) -> Index | None:
+        """The index after which it keeps the replica's entries; None if it keeps none."""
+        if group.group not in self.after and not self.hold_others:
+            return None
+        return max(self.after.get(group.group, Index(0)), group.log.extent.gone_through)
+
+
+@dataclass(kw_only=True)
+class _Tombstone:
+    asked_at: int
+    ttl_us: int
 
 
 class LogLeases:
@@ -55,10 +111,147 @@ class LogLeases:
         self._loop = loop
         # Log leases end a little before compaction starts to drop history whatever its age.
         self._free_bytes_min = sizes.pressed_bytes * 5 // 4
-        self._leases: dict[LogLeaseKey, _LogLease] = {}
+        self._leases: dict[LogLeaseKey, LogLease] = {}
+        self._tombstones: dict[LogLeaseKey, _Tombstone] = {}
         self._timer: TimerHandle | None = None
+        self.on_revoked: Callable[[LogLeaseKey, LogLease, str], None] = lambda *_: None
+        """Is told of each log lease that `revoke` ends, with the reason."""
         self._load()
-        self._saved = self._lasting()
+        self._saved = self._file_content()
+
+    @property
+    def leases(self) -> Mapping[LogLeaseKey, LogLease]:
+        return self._leases
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    # --- Readers --------------------------------------------------------------------------------
+
+    def set(
+        self, key: LogLeaseKey, fields: ops.SetLease, user: User, revision: int
+    ) -> ops.LeaseReply:
+        """Take, replace or end a log lease for `user`, who may audit at this `revision` of the users."""
+        if not fields["ttl_us"]:
+            self._leases.pop(key, None)
+            self._tombstones.pop(key, None)
+        elif (tombstone := self._tombstones.get(key)) is not None:
+            tombstone.asked_at = self._now()
+            self._save()
+            return {"refused": _ENDED, "is_ended": True}
+        elif self._is_short_of_space():
+            return {"refused": "the disk is nearly full"}
+        else:
+            lease = LogLease(
+                began_at=self._now(),
+                used_at=self._now(),
+                holder=fields["holder"],
+                ttl_us=fields["ttl_us"],
+                owner=user.name,
+                granted_revision=revision,
+                after=dict(fields.get("after") or ()),
+                hold_others=bool(fields.get("hold_others")),
+            )
+            if (refusal := self._refusal_by_limits(key, lease, user)) is not None:
+                return {"refused": refusal}
+            if (former := self._leases.get(key)) is not None:
+                lease.began_at = former.began_at
+                lease.snapshots = former.snapshots
+            self._leases[key] = lease
+        self._apply()
+        self._save()
+        return {"refused": None}
+
+    def _refusal_by_limits(self, key: LogLeaseKey, lease: LogLease, user: User) -> str | None:
+        former = self._leases.get(key)
+        # A change of kind counts as a new log lease. Otherwise a user could take any number of them
+        # as an archiver's, and rename each to make room for the next.
+        if former is not None and former.is_archivers == lease.is_archivers:
+            return None
+        others = {other: held for other, held in self._leases.items() if other != key}
+        own = [held for other, held in others.items() if other.user_id == key.user_id]
+        if lease.is_archivers and sum(held.is_archivers for held in own) < ARCHIVERS_PER_USER:
+            return None
+        # In an open cluster every caller is an administrator, and all have the same id.
+        is_administrator = user.may("admin")
+        if is_administrator and user.name is not None and not own:
+            return None
+        if not is_administrator and len(own) >= LEASES_PER_USER_MAX:
+            return (
+                f"user {user.name!r} has {LEASES_PER_USER_MAX} log leases already; wait until some "
+                "expire, or ask an administrator to end them"
+            )
+        may_use_reserve = is_administrator or not own
+        limit = LEASES_MAX if may_use_reserve else LEASES_MAX - LEASES_RESERVED
+        if len(others) >= limit:
+            return f"the node has {len(others)} leases already"
+        return None
+
+    def use(self, key: LogLeaseKey) -> bool:
+        """Renew a log lease. Returns whether it exists."""
+        if (tombstone := self._tombstones.get(key)) is not None:
+            tombstone.asked_at = self._now()
+        if (lease := self._leases.get(key)) is not None:
+            lease.used_at = self._now()
+        return lease is not None
+
+    # --- Administration -------------------------------------------------------------------------
+
+    def revoke(self, keys: list[LogLeaseKey], reason: str) -> None:
+        """End these log leases against their holders' will."""
+        for key in keys:
+            if (lease := self._leases.pop(key, None)) is not None:
+                _log.info("log lease ended", owner=lease.owner, holder=lease.holder, reason=reason)
+                self.on_revoked(key, lease, reason)
+        self._apply()
+        self._save()
+
+    def revoke_and_refuse(self, keys: list[LogLeaseKey], reason: str) -> None:
+        """Like `revoke`, and leave a tombstone for each key, even if this node has no such log lease.
+
+        A node that has just restarted has none yet, but would grant it at the holder's next renewal.
+        """
+        for key in keys:
+            lease = self._leases.get(key)
+            ttl_us = max(lease.ttl_us if lease else 0, TOMBSTONE_MICROS_MIN)
+            self._tombstones.setdefault(key, _Tombstone(asked_at=self._now(), ttl_us=ttl_us))
+        self.revoke(keys, reason)
+
+    def describe(self, *, with_owners: bool = True) -> list[ops.LeaseStatus]:
+        now = self._now()
+        return [
+            {
+                "holder": lease.holder,
+                "owner": lease.owner if with_owners else None,
+                "age_us": now - lease.began_at,
+                "left_us": max(lease.expires_at - now, 0),
+            }
+            for lease in self._leases.values()
+        ]
+
+    def share(self, key: LogLeaseKey) -> ops.LogLeaseShare:
+        """What a log lease keeps on this node."""
+        lease = self._leases[key]
+        share: ops.LogLeaseShare = {
+            "node": self._host.identity.name,
+            "age_us": self._now() - lease.began_at,
+            "left_us": max(lease.expires_at - self._now(), 0),
+            "entry_groups": 0,
+            "entries": 0,
+            "file_groups": 0,
+            "file_bytes": 0,
+        }
+        for group in self._host.groups.values():
+            if (after := lease.held_after(group)) is not None:
+                share["entry_groups"] += 1
+                share["entries"] += max(group.applied_index - after, 0)
+            if group.log.listings.get(key) is not None:
+                share["file_groups"] += 1
+                share["file_bytes"] += group.log.listings.deferred_bytes_of(key)
+        return share
+
+    # --- The file -------------------------------------------------------------------------------
 
     def _load(self) -> None:
         try:
@@ -66,82 +259,77 @@ class LogLeases:
         except (Corrupted, OSError) as error:
             _log.warning("log leases not loaded", error=str(error))
             return
+        if not stored:
+            return
+        content = cbor.decode(stored)
         now = self._now()
-        for user, number, holder, ttl_us in cbor.decode(stored)["leases"] if stored else ():
-            self._leases[user, number] = _LogLease(now, holder, now, ttl_us, hold_others=True)
+        for user_id, number, holder, ttl_us in content["leases"]:
+            self._leases[LogLeaseKey(user_id=user_id, number=number)] = LogLease(
+                began_at=now, used_at=now, holder=holder, ttl_us=ttl_us, hold_others=True
+            )
+        for user_id, number, ttl_us in content.get("ended", ()):
+            key = LogLeaseKey(user_id=user_id, number=number)
+            self._tombstones[key] = _Tombstone(asked_at=now, ttl_us=ttl_us)
 
-    def _lasting(self) -> list[tuple[int, int, str, int]]:
-        return [(*key, it.holder, it.ttl_us) for key, it in self._leases.items() if it.hold_others]
+    def _file_content(self) -> dict[str, list[list[Any]]]:
+        """Released nodes unpack each row of `leases` into four values, and ignore other keys."""
+        return {
+            "leases": [
+                [key.user_id, key.number, lease.holder, lease.ttl_us]
+                for key, lease in self._leases.items()
+                if lease.hold_others
+            ],
+            "ended": [
+                [key.user_id, key.number, tombstone.ttl_us]
+                for key, tombstone in self._tombstones.items()
+            ],
+        }
 
     def _save(self) -> None:
         """After an error, the next renewal tries again."""
-        if (lasting := self._lasting()) != self._saved:
-            try:
-                small_file.save(self._disk, PATH, cbor.encode({"leases": lasting}))
-                self._saved = lasting
-            except OSError as error:
-                _log.warning("log leases not saved", error=str(error))
+        content = self._file_content()
+        if content == self._saved:
+            return
+        try:
+            payload = cbor.encode(content, max_bytes=small_file.MAX_PAYLOAD_BYTES)
+            small_file.save(self._disk, PATH, payload)
+            self._saved = content
+        except OSError as error:
+            _log.warning("log leases not saved", error=str(error))
+
+    # --- Expiry, and the effect on the replicas -------------------------------------------------
 
     def opened(self, group: Group) -> None:
         """Hold a replica's entries before it first compacts."""
         if self._leases:
             self._hold_entries(group)
-            self._check_later()
-
-    def set(self, key: LogLeaseKey, fields: ops.SetLease) -> str | None:
-        """Take, replace or end a log lease. Returns the reason if it is refused."""
-        if not fields["ttl_us"]:
-            self._leases.pop(key, None)
-        elif self._is_short_of_space():
-            return "the disk is nearly full"
-        elif key not in self._leases and len(self._leases) >= LEASES_MAX:
-            return f"the node has {LEASES_MAX} leases already"
-        else:
-            lease = self._leases.setdefault(key, _LogLease(self._now()))
-            lease.holder, lease.used, lease.ttl_us = fields["holder"], self._now(), fields["ttl_us"]
-            lease.after = dict(fields.get("after") or ())
-            lease.hold_others = bool(fields.get("hold_others"))
-        self._apply()
-        self._save()
-        return None
-
-    def use(self, key: LogLeaseKey) -> bool:
-        """Renew a log lease. Returns whether it exists."""
-        if lease := self._leases.get(key):
-            lease.used = self._now()
-        return lease is not None
-
-    def describe(self) -> list[ops.LeaseStatus]:
-        now = self._now()
-        return [
-            {
-                "holder": each.holder,
-                "age_us": now - each.began,
-                "left_us": max(each.used + each.ttl_us - now, 0),
-            }
-            for each in self._leases.values()
-        ]
-
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._check_later()
 
     def _is_short_of_space(self) -> bool:
         try:
-            free = self._disk.free_bytes()
+            free_bytes = self._disk.free_bytes()
         except OSError:
             return True
         groups = self._host.groups.values()
-        return free < self._free_bytes_min or any(group.log.is_full for group in groups)
+        return free_bytes < self._free_bytes_min or any(group.log.is_full for group in groups)
 
     def _check(self) -> None:
-        self._timer, is_short = None, self._is_short_of_space()
+        self._timer = None
+        now = self._now()
+        is_short = self._is_short_of_space()
+        has_changed = False
         for key, lease in list(self._leases.items()):
             if is_short:
                 _log.warning("log lease ended: the disk is nearly full", holder=lease.holder)
-            if is_short or self._now() >= lease.used + lease.ttl_us:
+            if is_short or now >= lease.expires_at:
                 del self._leases[key]
-                self._save()
+                has_changed = True
+        for key, tombstone in list(self._tombstones.items()):
+            if now >= tombstone.asked_at + tombstone.ttl_us:
+                del self._tombstones[key]
+                has_changed = True
+        if has_changed:
+            self._save()
         self._apply()
 
     def _apply(self) -> None:
@@ -152,15 +340,17 @@ class LogLeases:
         self._check_later()
 
     def _check_later(self) -> None:
-        if self._leases and self._timer is None:
+        if (self._leases or self._tombstones) and self._timer is None:
             self._timer = self._loop.call_later(_CHECK_SECONDS, self._check)
 
     def _hold_entries(self, group: Group) -> None:
-        log, positions, snapshots = group.log, list[Index](), list[Index]()
+        log = group.log
+        positions: list[Index] = []
+        snapshots: list[Index] = []
         # Damage to entries that the peers have truncated heals only by removing them here too.
-        for lease in () if log.holes and log.damage else self._leases.values():
-            if group.group in lease.after or lease.hold_others:
-                after = max(lease.after.get(group.group, Index(0)), log.extent.gone_through)
+        is_damaged = bool(log.holes and log.damage)
+        for lease in () if is_damaged else self._leases.values():
+            if (after := lease.held_after(group)) is not None:
                 usable = [meta.index for meta in log.snapshots.good if meta.index >= after]
                 first = lease.snapshots.setdefault(group.group, usable)
                 snapshots += [*usable[:1], *(index for index in first if index >= after)]

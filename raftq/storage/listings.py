@@ -39,6 +39,11 @@ class Listings:
         """The size of the files that only listings need."""
         return sum(self._deferred.values())
 
+    def deferred_bytes_of(self, reader: Hashable) -> int:
+        """The part of `deferred_bytes` that this reader has listed. Others may have listed it too."""
+        names = self._listings[reader].names.values()
+        return sum(self._deferred.get(name, 0) for name in names)
+
     def get(self, reader: Hashable) -> Listing | None:
         return self._listings.get(reader)
 

@@ -203,6 +203,9 @@ def use_groups(world, wire, queue):
     control(do="log_find", group=group, **of, offset=0)
     control(do="log_lease", lease=1, holder="test", ttl_us=60_000_000, after=[[group, 0]])
     control(do="status")
+    [lease] = control(do="list_log_leases")["leases"]
+    control(do="end_log_leases", id=lease["id"])
+    assert control(do="log_lease", lease=1, holder="test", ttl_us=1)["is_ended"]
     control(do="log_moves", queue=of["queue"])
     [name, *_] = control(do="log_files", group=group)["names"]
     control(do="log_read", group=group, file=name, position=0, length=10)

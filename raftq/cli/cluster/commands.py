@@ -8,6 +8,7 @@ import typer
 from raftq import levels
 from raftq.cli.cluster import scaling
 from raftq.cli.cluster.abandon import abandon
+from raftq.cli.cluster.log_leases import end_log_lease, log_leases
 from raftq.cli.cluster.recover import recover
 from raftq.cli.cluster.relocate import relocate
 from raftq.cli.cluster.stopping import wait_to_stop
@@ -31,6 +32,8 @@ app.command()(relocate)
 for _command in scaling.COMMANDS:
     app.command()(_command)
 app.command()(wait_to_stop)
+app.command()(log_leases)
+app.command()(end_log_lease)
 
 _RATES: Final = ("published", "delivered", "settled")
 _STATUS_RETRIES = 8
@@ -126,8 +129,9 @@ def _show_status(found: ops.Status) -> None:
     for warning in found.get("warnings", ()):
         print_text(f"warning: {warning}")
     for lease in found.get("log_leases", ()):
+        owner = f", owned by {lease['owner']}" if lease.get("owner") else ""
         print_text(
-            f"log lease: {lease['holder']}, held for {lease['age_us'] / 1e6:.0f} s, "
+            f"log lease: {lease['holder']}{owner}, held for {lease['age_us'] / 1e6:.0f} s, "
             f"expires in {lease['left_us'] / 1e6:.0f} s unless it is renewed"
         )
     for slow in found.get("slow", ()):

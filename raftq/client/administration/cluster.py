@@ -1,4 +1,4 @@
-"""Cluster administration: moving partitions, rebalancing, draining and removing nodes.
+"""Cluster administration: moving partitions, rebalancing, draining and removing nodes, log leases.
 
 Needs the admin permission.
 """
@@ -14,6 +14,7 @@ from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.routing import Router
 from raftq.errors import (
+    ConnectionFailed,
     InvalidArgument,
     MoveFailed,
     NoQuorum,
@@ -27,7 +28,9 @@ from raftq.wire import operations as ops
 from raftq.wire.operations import (
     Abandoned,
     ClusterProgress,
+    EndedLogLeases,
     Impact,
+    LogLeaseList,
     MoveStatus,
     NewSettings,
     NodePlan,
@@ -36,6 +39,7 @@ from raftq.wire.operations import (
 )
 
 POLL_SECONDS: Final = 0.2
+_DIAL_SECONDS: Final = 2.0
 _MOVE_POLL_SECONDS: Final = Backoff(first=POLL_SECONDS / 8, limit=POLL_SECONDS)
 
 
@@ -333,6 +337,56 @@ class ClusterAdmin:
                     raise MoveFailed(f"the rebalance is incomplete: {'; '.join(problems)}")
                 return
             await asyncio.sleep(POLL_SECONDS)
+
+    async def log_leases(self) -> LogLeaseList:
+        """The log `leases` on all nodes, and under `problems` the nodes that could not be asked.
+
+        Each has an `id`, an `owner`, a `holder`, and under `nodes` what it keeps on each and until when.
+
+        Raises:
+            UnsupportedVersion: No node that responds can list log leases.
+        """
+        return await self._call_about_log_leases(ops.LIST_LOG_LEASES())
+
+    async def end_log_leases(
+        self, lease_id: str | None = None, *, owner: str | None = None
+    ) -> EndedLogLeases:
+        """End one log lease, or all those of a user, on all nodes. It is safe to repeat.
+
+        The nodes refuse its renewals until its holder is started again. Returns those that were `ended`,
+        and under `problems` the nodes that could not be asked, where they may remain.
+
+        Args:
+            lease_id: An `id` from `log_leases`.
+            owner: The name of a user, instead of an id.
+
+        Raises:
+            InvalidArgument: The id is malformed, the user does not exist, or not exactly one is given.
+            UnsupportedVersion: No node that responds can end log leases.
+        """
+        request = ops.END_LOG_LEASES(id=lease_id, owner=owner)
+        return await self._call_about_log_leases(request.without_nulls())
+
+    async def _call_about_log_leases(self, request: ops.Call[ops.Reply]) -> ops.Reply:
+        """During an upgrade only some nodes know the operation, and any of those can serve it."""
+        router = self._router
+        try:
+            return await self._call(request)
+        except ProtocolError as error:
+            if not older_nodes.lacks_operation(error):
+                raise
+        await router.learn_nodes(self._seconds, fresh=False)
+        for address in router.node_addresses():
+            try:
+                connection = await router.to_address(address, router.allow_network(_DIAL_SECONDS))
+            except (ConnectionFailed, Timeout):
+                continue
+            try:
+                return await connection.control(request, self._seconds)
+            except ProtocolError as error:
+                if not older_nodes.lacks_operation(error):
+                    raise
+        raise older_nodes.too_old("listing and ending log leases needs release 0.6.0")
 
     async def join(self, request: ops.Join) -> ops.Joined:
         """Internal: send a starting node's request to join."""

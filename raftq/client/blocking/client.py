@@ -102,6 +102,8 @@ class BlockingClusterAdmin(Blocking[ClusterAdmin]):
     abandon = blocking(ClusterAdmin.abandon)
     configure = blocking(ClusterAdmin.configure)
     wait = blocking(ClusterAdmin.wait)
+    log_leases = blocking(ClusterAdmin.log_leases)
+    end_log_leases = blocking(ClusterAdmin.end_log_leases)
 
 
 class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):

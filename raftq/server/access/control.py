@@ -9,6 +9,7 @@ from raftq.limits import SECOND
 from raftq.observability.logs import logger
 from raftq.server.access.confirmation import AccessConfirmation
 from raftq.server.access.guard import Services
+from raftq.server.access.log_lease_owners import LogLeaseOwners
 from raftq.server.access.login import Authenticator
 from raftq.server.access.master_keys import MasterKeys
 from raftq.server.access.ownership import Ownership
@@ -54,6 +55,7 @@ class AccessControl:
             trail,
             UsageMeter(context, calls),
         )
+        self._log_lease_owners = LogLeaseOwners(context, policy, confirmation, trail)
         self._review: Callable[[], bool] = lambda: False
         self._timer: asyncio.TimerHandle | None = None
         self._revision = self._master_keys_at = 0
@@ -84,6 +86,7 @@ class AccessControl:
             self.services.quotas.configure(policy.directory.quotas)
             self._review()
         self.services.confirmation.metadata_changed()
+        self._log_lease_owners.review()
         self._warn()
         if self._timer is None and policy.needs_confirmation:
             self._timer = self._context.loop.call_later(_TICK_SECONDS, self._tick)

@@ -52,8 +52,19 @@ class LogExport:
     async def _set_log_lease(self, call: ServerCall, fields: ops.SetLease) -> ops.LeaseReply:
         if not fields["holder"].isprintable():
             raise InvalidArgument("holder of log_lease must be printable")
-        key = call.request.user_id, fields["lease"]
-        return {"refused": self._context.log_leases.set(key, fields)}
+        key = LogLeaseKey(user_id=call.request.user_id, number=fields["lease"])
+        metadata = self._context.metadata.machine
+        revision = 0
+        if metadata is not None:
+            revision = metadata.directory.security.revision
+            # A request may name thousands of groups that do not exist, which would only take memory.
+            hosted = self._context.host.groups
+            fields["after"] = [
+                (group, index)
+                for group, index in fields.get("after") or ()
+                if group in hosted or metadata.group(group) is not None
+            ]
+        return self._context.log_leases.set(key, fields, call.request.principal, revision)
 
     def _log_lease(
         self, call: ServerCall, fields: ops.ListFiles | ops.ReadFile
@@ -61,7 +72,7 @@ class LogExport:
         """Renew the log lease that a request names. None if it does not exist."""
         if (number := fields.get("lease")) is None:
             return None
-        key = call.request.user_id, number
+        key = LogLeaseKey(user_id=call.request.user_id, number=number)
         return key if self._context.log_leases.use(key) else None
 
     def _replica(self, fields: ops.ListFiles | ops.ReadFile) -> Group | None:

@@ -198,7 +198,7 @@ class StatusOperations:
             "version": VERSION,
             "feature_level": active_level(machine.level, identity.level) if machine else None,
             "state": identity.state,
-            "log_leases": self._context.log_leases.describe(),
+            "log_leases": context.log_leases.describe(with_owners=request.principal.may("audit")),
             "warnings": [
                 *context.host.warnings(),
                 *_fewer_replicas(context),

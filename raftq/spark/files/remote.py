@@ -153,7 +153,8 @@ class _RemoteFile:
         if any(reply["size"] is None for reply in replies):
             raise Busy(
                 f"{self.path} was compacted while it was being read, because the node holds no "
-                "lease: it may have restarted, be short of disk space, or need an upgrade; try again"
+                "lease: it may have restarted, be short of disk space, or need an upgrade, an "
+                "administrator may have ended the log lease, or this user has too many; try again"
             )
         return replies
 
@@ -179,10 +180,11 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
         probes = thread.run(together(_probe(client, address) for address in addresses))
         replies = dict(zip(addresses, probes, strict=True))
         nodes: dict[str, NodeFiles] = {}
+        # The number is the same on every node, so that an administrator sees and ends one log lease.
+        lease = secrets.randbits(63)
         for address, reply in replies.items():
             if isinstance(reply, dict) and (name := reply["node"]) not in nodes:
                 directory = NodeDirectory(shared, name, reply["incarnation"], address)
-                lease = secrets.randbits(63)
                 if thread.run(
                     _set_log_lease(client, address, lease, "spark", _IDLE_LOG_LEASE_SECONDS)
                 ):

@@ -68,9 +68,13 @@ class NodeLoad(Rates):
 
 
 class LeaseStatus(TypedDict):
-    """A log lease on the responding node. It expires in `left_us` unless it is renewed."""
+    """A log lease on the responding node. It expires in `left_us` unless it is renewed.
+
+    `owner` is null if it was taken in an open cluster, or if the caller lacks the permission `audit`.
+    """
 
     holder: str
+    owner: NotRequired[str | None]
     age_us: int
     left_us: int
 

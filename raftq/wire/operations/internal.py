@@ -9,6 +9,7 @@ from raftq.limits import KIB
 from raftq.wire.operations.cluster import Roster
 from raftq.wire.operations.declaration import Empty, Operation
 from raftq.wire.operations.federation import GetRegistryPage, RegistryPage
+from raftq.wire.operations.logs import LogLeaseInfo
 from raftq.wire.operations.queues import (
     KeyCounts,
     Letter,
@@ -279,6 +280,14 @@ HAS_ROOM = Operation("has_room", Empty, Room, "node")
 StopNotice = TypedDict("StopNotice", {"is_leaving": bool | None})
 STOP_NOTICE = Operation("stop_notice", StopNotice, StopNotice, "node")
 """Stores the node's part of `announce_stop`, unless it is null, and returns it. Null means none."""
+
+NodeLogLeases = TypedDict("NodeLogLeases", {"leases": list[LogLeaseInfo]})
+NODE_LOG_LEASES = Operation("node_log_leases", Empty, NodeLogLeases, "node")
+"""The node's part of `list_log_leases`."""
+
+NodeEndLogLeases = TypedDict("NodeEndLogLeases", {"ids": list[str], "reason": str})
+NODE_END_LOG_LEASES = Operation("node_end_log_leases", NodeEndLogLeases, NodeLogLeases, "node")
+"""The node's part of `end_log_leases`. It refuses these ids from now on, and returns those that it held."""
 
 Offer = TypedDict("Offer", {"leads": int, "reaches": list[str]})
 Acceptance = TypedDict("Acceptance", {"takes": bool})

@@ -1,10 +1,11 @@
 """Operations that return logs and snapshots in chunks, for replays and audits."""
 
-from typing import Annotated, NotRequired, TypedDict
+from typing import Annotated, Final, NotRequired, TypedDict
 
 from raftq.ids import GroupId, Index, Micros, Partition
 from raftq.limits import KIB, MIB, SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.wire.operations.declaration import (
+    Empty,
     Field,
     GroupNumber,
     GroupRequest,
@@ -12,6 +13,7 @@ from raftq.wire.operations.declaration import (
     PartitionNumber,
     Positive,
     QueueNumber,
+    Word,
 )
 
 
@@ -81,11 +83,76 @@ class SetLease(TypedDict):
     hold_others: NotRequired[bool | None]
 
 
-LeaseReply = TypedDict("LeaseReply", {"refused": str | None})
+ARCHIVER_HOLDER: Final = "archive"
+
+
+class LeaseReply(TypedDict):
+    refused: str | None
+    is_ended: NotRequired[bool]
+
+
 LOG_LEASE = Operation("log_lease", SetLease, LeaseReply, "audit")
 """Takes or replaces the caller's log lease with the number `lease` on the responding node; a `ttl_us` of 0
 ends it. `after` pairs groups with the index after which their entries stay whole, and `hold_others` keeps
-all entries of other groups. `refused` is the reason if the node does not grant it."""
+all entries of other groups. `refused` is the reason if the node does not grant it. With
+`is_ended`, an administrator has ended it, and the node refuses that number until the caller ends it too
+or stops asking. An archiver, for which nodes leave room, has `hold_others` and the `holder` "archive"."""
+
+
+class LogLeaseShare(TypedDict):
+    """What a log lease keeps on one node, where it expires in `left_us` unless it is renewed.
+
+    It keeps `entries` log entries of `entry_groups` groups, and the listed files of `file_groups` groups.
+    Of those files, compaction would have deleted `file_bytes`.
+    """
+
+    node: str
+    age_us: int
+    left_us: int
+    entry_groups: int
+    entries: int
+    file_groups: int
+    file_bytes: int
+
+
+class LogLeaseInfo(TypedDict):
+    """A log lease. `owner` is null if it was taken in an open cluster, and `holder` is the reader's text.
+
+    With `all_groups` it keeps the entries of every group, and survives restarts.
+    """
+
+    id: str
+    owner: str | None
+    holder: str
+    all_groups: bool
+    nodes: list[LogLeaseShare]
+
+
+class LogLeaseList(TypedDict):
+    """The log leases of a cluster. `problems` has the reason for each node that could not be asked."""
+
+    leases: list[LogLeaseInfo]
+    problems: dict[str, str]
+
+
+LIST_LOG_LEASES = Operation("list_log_leases", Empty, LogLeaseList, "admin", audit="denials")
+"""The log leases on all nodes."""
+
+
+class EndLogLeases(TypedDict, total=False):
+    id: Word | None
+    owner: Word | None
+
+
+class EndedLogLeases(TypedDict):
+    """The log leases that were ended. They may remain on the nodes in `problems`, which has the reasons."""
+
+    ended: list[LogLeaseInfo]
+    problems: dict[str, str]
+
+
+END_LOG_LEASES = Operation("end_log_leases", EndLogLeases, EndedLogLeases, "admin")
+"""Ends either the log lease `id` or all those of the user `owner`, on all nodes."""
 
 
 class ListFiles(TypedDict, total=False):
