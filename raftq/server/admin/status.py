@@ -16,12 +16,14 @@ from raftq.server.admin.paging import DEAD_GROUP_QUEUES, PAGE_GROUPS
 from raftq.server.admin.partition_moves import move_map
 from raftq.server.admin.queue_names import count_visible
 from raftq.server.admin.queues import shown_queue, visible_after
+from raftq.server.admin.racks import RackedNode, rack_warnings
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import active_level, applied_level
 from raftq.server.replicas.manifest import moved_aside
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.eager import Signal
+from raftq.server.routing.leaders import voter_nodes
 from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.routing.server_call import ServerCall
@@ -160,6 +162,29 @@ class StatusOperations:
             "target": list(group.planned_nodes),
         }
 
+    def _rack_warnings(self, machine: MetadataMachine) -> list[str]:
+        nodes = [
+            RackedNode(node.name, node.labels.get("rack", ""), is_draining=bool(node.departure))
+            for node in machine.nodes()
+            # A founder has neither an address nor labels until it has registered.
+            if node.is_member and (node.host or node.labels)
+        ]
+        if not any(node.rack for node in nodes):
+            return []
+        voters = {
+            group.group: self._voters(group)
+            for group in machine.groups()
+            if group.state == "active"
+        }
+        return rack_warnings(nodes, voters, machine.settings.replication_factor)
+
+    def _voters(self, group: GroupRecord) -> tuple[str, ...]:
+        if (leadership := self._router.leaders.of(group.group)) is not None:
+            return leadership.voters
+        # The record of group 0 lists every member, so only a replica can tell which of them vote.
+        replica = self._context.host.groups.get(group.group)
+        return group.planned_nodes if replica is None else voter_nodes(replica)
+
     def _node(self, member: Member, load: ops.NodeLoad | None, level: int | None) -> ops.NodeStatus:
         host, machine = self._context.host, self._context.metadata.machine
         node = machine.node(member.name) if machine else None
@@ -203,6 +228,7 @@ class StatusOperations:
                 *context.host.warnings(),
                 *_fewer_replicas(context),
                 *map(_cut_text, cut_links),
+                *(self._rack_warnings(machine) if machine else ()),
             ],
             "cut_links": cut_links,
             "slow": self._stats.slowness(),

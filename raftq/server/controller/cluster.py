@@ -36,6 +36,9 @@ _log = logger("raftq.server")
 DISCOVERY_MICROS: Final = 6 * SECOND
 """No running node is removed this soon after a join: idle clients take about 5 s to learn its address."""
 
+RACK_ROLLOUT_MICROS: Final = 600 * SECOND
+"""While only some nodes have a rack, automatic rebalancing waits this long after a rack has changed."""
+
 TRANSFER_PAUSE_MICROS: Final = SECOND
 TRANSFER_ROUNDS_MAX: Final = 10
 """A rebalance ends after this many attempts to even out leaders, even if some keep moving back."""
@@ -54,6 +57,9 @@ class ClusterController:
         self._last_up: dict[str, Micros] = {}
         self._up: set[str] = set()
         self._changed_at = self._joined_at = self._ticked_at = context.now()
+        self._racks: dict[str, str] = {}
+        self._rack_changed_at = context.now()
+        """This node's own start counts, because it may be a step of a rolling restart."""
         self._transferred_at = Micros(0)
         self._transfer_rounds = 0
         self._in_flight = 0
@@ -86,6 +92,8 @@ class ClusterController:
     def _tick(self, now: Micros) -> None:
         self._watch_nodes(now)
         machine, leader = self._context.metadata.machine, self._router.leading(METADATA_GROUP)
+        if machine is not None:
+            self._watch_racks(machine, now)
         if (
             leader is None
             or machine is None
@@ -95,7 +103,8 @@ class ClusterController:
             return
         view, settings = self.view(machine), machine.settings
         is_calm = now - self._changed_at >= self._context.config.tuning.calm_micros
-        balance = settings.rebalancing or (settings.auto_rebalance and is_calm)
+        may_start = settings.auto_rebalance and is_calm and not self._is_gaining_racks(now)
+        balance = settings.rebalancing or may_start
         if self._planned is None or self._planned[:2] != (view, balance):
             self._planned = (view, balance, plan(view, balance=balance))
         steps = self._planned[2]
@@ -139,6 +148,23 @@ class ClusterController:
             name: now if name in up else Micros(min(self._last_up.get(name, now) + unobserved, now))
             for name in names
         }
+
+    def _watch_racks(self, machine: MetadataMachine, now: Micros) -> None:
+        racks = {
+            node.name: node.labels.get("rack", "") for node in machine.nodes() if node.is_member
+        }
+        if any(self._racks.get(name, rack) != rack for name, rack in racks.items()):
+            self._rack_changed_at = now
+        self._racks = racks
+
+    def _is_gaining_racks(self, now: Micros) -> bool:
+        """Whether a rolling restart seems to be giving the nodes their racks.
+
+        The planner takes the nodes without a rack for one rack. Halfway through the restart, it would
+        copy every group to the first node that has a rack, and afterwards copy most of them away again.
+        """
+        is_partial = any(self._racks.values()) and not all(self._racks.values())
+        return is_partial and now - self._rack_changed_at < RACK_ROLLOUT_MICROS
 
     def removal_obstacle(self, view: ClusterView, leader: Group, name: str) -> str | None:
         """Why the node cannot be removed yet."""
