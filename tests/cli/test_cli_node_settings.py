@@ -33,6 +33,13 @@ def test_others_are_refused(text):
         parse_cluster(text)
 
 
+@pytest.mark.parametrize(("rack", "labels"), [("", {}), ("west-b", {"rack": "west-b"})])
+def test_an_empty_rack_is_no_rack(tmp_path, monkeypatch, rack, labels):
+    monkeypatch.setattr("raftq.cli.servers.node.Node", lambda _name, **options: options)
+    given = {"name": "n1", "data": str(tmp_path), "peer_listen": "a:1", "rack": rack}
+    assert make_node(load_settings(None, given))["labels"] == labels
+
+
 def test_what_is_given_wins_over_the_file(tmp_path):
     path = tmp_path / "n1.toml"
     path.write_text(FILE)

@@ -33,16 +33,19 @@ _ENTER = """
 """
 
 
-def container_spec(pod, name, host):
-    """What the kubelet makes of a pod's spec."""
+def container_spec(pod, name, host, labels=None):
+    """What the kubelet makes of a pod's spec and labels."""
     [container] = pod["containers"]
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
 
     def value(variable):
         if "value" in variable:
             return variable["value"]
-        if variable["valueFrom"].get("fieldRef", {}).get("fieldPath") == "metadata.name":
+        field = variable["valueFrom"].get("fieldRef", {}).get("fieldPath", "")
+        if field == "metadata.name":
             return name
+        if field.startswith("metadata.labels['"):
+            return (labels or {}).get(field.split("'")[1], "")
         assert variable["valueFrom"] == {"secretKeyRef": {"name": "admin", "key": "password"}}
         return "a password for the tests"
 

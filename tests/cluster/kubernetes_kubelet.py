@@ -86,7 +86,7 @@ class Kubelet:
             self._namespace.call("POST", f"pods/{name}/binding", binding)
             return
         host = f"{name}.{pod['spec'].get('subdomain')}.{self._namespace.name}.svc.cluster.local"
-        spec = container_spec(pod["spec"], name, host)
+        spec = container_spec(pod["spec"], name, host, pod["metadata"]["labels"])
         spec["env"] |= self._images[image_of(pod)]
         self._engine.specs[name] = spec
         self._engine.start(name)

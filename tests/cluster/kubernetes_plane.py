@@ -37,6 +37,12 @@ def image_of(pod):
     return pod["spec"]["containers"][0]["image"]
 
 
+def _gates_for_zones():
+    """From 1.35 on, a pod gets its host's zone label by default."""
+    version = subprocess.check_output(["kube-apiserver", "--version"], text=True)
+    return "PodTopologyLabelsAdmission=true," if " v1.34." in version else ""
+
+
 @contextmanager
 def control_plane(directory, ports):
     """Yields a function that makes a `Namespace`. RAFTQ_TEST_GATES sets feature gates."""
@@ -59,7 +65,7 @@ def control_plane(directory, ports):
     }
     (directory / "kubeconfig").touch(0o600)
     (directory / "kubeconfig").write_text(json.dumps(config))
-    gates = f"--feature-gates={os.environ.get('RAFTQ_TEST_GATES', '')}"
+    gates = f"--feature-gates={_gates_for_zones()}{os.environ.get('RAFTQ_TEST_GATES', '')}"
     with ExitStack() as stack:
 
         def start(command):

@@ -7,6 +7,7 @@ import shutil
 
 import pytest
 import yaml
+from container_engine import container_spec
 from kubernetes_plane import CHART, PROGRAMS, control_plane, image_of, is_ready, until
 from test_cluster_containers import extract_release, need, play
 
@@ -132,6 +133,23 @@ def test_a_bad_install_is_corrected(shop, old_chart, is_old):
     for name in ("mq-0", "mq-1", "mq-2"):
         shop.call("DELETE", f"pods/{name}")
     until(lambda: list(map(image_of, shop.all("pods").values())) == ["raftq:right"] * 3)
+
+
+def test_a_pod_gets_the_zone_of_its_host_as_its_rack(shop, tmp_path):
+    labels = {"topology.kubernetes.io/zone": "west-b"}
+    host = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "zoned", "labels": labels}}
+    (tmp_path / "host.json").write_text(json.dumps(host))
+    shop.run("kubectl", "create", f"--filename={tmp_path / 'host.json'}")
+    shop.helm("install", "replicas=2")
+    until(lambda: len(shop.all("pods")) == 2)
+    for name, target in (("mq-0", "zoned"), ("mq-1", "another")):
+        binding = {"metadata": {"name": name}, "target": {"kind": "Node", "name": target}}
+        shop.call("POST", f"pods/{name}/binding", binding)
+    racks = [
+        container_spec(pod["spec"], name, name, pod["metadata"]["labels"])["env"]["RAFTQ_RACK"]
+        for name, pod in shop.all("pods").items()
+    ]
+    assert racks == ["west-b", ""]
 
 
 def test_the_seeds_cover_every_claim_after_replicas_is_lowered(shop):

@@ -152,9 +152,54 @@ def test_the_chart_renders_valid_kubernetes_objects(tmp_path):
     assert report.count("passed") == len(list(yaml.safe_load_all(path.read_text())))
 
 
-def test_the_chart_refuses_a_misspelt_value():
+@pytest.mark.parametrize("values", ["tls.secret=tls", "bufferMemory=512Mi"])
+def test_the_chart_refuses_a_misspelt_value(values):
     with pytest.raises(subprocess.CalledProcessError):
-        render("tls.secret=tls")
+        render(values)
+
+
+def spreading(values, workload=("StatefulSet", "mq")):
+    template = objects(values)[workload]["spec"]["template"]
+    constraints = template["spec"].get("topologySpreadConstraints", [])
+    for constraint in constraints:
+        if constraint["whenUnsatisfiable"] == "ScheduleAnyway":
+            selector = constraint["labelSelector"]["matchLabels"]
+            assert selector == objects(values)[workload]["spec"]["selector"]["matchLabels"]
+    return [(each["topologyKey"], each["whenUnsatisfiable"]) for each in constraints]
+
+
+def test_the_chart_prefers_to_spread_pods_over_zones():
+    zones = ("topology.kubernetes.io/zone", "ScheduleAnyway")
+    hosts = ("kubernetes.io/hostname", "ScheduleAnyway")
+    assert spreading(SECURED) == [zones]
+    assert spreading(SECURED, ("Deployment", "mq-gateway")) == [zones, hosts]
+    assert spreading(UNUSUAL) == [("zone", "DoNotSchedule"), zones]
+    strict = UNUSUAL.replace("topologyKey=zone", f"topologyKey={zones[0]}")
+    assert spreading(strict) == [(zones[0], "DoNotSchedule")]
+    assert spreading("spreadOverZones=false,gateway.enabled=true") == []
+    assert spreading("spreadOverZones=null") == [zones]  # As with --reuse-values.
+
+
+def test_a_rack_in_the_values_replaces_the_zone():
+    [container] = objects(UNUSUAL)["StatefulSet", "mq"]["spec"]["template"]["spec"]["containers"]
+    racks = [each for each in container["env"] if each["name"] == "RAFTQ_RACK"]
+    assert racks == [{"name": "RAFTQ_RACK", "value": "a"}]
+
+
+@pytest.mark.parametrize(
+    ("values", "budget"),
+    [
+        ("replicas=3", None),
+        ("resources=null", None),
+        ("resources.requests.memory=0.5Gi", "128MiB"),
+        ("resources.requests.memory=268435456", "64MiB"),
+        ("resources.requests.memory=256Mi,resources.limits.memory=512Mi", None),
+        ("resources.requests.memory=256Mi,bufferMemory=1GiB", "1GiB"),
+    ],
+)
+def test_the_budget_for_buffers_follows_the_request_unless_there_is_a_limit(values, budget):
+    nodes = objects(values)["StatefulSet", "mq"]
+    assert pod_spec(nodes, "mq-0", "mq-0")["env"].get("RAFTQ_BUFFER_MEMORY") == budget
 
 
 @pytest.mark.parametrize(

@@ -49,15 +49,22 @@ tls:
 
 # "required" gives each node a host of its own. Use "preferred" on a test cluster with fewer hosts.
 antiAffinity: required
+# Prefer to spread nodes and gateways over zones. A pod whose volume is in another zone still runs there.
+spreadOverZones: true
 resources:
   requests:
     cpu: "1"
     memory: 1Gi
+# A node's budget for requests and responses in progress, such as 512MiB. By default a quarter of
+# the memory limit, or else of the memory request, and at most 256MiB.
+bufferMemory: ""
 nodeSelector: {}
 tolerations: []
+# For the nodes. One for topology.kubernetes.io/zone replaces that of spreadOverZones.
 topologySpreadConstraints: []
 podAnnotations: {}
 # More variables for the nodes, such as {name: RAFTQ_LOG_LEVEL, value: DEBUG}.
+# RAFTQ_RACK replaces the pod's zone as the node's rack.
 extraEnv: []
 # How long a node may take to open its logs before it is restarted.
 startupSeconds: 1800

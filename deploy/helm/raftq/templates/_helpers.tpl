@@ -70,6 +70,33 @@ volumes:
   {{- end }}
 {{- end }}
 
+{{/*
+Takes a list of the root context, the component and its other constraints. The one for zones is only a
+preference: a volume ties its pod to a zone, and a strict constraint would leave that pod pending.
+*/}}
+{{- define "raftq.spread" -}}
+{{- $root := first . }}
+{{- $constraints := last . | default list }}
+{{- $keys := list }}
+{{- if ne (toString $root.Values.spreadOverZones) "false" }}
+  {{- $keys = list "topology.kubernetes.io/zone" }}
+  {{- /* Any constraint turns off the scheduler's own spreading over hosts. Nodes have antiAffinity for that. */}}
+  {{- if eq (index . 1) "gateway" }}
+    {{- $keys = append $keys "kubernetes.io/hostname" }}
+  {{- end }}
+{{- end }}
+{{- range $constraints }}
+  {{- $keys = without $keys .topologyKey }}
+{{- end }}
+{{- $selector := dict "matchLabels" (include "raftq.selector" (initial .) | fromYaml) }}
+{{- range $keys }}
+  {{- $constraints = append $constraints (dict "maxSkew" 1 "topologyKey" . "whenUnsatisfiable" "ScheduleAnyway" "labelSelector" $selector) }}
+{{- end }}
+{{- with $constraints }}
+topologySpreadConstraints: {{ toJson . }}
+{{- end }}
+{{- end }}
+
 {{/* What their containers share. It ends with the list of mounts. */}}
 {{- define "raftq.container" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"

@@ -1,6 +1,8 @@
 {{/* The spec of a node's pod. */}}
 {{- define "raftq.node" -}}
 {{- $node := list . "node" -}}
+{{- $extraNames := list -}}
+{{- range .Values.extraEnv }}{{ $extraNames = append $extraNames .name }}{{ end -}}
 {{ include "raftq.pod" . }}
 # For the preStop hook. The node itself exits within 20 seconds of SIGTERM.
 terminationGracePeriodSeconds: {{ .Values.stopSeconds | default 604800 | int }}
@@ -15,9 +17,7 @@ affinity:
       - weight: 100
         podAffinityTerm: {{ toJson $term }}
     {{- end }}
-{{- with .Values.topologySpreadConstraints }}
-topologySpreadConstraints: {{ toJson . }}
-{{- end }}
+{{- include "raftq.spread" (list . "node" .Values.topologySpreadConstraints) }}
 containers:
   - name: node
     {{- include "raftq.container" . | nindent 4 }}
@@ -40,6 +40,18 @@ containers:
       - name: RAFTQ_NAME
         valueFrom:
           fieldRef: {fieldPath: metadata.name}
+      {{- /* Server-side apply refuses a variable that is listed twice. */}}
+      {{- if not (has "RAFTQ_RACK" $extraNames) }}
+      # Empty, which is no rack, unless Kubernetes copies this label from the pod's host.
+      - name: RAFTQ_RACK
+        valueFrom:
+          fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+      {{- end }}
+      {{- $bufferMemory := include "raftq.bufferMemory" . }}
+      {{- if and $bufferMemory (not (has "RAFTQ_BUFFER_MEMORY" $extraNames)) }}
+      - name: RAFTQ_BUFFER_MEMORY
+        value: {{ quote $bufferMemory }}
+      {{- end }}
       {{- with .Values.auth.secretName }}
       - name: RAFTQ_ADMIN_PASSWORD
         valueFrom:
@@ -74,4 +86,21 @@ containers:
       {{- include "raftq.probe" (list . "admin" "/health/ready") | nindent 6 }}
       periodSeconds: 2
     resources: {{ toJson .Values.resources }}
+{{- end }}
+
+{{/*
+The budget for buffers, or nothing if the node's own default is right. A node sees its memory limit, but
+not its request, and a pod that uses more than it has requested is among the first to be evicted.
+*/}}
+{{- define "raftq.bufferMemory" -}}
+{{- $request := ((.Values.resources).requests).memory }}
+{{- $limit := ((.Values.resources).limits).memory }}
+{{- if .Values.bufferMemory }}
+  {{- .Values.bufferMemory }}
+{{- else if and $request (not $limit) }}
+  {{- $quarterMebibytes := divf (include "raftq.bytes" (toString $request)) 4 0x1p20 | int }}
+  {{- if and (ge $quarterMebibytes 1) (lt $quarterMebibytes 256) }}
+    {{- $quarterMebibytes }}MiB
+  {{- end }}
+{{- end }}
 {{- end }}

@@ -24,6 +24,7 @@ spec:
         {{- include "raftq.labels" $gateway | nindent 8 }}
     spec:
       {{- include "raftq.pod" . | nindent 6 }}
+      {{- include "raftq.spread" (list . "gateway" list) | indent 6 }}
       # A gateway exits within 15 seconds of SIGTERM.
       terminationGracePeriodSeconds: 30
       containers:
