@@ -127,6 +127,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has a slow link to {{ $labels.peer }}. Check the network between them."
 
+      - alert: RaftqLinkCut
+        expr: raftq_link_is_cut == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The link from {{ $labels.instance }} to {{ $labels.peer }} is cut. Check the firewall, the MTU and the peer addresses, and stop no node meanwhile."
+
+      # Without a limit, the divisor is +Inf.
+      - alert: RaftqMemoryNearLimit
+        expr: process_resident_memory_bytes / raftq_container_memory_limit_bytes > 0.9
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit. Raise the limit, or lower --buffer-memory."
+
+      # The windows are shorter than `for`, so that a single burst raises no alert.
+      - alert: RaftqBufferMemoryExhausted
+        expr: |
+          max_over_time(raftq_buffer_waiting_requests[3m]) > 0
+          or increase(raftq_buffer_refused_requests_total[3m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} keeps delaying or refusing requests for lack of buffer memory. Look for slow clients, or raise --buffer-memory."
+
       - alert: RaftqProcessStarved
         expr: avg_over_time(raftq_node_slow_seconds{kind="process"}[5m]) > 0.02
         for: 10m
@@ -166,6 +194,23 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 14 days. Run raftq tls renew."
+
+      - alert: RaftqTlsReloadFailed
+        expr: raftq_tls_reload_failed == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its new TLS files. Its log says why. Correct them before it restarts."
+
+      # For daily backups. The age is +Inf in a cluster that has never had one.
+      - alert: RaftqBackupOld
+        expr: min by (job) (raftq_backup_age_seconds) > 36 * 3600 < +Inf
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old. Run raftq backup create, and check its schedule."
 
       - alert: RaftqQueueBacklogOld
         expr: |

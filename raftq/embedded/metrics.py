@@ -4,13 +4,14 @@ import asyncio
 from collections.abc import Iterator
 from itertools import accumulate
 
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from raftq.embedded.buffer_metrics import buffer_metrics
 from raftq.embedded.readiness import not_ready
+from raftq.env.container import memory_limit
 from raftq.ids import METADATA_GROUP
 from raftq.limits import SECOND
 from raftq.observability.admin_port import METRICS_TYPE, HttpResponse, Page
@@ -133,6 +134,11 @@ class NodeCollector(Collector):
             "Lookups of a federated queue that this node served from its cluster's own records.",
             value=node.registry.lookups,
         )
+        yield GaugeMetricFamily(
+            "raftq_container_memory_limit_bytes",
+            "The memory limit of the node's container or other control group, or +Inf.",
+            value=memory_limit() or float("inf"),
+        )
         yield from buffer_metrics(node.context.buffers)
         yield self._members()
         yield self._slowness()
@@ -142,6 +148,7 @@ class NodeCollector(Collector):
         yield self._backup_age()
         yield self._standby_lag()
         yield self._refused_requests()
+        yield from self._requests()
         yield from self._latencies()
 
     def _members(self) -> Metric:
@@ -181,6 +188,32 @@ class NodeCollector(Collector):
         for reason, count in counts.items():
             family.add_metric([reason], count)
         return family
+
+    def _requests(self) -> Iterator[Metric]:
+        requests = CounterMetricFamily(
+            "raftq_requests",
+            "Requests of this node's clients that have had a response; every retry counts.",
+            labels=["operation"],
+        )
+        errors = CounterMetricFamily(
+            "raftq_request_errors",
+            "Those whose response was an error, including the redirections NotLeader and Moved.",
+            labels=["operation", "error"],
+        )
+        durations = HistogramMetricFamily(
+            "raftq_request_duration_seconds",
+            "From the arrival of a client's request to its response, except for long polls.",
+            labels=["operation"],
+        )
+        for operation, stats in sorted(self._node.listener.request_stats.operations.items()):
+            requests.add_metric([operation], stats.requests)
+            seconds = stats.durations.sum_micros / SECOND
+            durations.add_metric([operation], _buckets(stats.durations), seconds)
+            for error, count in sorted(stats.errors.items()):
+                errors.add_metric([operation, error], count)
+        yield requests
+        yield errors
+        yield durations
 
     def _dead_groups(self) -> Metric:
         """Covers groups without a replica here, so that one whose nodes are all down is reported."""
@@ -307,16 +340,20 @@ class NodeCollector(Collector):
         yield from families.values()
 
 
-def _histogram(name: str, text: str, histogram: Histogram) -> Metric:
+def _buckets(histogram: Histogram) -> list[tuple[str, int]]:
     bounds = [*(str(bound / SECOND) for bound in BOUNDS_MICROS), "+Inf"]
-    buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
-    return HistogramMetricFamily(name, text, buckets, histogram.sum_micros / SECOND)
+    return list(zip(bounds, accumulate(histogram.counts), strict=True))
+
+
+def _histogram(name: str, text: str, histogram: Histogram) -> Metric:
+    return HistogramMetricFamily(name, text, _buckets(histogram), histogram.sum_micros / SECOND)
 
 
 def metrics_page(node: Node, *others: Collector) -> Page:
     """The page of one node's metrics, over a registry of its own. Concurrent scrapes share one result."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(NodeCollector(node))
+    ProcessCollector(registry=registry)
     for collector in others:
         registry.register(collector)
     queues = QueueMetrics(node.context, node.stats)

@@ -77,7 +77,8 @@ class RealClock:
     __slots__ = ()
 
     def monotonic(self) -> Micros:
-        return Micros(_monotonic_nanos() // 1_000)
+        # This runs several times for each request, so it saves the call of `Micros`.
+        return _monotonic_nanos() // 1_000  # type: ignore[return-value]
 
     def wall(self) -> Micros:
         return Micros(_wall_nanos() // 1_000)

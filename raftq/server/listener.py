@@ -48,6 +48,7 @@ from raftq.server.routing.request import Request
 from raftq.server.routing.router import Router
 from raftq.server.stats.consumers import ConsumerActivity
 from raftq.server.stats.refusals import RefusedRequests
+from raftq.server.stats.requests import OPERATION_OF_KIND, RequestStats
 from raftq.wire import cbor, errors, handshake
 from raftq.wire import operations as ops
 from raftq.wire.connection import CANCELLABLE, OPEN, PING, PONG, ServerConnection
@@ -101,6 +102,7 @@ class ConnectionRegistry:
         self.refused = 0
         self._refusals = Repeats()
         self.refused_requests = RefusedRequests()
+        self.request_stats = RequestStats()
         self._unflushed: list[ClientConnection] = []
         self._has_hurried = False
         self._next = 1
@@ -170,6 +172,7 @@ class ClientListener:
         self.connections = self._registry.connections
         self.pending = self._registry.pending
         self.refused_requests = self._registry.refused_requests
+        self.request_stats = self._registry.request_stats
         context.events.link_lost.listen(self._link_lost)
         context.events.closed.listen(self.close)
 
@@ -274,6 +277,10 @@ class ClientConnection(BufferedProtocol):
         )
         self._flush_scheduled = False
         self._requests: dict[int, Request] = {}
+        self._arrivals: dict[int, int] = {}
+        """By stream, when each unanswered request arrived."""
+        self._last_read_at = 0
+        self._monotonic = context.environment.clock.monotonic
         self._controls: deque[Frame] = deque()
         """CONTROL requests that have not started. A small one can cause much work, so each loop
         iteration starts only `CONTROLS_PER_ITERATION` of them.
@@ -370,6 +377,7 @@ class ClientConnection(BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self._received_bytes += nbytes
+        self._last_read_at = self._monotonic()
         try:
             frames = self._wire.received(nbytes)
             if frames and self._upload.occupied:
@@ -424,6 +432,7 @@ class ClientConnection(BufferedProtocol):
     def _dispatch(self, frame: Frame) -> None:
         kind, stream = frame.kind, frame.stream
         if kind > FrameKind.PONG and kind != FrameKind.CANCEL:
+            self._arrivals[stream] = self._last_read_at
             self._serve(frame)
         elif kind == FrameKind.HELLO:
             self._handle_hello(frame)
@@ -445,6 +454,7 @@ class ClientConnection(BufferedProtocol):
             elif stream in self._held:
                 self._held[stream] = True
         elif kind == FrameKind.CONTROL:
+            self._arrivals[stream] = self._last_read_at
             self._control(frame)
 
     def _serve(self, frame: Frame, confirmed: bool | None = None) -> None:
@@ -607,6 +617,7 @@ class ClientConnection(BufferedProtocol):
             self._write(b"".join(frames.values()))
         else:
             self._send([b"".join(frames.values())])
+        self._registry.request_stats.published(frames, self._arrivals, self._monotonic())
 
     def _request(self, frame: Frame) -> None:
         request = self._new_request(frame)
@@ -625,8 +636,15 @@ class ClientConnection(BufferedProtocol):
             self._requests.pop(stream, None)
             if hides_moves:
                 parts = homes.hide_moves(kind, parts)
+            operation = request.operation or OPERATION_OF_KIND.get(request.kind, "other")
+            arrived_at = self._arrivals.pop(stream, None)
+            self._registry.request_stats.answered(
+                operation, None if request.is_long_poll else arrived_at, self._monotonic()
+            )
             if kind == FrameKind.ERROR:
-                self._registry.refused_requests.note(errors.decode_error(b"".join(parts)))
+                error = errors.decode_error(b"".join(parts))
+                self._registry.refused_requests.note(error)
+                self._registry.request_stats.failed(operation, error)
                 self._report(is_upload=False)
             if self._guard.user_id:
                 self._guard.responded(stream, kind, parts)

@@ -232,3 +232,72 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: raftq, queue: read, cursor: stuck}
             exp_annotations: {summary: "Cursor stuck of read is 5 messages and over an hour behind. Check its reader, or drop it."}
+
+  # Memory: n1 nears its limit, n2 has none, and n3 has a brief peak. The worker exports no limit.
+  - interval: 1m
+    input_series:
+      - {series: 'process_resident_memory_bytes{job="raftq",instance="n1"}', values: 500x9 950x20}
+      - {series: 'raftq_container_memory_limit_bytes{job="raftq",instance="n1"}', values: 1000x30}
+      - {series: 'process_resident_memory_bytes{job="raftq",instance="n2"}', values: 1e12x30}
+      - {series: 'raftq_container_memory_limit_bytes{job="raftq",instance="n2"}', values: &infinite Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf}
+      - {series: 'process_resident_memory_bytes{job="raftq",instance="n3"}', values: 500x12 990x3 500x13}
+      - {series: 'raftq_container_memory_limit_bytes{job="raftq",instance="n3"}', values: 1000x30}
+      - {series: 'process_resident_memory_bytes{job="workers",instance="w1"}', values: 1e12x30}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: RaftqMemoryNearLimit}
+      - eval_time: 16m
+        alertname: RaftqMemoryNearLimit
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftq, instance: n1}
+            exp_annotations: {summary: "n1 uses 95% of its memory limit. Raise the limit, or lower --buffer-memory."}
+
+  # The budget: requests wait on n1 at every other scrape, n2 keeps refusing, and n3 has one burst of both.
+  - interval: 1m
+    input_series:
+      - {series: 'raftq_buffer_waiting_requests{job="raftq",instance="n1"}', values: 0 0 5 0 5 0 5 0 5 0 5 0 5 0 5 0x10}
+      - {series: 'raftq_buffer_refused_requests_total{job="raftq",instance="n2"}', values: 0+10x14 140x10}
+      - {series: 'raftq_buffer_waiting_requests{job="raftq",instance="n3"}', values: 0x8 200x2 0x14}
+      - {series: 'raftq_buffer_refused_requests_total{job="raftq",instance="n3"}', values: 0x8 900x17}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="RaftqBufferMemoryExhausted",alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (instance) (ALERTS{alertname="RaftqBufferMemoryExhausted",alertstate="firing"})
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{instance="n1"}', value: 1}
+          - {labels: '{instance="n2"}', value: 1}
+      - {expr: 'ALERTS{alertname="RaftqBufferMemoryExhausted"}', eval_time: 20m, exp_samples: []}
+
+  # One link stays cut and another recovers. A gateway keeps unusable TLS files, and n1 is caught between two files of a renewal.
+  - interval: 1m
+    input_series:
+      - {series: 'raftq_link_is_cut{job="raftq",instance="n1",peer="n2"}', values: 0x2 1x10}
+      - {series: 'raftq_link_is_cut{job="raftq",instance="n1",peer="n3"}', values: 0x6 1x3 0x2}
+      - {series: 'raftq_tls_reload_failed{job="raftq-gateway",instance="g1"}', values: 0x2 1x10}
+      - {series: 'raftq_tls_reload_failed{job="raftq",instance="n1"}', values: 0x9 1 0x2}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RaftqLinkCut
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftq, instance: n1, peer: n2}
+            exp_annotations: {summary: "The link from n1 to n2 is cut. Check the firewall, the MTU and the peer addresses, and stop no node meanwhile."}
+      - eval_time: 10m
+        alertname: RaftqTlsReloadFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftq-gateway, instance: g1}
+            exp_annotations: {summary: g1 cannot use its new TLS files. Its log says why. Correct them before it restarts.}
+
+  # Backups: one cluster has never had one, one has a node that missed the last, and one has an old one and a new node.
+  - interval: 1m
+    input_series:
+      - {series: 'raftq_backup_age_seconds{job="raftq-never",instance="n1"}', values: *infinite}
+      - {series: 'raftq_backup_age_seconds{job="raftq-daily",instance="n1"}', values: 86400x20}
+      - {series: 'raftq_backup_age_seconds{job="raftq-daily",instance="n2"}', values: 172800x20}
+      - {series: 'raftq_backup_age_seconds{job="raftq-old",instance="n1"}', values: 172800x10 60x10}
+      - {series: 'raftq_backup_age_seconds{job="raftq-old",instance="n2"}', values: *infinite}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: RaftqBackupOld
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftq-old}
+            exp_annotations: {summary: "The last backup of raftq-old is 2d 0h 0m 0s old. Run raftq backup create, and check its schedule."}
+      - {eval_time: 12m, alertname: RaftqBackupOld}

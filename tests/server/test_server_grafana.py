@@ -14,6 +14,7 @@ from server_world import NAMES, World
 
 from raftq.embedded.metrics import metrics_page
 from raftq.embedded.security_metrics import SecurityCollector
+from raftq.errors import QueueNotFound
 from raftq.observability.admin_port import AdminPort
 
 pytestmark = NEEDS_PROMETHEUS
@@ -59,6 +60,8 @@ def record_scrapes():
             for _ in range(4):
                 [message] = await client.receive("jobs", max_messages=1, wait=5)
                 await message.ack()
+            with pytest.raises(QueueNotFound):
+                await client.purge_queue("missing")
             await asyncio.sleep(1)
             await scrape(at)
 
@@ -112,7 +115,9 @@ def test_every_panel_shows_numbers_of_one_cluster(api):
         assert values, title
         assert all(value >= 0 for value in values), title
         for target in targets:
-            assert not re.search(r'\b(raftq_\w+|up)\b(?!{job="\$job")', target["expr"]), title
+            assert not re.search(
+                r'\b(raftq_\w+|process_\w+|up)\b(?!{job="\$job")', target["expr"]
+            ), title
 
 
 def test_the_variables_offer_the_clusters_and_queues(api):
@@ -128,6 +133,8 @@ def test_the_queue_panels_show_what_the_client_did(api):
     assert panel(api, "Delivered")["jobs/default"] == pytest.approx(4)
     assert panel(api, "Acknowledged")["jobs/default"] == pytest.approx(4)
     assert panel(api, "Unacknowledged messages")["jobs/default"] == 24
+    assert panel(api, "Requests")["publish"] == pytest.approx(10)
+    assert sum(panel(api, "Request errors").values()) == pytest.approx(1)
     assert panel(api, "Consumers")["jobs/default"] == 1
     assert panel(api, "Discarded messages, total") == {"purged: purged": 1}
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from urllib.request import ProxyHandler, build_opener
@@ -13,6 +14,7 @@ from raftq.archive.metrics import ArchiveCollector
 from raftq.archive.stats import ArchiveStats
 from raftq.backup.cluster import ClusterRequests
 from raftq.embedded import Node
+from raftq.errors import QueueNotFound
 from raftq.federation.mirrors.metrics import MirrorCollector
 from raftq.federation.mirrors.mirror import MirrorStats
 from raftq.gateway.metrics import Metrics
@@ -35,6 +37,8 @@ async def _of_node() -> str:
             await client.send_many("jobs", [b"acknowledged", b"purged"])
             await client.ack(await client.receive("jobs", max_messages=1, wait=10))
             await client.purge_queue("jobs")
+            with suppress(QueueNotFound):
+                await client.purge_queue("missing")
             await client.reader("jobs", cursor="report").commit()
             await ClusterRequests(client).call(
                 ops.CREATE_STANDBY(
@@ -71,8 +75,10 @@ def _table(families: Iterable[Metric]) -> str:
 def render(current: str) -> str:
     """The page."""
     certificate = SimpleNamespace(expiry_timestamp=float, is_stale=bool)
+    of_node = text_string_to_metric_families(asyncio.run(_of_node()))
     sections = {
-        "Nodes": text_string_to_metric_families(asyncio.run(_of_node())),
+        # The process metrics exist only on Linux, so the page's introduction lists them.
+        "Nodes": [family for family in of_node if not family.name.startswith("process_")],
         "Gateways": _of_gateway(),
         "Nodes and gateways with TLS": CertificateCollector([certificate]).collect(),
         "Workers": WorkerCollector(WorkerHealth(["jobs"], 1, ShutdownDeadline(0))).collect(),

@@ -50,6 +50,7 @@ class ReadHandler:
 
     def handle(self, request: Request) -> None:
         read = reading.decode_read(request.body)
+        request.is_long_poll |= read.wait_us > 0  # A request may start over without its wait.
         group_id = self._context.metadata.group_of(read.queue, read.partition)
         if group_id is None:
             raise QueueNotFound(f"partition {read.partition} of queue {read.queue} was not found")

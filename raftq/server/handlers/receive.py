@@ -77,6 +77,7 @@ class ReceiveHandler:
 
     def handle(self, request: Request) -> None:
         receive = requests.decode_receive(request.body)
+        request.is_long_poll |= receive.wait_us > 0  # A request may start over without its wait.
         if receive.failures and not levels.FAILURE_COUNTS.at(self._context.host.identity.level):
             # The request may pass to a node that is too old for the flag.
             receive = receive._replace(failures=False)

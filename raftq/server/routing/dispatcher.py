@@ -104,6 +104,7 @@ class OperationDispatcher:
         if not (is_node and isinstance(name, str) and name in ops.NODE_OPERATIONS):
             ops.check_request(fields)
         operation, handler = self.handlers[fields.pop("do")]
+        request.operation = operation.name
         call = ServerCall(self._shared, request)
         self._tasks.run(self._serve(call, operation, handler, fields))
         call.has_waited = True

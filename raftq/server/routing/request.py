@@ -36,9 +36,11 @@ class Request:
         "is_cancelled",
         "is_forwarded",
         "is_internal",
+        "is_long_poll",
         "kind",
         "name_queues",
         "on_cancel",
+        "operation",
         "principal",
         "receives",
         "recipient",
@@ -55,6 +57,10 @@ class Request:
         """The group that it was last forwarded to, or that has its partition."""
         self.is_internal = hops > 0
         """It came from a node, perhaps on behalf of a client."""
+        self.operation: str | None = None
+        """The name of a CONTROL request's operation, once it has been validated."""
+        self.is_long_poll = False
+        """It may wait for messages to be published."""
         self.user_id = 0
         """The logged-in user, also after forwarding; 0 in an open cluster."""
         self.principal = UNRESTRICTED
