@@ -5,7 +5,9 @@ from typing import TYPE_CHECKING
 from raftq.embedded.metrics import metrics_page
 from raftq.embedded.readiness import not_ready
 from raftq.embedded.security_metrics import SecurityCollector
+from raftq.env.service_output import dropped_lines
 from raftq.observability.admin_port import AdminPort, health_pages
+from raftq.observability.dropped_lines import DroppedLinesCollector
 from raftq.server import Node
 
 if TYPE_CHECKING:
@@ -15,5 +17,7 @@ if TYPE_CHECKING:
 def admin_port(node: Node, tls: "NodeTls | None", connections_max: int) -> AdminPort:
     """The health checks and metrics of `node`, not yet listening."""
     port = AdminPort(health_pages(lambda: not_ready(node)), connections_max)
-    port.pages["/metrics"] = metrics_page(node, SecurityCollector(node, port, tls))
+    port.pages["/metrics"] = metrics_page(
+        node, SecurityCollector(node, port, tls), DroppedLinesCollector(dropped_lines)
+    )
     return port

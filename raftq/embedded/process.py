@@ -37,7 +37,9 @@ from raftq.env.child_sockets import (
 )
 from raftq.env.disk import RealDisk
 from raftq.env.loop import run
+from raftq.env.service_output import buffer_output, exit_at_once
 from raftq.env.signals import exit_after, stop_on_signal, survive_hangup
+from raftq.env.stdio import prepare_streams
 from raftq.env.threads import Promise, RealThread, unpatched_popen
 from raftq.observability.logs import configure, logger
 
@@ -248,7 +250,7 @@ class _Child:
             self._stopping.set()
             exit_after(SHUTDOWN_SECONDS)
         if not self._was_held.is_set():
-            os._exit(0)
+            exit_at_once(0)
 
     async def _serve(self, inherited: Inherited) -> None:
         endpoint = ChildEndpoint(inherited, self._accept)
@@ -266,7 +268,7 @@ class _Child:
             await asyncio.sleep(_RETRY_SECONDS)  # Lets the loop write.
         endpoint.remove_socket_file()
         # Holders take the end of their connection to mean that the ports are free.
-        os._exit(0 if failure is None else 1)
+        exit_at_once(0 if failure is None else 1)
 
     def _started(self, addresses: Addresses) -> None:
         self._greeting = {
@@ -293,7 +295,7 @@ class _Child:
     def _exit_if_unheld(self) -> None:
         """The process that started this one died before it could send `hold`."""
         if not self._was_held.is_set():
-            os._exit(1)
+            exit_at_once(1)
 
     async def _hold(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if not self._stopping.is_set():
@@ -320,6 +322,8 @@ def main() -> None:
     options, inherited, level = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the parent.
     if isinstance(inherited, int):  # The parent runs release 0.2.0, and raftq was upgraded since.
         inherited = Inherited(abstract_listener=inherited)
+    prepare_streams()
+    buffer_output()
     configure(level=level)
     survive_hangup()
     run(_Child(options).serve(inherited), server=True)

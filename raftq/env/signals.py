@@ -1,21 +1,19 @@
 """Signal handling that all of raftq's long-running commands share."""
 
 import asyncio
-import os
-import select
 import signal
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
+from raftq.env.service_output import exit_at_once, write_error_line
 from raftq.env.threads import RealThread
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-_STANDARD_ERROR: Final = 2
 
 
 def survive_hangup() -> None:
@@ -56,11 +54,8 @@ def exit_after(seconds: float) -> None:
 
     def wait() -> None:
         time.sleep(seconds)
-        with suppress(OSError):
-            # A full pipe may be the very thing that the process is waiting for.
-            if select.select([], [_STANDARD_ERROR], [], 0)[1]:
-                os.write(_STANDARD_ERROR, b"raftq: shutdown took over %g s; exiting\n" % seconds)
-        os._exit(1)
+        write_error_line(b"raftq: shutdown took over %g s; exiting\n" % seconds)
+        exit_at_once(1)
 
     RealThread(wait, name="raftq-shutdown")
 

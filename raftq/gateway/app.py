@@ -44,6 +44,9 @@ def create_app(settings: Settings, shared_directory: Path | None = None) -> Star
             stack.callback(usage.flush)
             stack.push_async_callback(sqs.close)
             await stack.enter_async_context(dashboard.running())
+            if shared_directory is not None:
+                counting = asyncio.create_task(metrics.keep_counting_dropped_lines())
+                stack.callback(counting.cancel)
             yield {"stopping": stopping, "metrics": metrics, "tls": tls}
 
     return Starlette(

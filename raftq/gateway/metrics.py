@@ -1,5 +1,6 @@
 """Prometheus metrics. Labels never hold queue or user names, so scraping needs no login."""
 
+import asyncio
 import os
 from typing import TYPE_CHECKING, Final
 
@@ -15,12 +16,15 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from starlette.requests import Request
 from starlette.responses import Response
 
+from raftq.env.service_output import dropped_lines
 from raftq.observability.certificates import CertificateCollector
+from raftq.observability.dropped_lines import DROPPED_LINES_HELP, DROPPED_LINES_METRIC
 
 if TYPE_CHECKING:
     from raftq.env.tls.identity import TlsIdentity
 
 _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1, 5, 25)
+_COUNT_SECONDS: Final = 1.0
 
 
 class Metrics:
@@ -56,6 +60,8 @@ class Metrics:
         self.login_failures = Counter(
             "raftq_gateway_login_failures", "Failed dashboard logins.", registry=registry
         )
+        self._dropped_lines = Counter(DROPPED_LINES_METRIC, DROPPED_LINES_HELP, registry=registry)
+        self._counted_lines = 0
         if "PROMETHEUS_MULTIPROC_DIR" in os.environ:
             self.registry = CollectorRegistry()
             MultiProcessCollector(self.registry)  # type: ignore[no-untyped-call]
@@ -68,5 +74,17 @@ class Metrics:
         if messages:
             self._messages.labels(operation).inc(messages)
 
+    async def keep_counting_dropped_lines(self) -> None:
+        """Run until cancelled. A scrape may reach another worker, which reads this one's counter."""
+        while True:
+            await asyncio.sleep(_COUNT_SECONDS)
+            self._count_dropped_lines()
+
+    def _count_dropped_lines(self) -> None:
+        dropped = dropped_lines()
+        self._dropped_lines.inc(dropped - self._counted_lines)
+        self._counted_lines = dropped
+
     async def scrape(self, _request: Request) -> Response:
+        self._count_dropped_lines()
         return Response(generate_latest(self.registry), media_type=CONTENT_TYPE_LATEST)

@@ -22,7 +22,9 @@ from uvicorn.supervisors import Multiprocess
 from raftq.env import loop
 from raftq.env.descriptors import raise_open_file_limit
 from raftq.env.network import Address, listening_socket
+from raftq.env.service_output import buffer_output
 from raftq.env.signals import STOP_SIGNALS, exit_after, stop_on_signal
+from raftq.env.stdio import prepare_streams
 from raftq.errors import InvalidArgument
 from raftq.gateway.app import create_app
 from raftq.gateway.clients import Clients
@@ -129,6 +131,8 @@ def _worker_app(settings: Settings, shared_directory: Path) -> Starlette:
             exit_after(_EXIT_SECONDS)
             os.kill(os.getpid(), signal.SIGTERM)
 
+    prepare_streams()
+    buffer_output()
     logs.configure()
     threading.Thread(target=stop_with_supervisor, daemon=True).start()
     return create_app(settings, shared_directory)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 from collections import Counter, defaultdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -40,15 +41,23 @@ class UsageLog:
             self._timer = None
         if self._path is None or not self._totals:
             return
-        now = datetime.now(UTC).isoformat(timespec="seconds")
-        lines = [
-            json.dumps({"time": now, **dict(zip(_SUBJECT, subject, strict=True)), **totals}) + "\n"
-            for subject, totals in self._totals.items()
-        ]
         try:
-            with self._path.open("ab") as file:
-                file.write("".join(lines).encode())
+            with open(self._path, "ab", buffering=0, opener=_open_without_blocking) as file:
+                self._write_totals(file.fileno())
         except OSError as error:
             _log.warning("cannot write usage records", error=str(error))
-        else:
-            self._totals.clear()
+
+    def _write_totals(self, descriptor: int) -> None:
+        """Each record is one write, so that a pipe that fills up takes it whole or not at all."""
+        now = datetime.now(UTC).isoformat(timespec="seconds")
+        for subject, totals in list(self._totals.items()):
+            record = {"time": now, **dict(zip(_SUBJECT, subject, strict=True)), **totals}
+            unwritten = f"{json.dumps(record)}\n".encode()
+            while unwritten:
+                unwritten = unwritten[os.write(descriptor, unwritten) :]
+            del self._totals[subject]
+
+
+def _open_without_blocking(path: str, flags: int) -> int:
+    """The path may be a pipe, such as /dev/stdout, whose stalled reader would stop the event loop."""
+    return os.open(path, flags | os.O_NONBLOCK, 0o666)

@@ -17,8 +17,10 @@ from raftq.client.blocking.bridge import Bridge
 from raftq.client.ports import SECOND_US
 from raftq.env.descriptors import open_file_limit
 from raftq.env.network import Address, RealNetwork
+from raftq.env.service_output import dropped_lines
 from raftq.errors import InvalidArgument
 from raftq.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse, health_pages
+from raftq.observability.dropped_lines import DroppedLinesCollector
 from raftq.observability.histogram import BOUNDS_MICROS
 from raftq.pending import small_port_limit
 from raftq.worker.health import WorkerHealth
@@ -30,6 +32,7 @@ def serving(address: Address, health: WorkerHealth) -> Iterator[str]:
     """Listen during the block, and yield the bound address. Raises: InvalidArgument."""
     registry = CollectorRegistry()
     registry.register(WorkerCollector(health))
+    registry.register(DroppedLinesCollector(dropped_lines))
     ProcessCollector(registry=registry)
     pages = health_pages(health.not_ready, health.not_live)
     pages["/metrics"] = lambda: HttpResponse(200, METRICS_TYPE, generate_latest(registry))

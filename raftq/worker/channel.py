@@ -33,6 +33,8 @@ class Setup(NamedTuple):
     hooks: bytes = b""
     """Unpickled after the handler, whose module may set up what theirs need."""
     limits: ProcessLimits = ProcessLimits()
+    reports_dropped_lines: bool = False
+    """A worker that was started before an upgrade may not know `DroppedLines`."""
 
 
 class HandlerLoaded(NamedTuple):
@@ -129,6 +131,12 @@ class Lost(NamedTuple):
     started_ns: int
     error_type: str
     reason: str
+
+
+class DroppedLines(NamedTuple):
+    """The process has dropped this many lines of output since it last said so."""
+
+    lines: int
 
 
 class Retire(NamedTuple):

@@ -6,7 +6,6 @@ signals every process of a service, and running handlers should still finish.
 """
 
 import asyncio
-import io
 import itertools
 import os
 import pickle
@@ -25,6 +24,7 @@ from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler
 from raftq.client.message import BaseMessage, Message, Nack, Settler, Source
 from raftq.env.process import never_finalize
+from raftq.env.service_output import buffer_output, drain_output, dropped_lines
 from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams
 from raftq.env.threads import RealThread
@@ -46,6 +46,7 @@ from raftq.worker.watchdog import STOP_SIGNALS, kill_session
 from raftq.worker.worker import refusing_workers
 
 _FLUSH_SECONDS: Final = 0.3
+_REPORT_SECONDS: Final = 1.0
 _CLEAN_UP_SECONDS: Final = 10.0
 """The worker kills this process sooner if it is in a hurry."""
 
@@ -182,6 +183,13 @@ class _Server:
         await self.requests.ended.wait()
         kill_session(os.getpid())  # The worker is gone.
 
+    def report_dropped_lines(self, reported: int = 0) -> None:
+        """Tell the worker, which has the metrics page, now and at intervals."""
+        dropped = dropped_lines()
+        if dropped > reported:
+            self._worker.send(channel.DroppedLines(dropped - reported))
+        self._loop.call_later(_REPORT_SECONDS, self.report_dropped_lines, dropped)
+
     def _receive(self, item: object) -> None:
         match item:
             case channel.RunHandler(number):
@@ -276,6 +284,8 @@ async def _serve(
         lambda: _Server(sender, runner, bridge, is_async(handler), reports_memory, on_exit)
     )
     bridge.run(server.requests.open(connection))
+    if setup.reports_dropped_lines:
+        bridge.call(server.report_dropped_lines)
 
     def begin() -> None:
         """Runs on the main thread."""
@@ -296,6 +306,7 @@ async def _serve(
 
 
 def _fail_to_start(connection: socket.socket, reason: str) -> None:
+    drain_output()
     with suppress(OSError):
         connection.sendall(channel.encode(channel.HandlerLoaded(reason)))
     kill_session(os.getpid())  # Threads that the application has started must not keep it alive.
@@ -311,8 +322,7 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     survive_hangup()
     prepare_streams()
-    if isinstance(sys.stdout, io.TextIOWrapper):  # A killed process would lose its buffer.
-        sys.stdout.reconfigure(line_buffering=True)
+    buffer_output()
     with default_signals_in_forks():
         try:
             setup = channel.receive_blocking(connection)

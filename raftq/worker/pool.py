@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol
 from raftq.backoff import Backoff
 from raftq.client.consuming.scheduler import must_run_alone
 from raftq.client.message import BaseMessage
+from raftq.env.service_output import count_dropped_by_child
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
 from raftq.worker.dispatch import NOT_STARTED, Job, Killed, Outcome
@@ -280,6 +281,8 @@ class ProcessPool:
                     self._all_ready.set()
             case channel.HandlerLoaded(error):
                 child.start_error = error
+            case channel.DroppedLines(lines):
+                count_dropped_by_child(lines)
             case channel.Retire():
                 self._retire(child)
                 self._loop.call_later(self._grace_seconds + CANCEL_SECONDS, self._kill, child)

@@ -68,6 +68,7 @@ def setup_for(handler: Handler, concurrency: int, hooks: Hooks, limits: ProcessL
         tracing.has_create_spans,
         pickled(hooks),
         limits,
+        reports_dropped_lines=True,
     )
 
 

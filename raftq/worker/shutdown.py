@@ -21,6 +21,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Final, NoReturn
 
+from raftq.env.log_buffer import is_writable
+from raftq.env.service_output import STANDARD_ERROR, exit_at_once
 from raftq.env.threads import Promise, RealThread
 from raftq.worker.logs import log
 from raftq.worker.watchdog import STOP_SIGNALS, ProcessWatchdog, descendants, kill
@@ -146,7 +148,8 @@ def limit_exit(deadline: ShutdownDeadline, status: int, *, is_exiting: bool) -> 
         if os.getpid() == process and (is_exiting or deadline.left(_KILL_SECONDS)):
             exiting.set_result(None)
             # This timer needs no GIL. It prints what each thread is doing.
-            faulthandler.dump_traceback_later(seconds() + 2 * _EXIT_SECONDS, exit=True, file=2)
+            timeout = seconds() + 2 * _EXIT_SECONDS
+            faulthandler.dump_traceback_later(timeout, exit=True, file=_dump_descriptor())
 
     def watch() -> None:
         exiting.wait()
@@ -165,6 +168,13 @@ def limit_exit(deadline: ShutdownDeadline, status: int, *, is_exiting: bool) -> 
         begin()
     else:  # Handlers of `atexit` run too late: after the threads have been joined.
         getattr(threading, "_register_atexit", atexit.register)(begin)
+
+
+def _dump_descriptor() -> int:
+    """`faulthandler` exits only after it has printed, so a stalled collector must not get the dump."""
+    if is_writable(STANDARD_ERROR):
+        return STANDARD_ERROR
+    return os.open(os.devnull, os.O_WRONLY)
 
 
 def _run_exit_handlers() -> None:
@@ -194,4 +204,4 @@ def flush_output() -> None:
 def _end_process(status: int) -> NoReturn:
     flush_output()
     kill_subprocesses()
-    os._exit(status)
+    exit_at_once(status)

@@ -20,6 +20,7 @@ from raftq.federation.mirrors.mirror import MirrorStats
 from raftq.gateway.metrics import Metrics
 from raftq.ids import QueueId
 from raftq.observability.certificates import CertificateCollector
+from raftq.observability.dropped_lines import DROPPED_LINES_METRIC, DroppedLinesCollector
 from raftq.standby.metrics import StandbyCollector
 from raftq.standby.progress import QueueProgress, StandbyProgress
 from raftq.wire import operations as ops
@@ -88,6 +89,9 @@ def render(current: str) -> str:
         ).collect(),
         "Log archives": ArchiveCollector(ArchiveStats(int)).collect(),
     }
-    return with_generated(
-        current, (f"## {name}\n\n{_table(each)}" for name, each in sections.items())
-    )
+    tables = {
+        name: _table(family for family in families if family.name != DROPPED_LINES_METRIC)
+        for name, families in sections.items()
+    }
+    tables["Every service"] = _table(DroppedLinesCollector(int).collect())
+    return with_generated(current, (f"## {name}\n\n{text}" for name, text in tables.items()))

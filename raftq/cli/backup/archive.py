@@ -26,8 +26,8 @@ from raftq.cli.queues.deletion import can_ask
 from raftq.env import loop
 from raftq.env.clock import RealClock
 from raftq.env.process import pid_namespace
+from raftq.env.service_output import buffer_output
 from raftq.env.signals import stop_on_signal, survive_hangup
-from raftq.env.stdio import survive_broken_pipe
 from raftq.env.stores import open_store
 from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
@@ -114,7 +114,7 @@ def archive(
     )
     if follow:
         survive_hangup()
-        survive_broken_pipe()
+    buffer_output(stdout=follow)
     with advised():
         loop.run(_run(job, metrics, follow=follow))
     _show_result(store, job.stats, as_json=as_json)

@@ -33,6 +33,7 @@ from raftq.cli.framework.void_versions import hands_out_versions, warn_of_void_v
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
 from raftq.env.offload import set_threads
+from raftq.env.service_output import buffer_output
 from raftq.env.signals import exit_on_sigterm
 from raftq.env.stores import open_store
 from raftq.errors import Corrupted, InvalidArgument
@@ -68,6 +69,7 @@ def _repository(destination: str) -> Repository:
 @contextmanager
 def _locking(repository: Repository, *, as_json: bool) -> Iterator[None]:
     """Wraps a command that takes the backup store's lock."""
+    buffer_output(stdout=False)  # A blocked progress line would keep the lock from being renewed.
     try:
         with exit_on_sigterm():
             yield

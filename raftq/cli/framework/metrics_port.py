@@ -10,6 +10,7 @@ from raftq.cli.framework.output import print_note
 from raftq.embedded.address import parse_address
 from raftq.env.descriptors import open_file_limit
 from raftq.env.network import RealNetwork
+from raftq.env.service_output import dropped_lines
 from raftq.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse
 from raftq.pending import small_port_limit
 
@@ -25,8 +26,11 @@ MetricsOption = Annotated[
 async def serving_metrics(listen: str, collector: "Collector") -> AsyncIterator[None]:
     from prometheus_client import CollectorRegistry, generate_latest  # noqa: PLC0415
 
+    from raftq.observability.dropped_lines import DroppedLinesCollector  # noqa: PLC0415
+
     registry, address = CollectorRegistry(), parse_address(listen)
     registry.register(collector)
+    registry.register(DroppedLinesCollector(dropped_lines))
     pages = dict.fromkeys(
         ("/metrics", "/"), lambda: HttpResponse(200, METRICS_TYPE, generate_latest(registry))
     )

@@ -23,8 +23,8 @@ from raftq.cli.framework.options import (
     SubscriptionOption,
 )
 from raftq.cli.framework.output import print_json, print_text
+from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
-from raftq.env.stdio import survive_broken_pipe
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
@@ -169,6 +169,7 @@ def worker(
     ```
     """
     survive_hangup()
+    buffer_output()
     function = partial(_usage, parse_function, is_needed_here=processes is None)
     running = Worker(
         function(handler),
@@ -209,7 +210,6 @@ def _usage(parse: Callable[..., Any], text: str, **options: Any) -> Any:
 
 
 def _print_stats(stats: WorkerStats, *, as_json: bool) -> None:
-    survive_broken_pipe()
     counts = asdict(stats)
     if as_json:
         print_json(counts)

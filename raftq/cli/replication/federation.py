@@ -23,6 +23,7 @@ from raftq.cli.queues import deletion
 from raftq.cli.queues.queue_options import CREATE_FLAGS, given
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
+from raftq.env.service_output import buffer_output
 from raftq.federation.adopting import Adoption, conflict_text, warnings_of
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.health import FederationStatus, ShardRow
@@ -58,6 +59,7 @@ def _run(
         async with connected(servers, connect) as client:
             return await work(client)
 
+    buffer_output(stdout=False)  # A blocked log line would halt a move halfway.
     return loop.run(main())
 
 

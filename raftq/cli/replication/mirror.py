@@ -17,6 +17,7 @@ from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues.standby import follow
 from raftq.env import loop
+from raftq.env.service_output import buffer_output
 from raftq.env.signals import stop_on_signal, survive_hangup
 from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument
@@ -120,8 +121,10 @@ def mirror(
             raise typer.BadParameter("--list and --hold take no --to or --target-queue")
     elif to is None and not remove:
         raise typer.BadParameter("give --to, the cluster to copy to")
-    if not (once or audit or remove or show):
+    is_service = not (once or audit or remove or show)
+    if is_service:
         survive_hangup()
+    buffer_output(stdout=is_service)
     survive_broken_pipe()
     origin = loop.run(_resolve(source, servers))
     if show:

@@ -14,8 +14,8 @@ from raftq.cli.framework.output import print_error, print_json, print_note, prin
 from raftq.cli.framework.passwords import local_admin_password, local_key_file
 from raftq.cli.servers.gateway import require_extra
 from raftq.env import loop
+from raftq.env.service_output import buffer_output
 from raftq.env.signals import stop_on_signal, survive_hangup
-from raftq.env.stdio import survive_broken_pipe
 from raftq.gateway.settings import DEFAULT_PORT, Settings, read_key_file
 from raftq.launcher.processes import Processes
 
@@ -77,7 +77,7 @@ def dev(
     ```
     """
     survive_hangup()
-    survive_broken_pipe()
+    buffer_output()
     gateway_port = None
     if gateway:
         require_extra()

@@ -18,8 +18,8 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.embedded.address import parse_address
+from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
-from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import NotInstalled
 from raftq.gateway.settings import (
     DEFAULT_ACCOUNT,
@@ -90,7 +90,7 @@ def gateway(
     If the cluster has users, log in as an administrator; requests must then be signed with an access key.
     """
     survive_hangup()
-    survive_broken_pipe()
+    buffer_output()
     require_extra()
     from raftq.gateway.server import run  # noqa: PLC0415
 

@@ -17,8 +17,8 @@ from raftq.cli.servers.node_settings import LOG_LEVELS, NodeSettings, load_setti
 from raftq.embedded.node import Node  # Not from the package, which would load the client too.
 from raftq.embedded.runtime import SHUTDOWN_SECONDS
 from raftq.env import loop, tls
+from raftq.env.service_output import buffer_output
 from raftq.env.signals import stop_on_signal, survive_hangup
-from raftq.env.stdio import survive_broken_pipe
 from raftq.errors import InvalidArgument
 from raftq.observability import logs
 
@@ -179,7 +179,7 @@ def node(**options: Any) -> None:
         exit_with_parent()
     settings = load_settings(config, options)
     survive_hangup()
-    survive_broken_pipe()
+    buffer_output(as_json=settings.log_json)
     made = make_node(settings)
     logs.configure(level=settings.log_level, json=settings.log_json)
     # A parent process reads standard output to learn when the ports are open.

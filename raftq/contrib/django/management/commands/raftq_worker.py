@@ -26,8 +26,9 @@ from raftq.contrib.django.queues import TaskQueues
 from raftq.contrib.django.reloading import WorkerReloader, follow_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler, database_connections
 from raftq.contrib.django.schedules import read_schedules
+from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
-from raftq.env.stdio import prepare_streams, survive_broken_pipe
+from raftq.env.stdio import prepare_streams
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.parsing import parse_duration
 from raftq.platforms import is_posix, require_posix
@@ -93,7 +94,7 @@ class Command(BaseCommand):
         """Here the process is the worker's own, unlike under `call_command`."""
         if is_posix():
             prepare_streams()
-            survive_broken_pipe()
+            buffer_output()
             self.stdout, self.stderr = OutputWrapper(sys.stdout), OutputWrapper(sys.stderr)
         super().run_from_argv(argv)
 

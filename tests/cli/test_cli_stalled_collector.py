@@ -1,0 +1,121 @@
+"""Real services whose standard output and standard error are a full pipe that nobody reads."""
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+from waiting import until
+
+import raftq
+from raftq.embedded import Node
+from raftq.gateway.usage import UsageLog
+
+pytestmark = pytest.mark.cluster
+
+HANDLER = """
+def flood(message):
+    for _ in range(2000):
+        print("x" * 999)
+"""
+
+
+def fill(writer):
+    os.set_blocking(writer, False)
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            os.write(writer, b"\n" * 4096)
+    os.set_blocking(writer, True)
+
+
+@contextlib.contextmanager
+def stalled(*arguments, cwd=None):
+    """Run a command, and check that SIGTERM ends it normally after the block."""
+    reader, writer = os.pipe()
+    fill(writer)
+    command = [sys.executable, "-m", "raftq", *map(str, arguments)]
+    with subprocess.Popen(command, stdout=writer, stderr=writer, cwd=cwd) as process:
+        try:
+            yield
+            process.terminate()
+            assert process.wait(30) == 0
+        finally:
+            process.kill()
+            os.close(reader)
+            os.close(writer)
+
+
+def free_address():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def dropped_lines(address):
+    """The metric, or None while the port is closed."""
+    try:
+        with build_opener(ProxyHandler({})).open(f"http://{address}/metrics", timeout=30) as page:
+            text = page.read().decode()
+    except OSError:
+        return None
+    return float(re.search(r"^raftq_log_lines_dropped_total (\S+)", text, re.MULTILINE)[1])
+
+
+@pytest.fixture
+def node(tmp_path):
+    with Node("n1", data=tmp_path / "data") as node:
+        yield node
+
+
+def test_a_node_starts_serves_and_stops(tmp_path):
+    listen = free_address()
+    admin = free_address()
+    options = ["--name", "n1", "--data", tmp_path, "--listen", listen, "--admin-listen", admin]
+    with stalled("node", *options, "--peer-listen", free_address(), "--json"):
+        until(lambda: dropped_lines(admin) == 0)
+        with raftq.Client(f"raftq://{listen}") as client:
+            client.create_queue("jobs")
+            client.send("jobs", b"one")
+            assert len(client.receive("jobs", wait=30)) == 1
+
+
+@pytest.mark.parametrize("options", [[], ["--processes", 1]])
+def test_a_worker_finishes_its_jobs_and_counts_what_handlers_lose(node, tmp_path, options):
+    (tmp_path / "noisy.py").write_text(HANDLER)
+    admin = free_address()
+    command = ["worker", "noisy:flood", "--queue", "jobs", "--url", node.url, *options]
+    with node.client() as client:
+        client.create_queue("jobs")
+        client.send_many("jobs", [b"one", b"two"])
+        with stalled(*command, "--admin-listen", admin, cwd=tmp_path):
+            until(lambda: client.describe_queue("jobs").settled == 2)
+            until(lambda: (dropped_lines(admin) or 0) > 2900)
+
+
+def test_a_gateway_starts_serves_and_stops(node):
+    listen = free_address()
+    with stalled("gateway", "--url", node.url, "--listen", listen):
+        until(lambda: dropped_lines(listen) == 0)
+
+
+def test_usage_records_wait_for_a_full_pipe(tmp_path):
+    path = tmp_path / "usage"
+    os.mkfifo(path)
+    usage = UsageLog(path)
+
+    async def request():
+        usage.record(("user", "jobs", "SendMessage", "OK"), 1, 10, 10)
+        usage.flush()
+
+    with path.open("r+b", buffering=0) as pipe:
+        fill(pipe.fileno())
+        asyncio.run(request())
+        asyncio.run(request())
+        pipe.read(2**24)
+        usage.flush()
+        assert json.loads(pipe.read(4096))["requests"] == 2
