@@ -169,7 +169,7 @@ def test_a_fork_neither_repeats_the_backlog_nor_inherits_a_lock(collector):
     collector.fill()
     program = """
 warnings.simplefilter("ignore")
-print("backlog", file=sys.stderr)
+sys.stderr.write("backlog\\n")
 is_forking = True
 def chatter():
     while is_forking:
@@ -184,7 +184,7 @@ is_forking = False
 print()
 for _ in range(5):
     os.wait()
-print("end", file=sys.stderr)
+sys.stderr.write("end\\n")
 """
     with service(program, stderr=collector.writer) as process:
         process.stdout.readline()
