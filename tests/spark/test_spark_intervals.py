@@ -26,6 +26,7 @@ from raftq.spark.audits.intervals import LedgerCheck, Summary, audit_intervals, 
 from raftq.spark.audits.lifecycle import NAMES, EventSummary
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.stored import StoredSummary
+from raftq.spark.audits.tally import EntryId
 from raftq.spark.ledger import read_ledgers
 from raftq.spark.logs import offset_buckets
 from raftq.spark.logs.plan import plan
@@ -323,9 +324,8 @@ def test_a_missing_row_marks_its_interval(tmp_path):
     jobs.rows[1]["chain"] = "00" * 16
     ledgers = read_ledgers([write_ledger(tmp_path / "ledger", jobs.rows)])
     checked = ((each, check_interval(each)) for each in jobs.parts(5, 8))
-    assert audit_intervals(checked, IN_PROCESS, list(AUDITS), LedgerCheck(ledgers)).failed == {
-        (1, 8)
-    }
+    joined = audit_intervals(checked, IN_PROCESS, list(AUDITS), LedgerCheck(ledgers))
+    assert joined.failed == {EntryId(group=1, index=8)}
 
 
 def test_machines_are_not_replayed_from_a_distant_snapshot(tmp_path):

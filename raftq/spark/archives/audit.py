@@ -23,6 +23,7 @@ import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import Final
 
 from raftq.archive.chain import later_prunes
@@ -215,12 +216,16 @@ class ArchiveAudit:
         ledger_check = self._ledger_check()
         summaries = self._summaries_to_join(tasks, progress)
         joined = audit_intervals(summaries, tasks, self._audit_names, ledger_check)
-        # The join names a failed part by its group and its last index. Lost parts are left out of the
-        # search: they were not joined, and the indexes of the others ascend only without them.
-        surviving = [part for part in self._results.parts if not part.is_lost]
-        for location in joined.failed:
-            position = bisect_left(surviving, location, key=lambda part: (part.group, part.last))
-            self._mark_violation(surviving[position])
+        # The join names a failed part by one of its entries. Lost parts are left out of the search:
+        # they were not joined, and the indexes of the others ascend only without them.
+        surviving_by_group: dict[int, list[Part]] = {}
+        for part in self._results.parts:
+            if not part.is_lost:
+                surviving_by_group.setdefault(part.group, []).append(part)
+        for entry in joined.failed:
+            parts = surviving_by_group[entry.group]
+            position = bisect_left(parts, entry.index, key=attrgetter("last"))
+            self._mark_violation(parts[position])
         return joined
 
     def _ledger_check(self) -> LedgerCheck | None:

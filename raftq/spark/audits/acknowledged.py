@@ -43,7 +43,7 @@ from raftq.queue.structures.ranges import RangeSet, union
 from raftq.spark.audits.buckets import BatchRecord
 from raftq.spark.audits.history import CompactionBound
 from raftq.spark.audits.stored import StateLoad, StoredSummary
-from raftq.spark.audits.tally import Tally, violation
+from raftq.spark.audits.tally import EntryId, Tally, violation
 from raftq.spark.ledger import Row, Survey
 from raftq.spark.logs.offset_buckets import offsets_of
 from raftq.spark.report import Finding
@@ -117,15 +117,15 @@ class LogExtent:
     def bounds_of(self, row: Row) -> Sequence[CompactionBound]:
         return self.bounds.get((row.queue, row.partition), ())
 
-    def intervals_at(self, groups: Iterable[int], index: int) -> Iterator[tuple[int, int]]:
-        """The group and last index of each archived interval that holds this index.
+    def intervals_at(self, groups: Iterable[int], index: int) -> Iterator[EntryId]:
+        """The last entry of each archived interval that holds this index in one of these groups.
 
         The report's timeline shows such an interval as failed if a violation concerns that index.
         """
         for group in groups:
-            ends = self.interval_ends.get(group)
-            if ends and self.holds(group, index):
-                yield group, ends[bisect_left(ends, index)]
+            last_indexes = self.interval_ends.get(group)
+            if last_indexes and self.holds(group, index):
+                yield EntryId(group=group, index=last_indexes[bisect_left(last_indexes, index)])
 
     def may_lack_entry(self, row: Row) -> bool:
         """Whether the row's entry may rightly be gone. A row without a group may be from any group."""

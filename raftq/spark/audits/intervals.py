@@ -48,7 +48,7 @@ from raftq.spark.audits.interval_moves import MoveJoin, MoveSummary
 from raftq.spark.audits.lifecycle import EventSummary
 from raftq.spark.audits.move_replay import Replayed
 from raftq.spark.audits.stored import StoredCheck, StoredSummary
-from raftq.spark.audits.tally import Tally, skipped
+from raftq.spark.audits.tally import EntryId, Tally, skipped
 from raftq.spark.ledger import Ledgers, Survey
 from raftq.spark.logs.copies import choose
 from raftq.spark.logs.events import steps_of
@@ -233,8 +233,8 @@ class Joined(NamedTuple):
     audits: tuple[AuditSummary, ...]
     messages: int
     activity: Activity
-    failed: set[tuple[int, int]]
-    """The group and an index of each interval with a violation. The report's timeline marks these."""
+    failed: set[EntryId]
+    """Some entry of each interval with a violation. The report's timeline marks those intervals."""
 
 
 def _no_intervals() -> Iterable[Interval]:
@@ -353,7 +353,7 @@ class _Join:
             last_replayed = summary.events.last - summary.events.after
             self._interval_ends.setdefault(group, []).append(last_index)
             if tally.violations.total() > violations_before:
-                tally.failed.add((group, last_index))
+                tally.failed.add(EntryId(group=group, index=last_index))
         if group != METADATA_GROUP:
             tally.count("machine", covered, covered=covered, unchecked=last_index - covered)
         if any(name in self._chosen for name in sequences.NAMES):

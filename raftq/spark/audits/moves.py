@@ -29,7 +29,7 @@ from raftq.spark.audits import move_replay, owners
 from raftq.spark.audits.copied_batches import ComparedCopies
 from raftq.spark.audits.move_replay import MoveKey, Needs, Replayed, switches_of
 from raftq.spark.audits.move_states import DescribedState, difference
-from raftq.spark.audits.tally import Tally
+from raftq.spark.audits.tally import EntryId, Tally
 from raftq.spark.logs.copies import GroupCopies
 from raftq.spark.report import Finding
 
@@ -94,23 +94,24 @@ def check_moves(
     return tally
 
 
-def _last_steps(logs: Iterable[MoveLog], findings: Iterable[Finding]) -> set[tuple[int, int]]:
-    """For each finding about a move, its group and the index of the move's last step there.
+def _last_steps(logs: Iterable[MoveLog], findings: Iterable[Finding]) -> set[EntryId]:
+    """For each violation about a move, the entry of the move's last step in the violation's group.
 
     A finding names its move only in the prefix of its text. So it is looked up without the rest of its text
     and without its offset. A note equals no such key.
     """
-    places: dict[Finding, tuple[int, int]] = {}
+    last_entries: dict[Finding, EntryId] = {}
     for log in logs:
         group = log.copies.group
         for step in log.copies.steps:
-            places[MoveKey.of(step.command).finding(group, "")] = group, step.index
+            bare = MoveKey.of(step.command).finding(group, "")
+            last_entries[bare] = EntryId(group=group, index=step.index)
     failed = set()
     for finding in findings:
         prefix, _, _ = finding.detail.partition(": ")
         bare = finding._replace(offset=None, detail=f"{prefix}: ")
-        if bare in places:
-            failed.add(places[bare])
+        if bare in last_entries:
+            failed.add(last_entries[bare])
     return failed
 
 

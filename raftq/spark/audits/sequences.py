@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 from raftq import batch
 from raftq.queue.structures.ranges import union
 from raftq.spark.audits.integrity import Decoded, Reader, decode
-from raftq.spark.audits.tally import Tally, violation
+from raftq.spark.audits.tally import EntryId, Tally, violation
 from raftq.spark.bigint import signed
 from raftq.spark.logs.offset_buckets import buckets_of, offsets_of
 from raftq.spark.shuffle import Key, Output, Shuffle
@@ -194,7 +194,7 @@ class Producers:
             for compared in shuffle.reduce(partial(_compare, group)):
                 tally.merge(compared.tally)
                 for place in compared.with_duplicates:
-                    tally.failed.add((group, intervals[place].last_index))
+                    tally.failed.add(EntryId(group=group, index=intervals[place].last_index))
                 for place, highest in compared.overtaken.items():
                     disordered.setdefault(place, {}).update(highest)
         checks = (
@@ -203,7 +203,8 @@ class Producers:
         )
         for order_tally in tasks.stream(checks):
             tally.merge(order_tally)
-        tally.failed.update((group, intervals[place].last_index) for place in disordered)
+        for place in disordered:
+            tally.failed.add(EntryId(group=group, index=intervals[place].last_index))
         return tally
 
 

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq.spark.report import AUDITS, FINDINGS_MAX, AuditSummary, Finding
 
@@ -19,6 +19,13 @@ _FIGURES: Final = {
 """By audit, the figures that are reported even if they are zero."""
 
 
+class EntryId(NamedTuple):
+    """Names an entry of a group's log."""
+
+    group: int
+    index: int  # type: ignore[assignment]  # Shadows tuple.index.
+
+
 @dataclass
 class Tally:
     """Every finding is counted, but only the first violations and notes of each audit are kept.
@@ -32,8 +39,8 @@ class Tally:
     figures: Counter[tuple[str, str]] = field(default_factory=Counter)
     """The counts that the report shows beside `checked`, by audit and name."""
     findings: list[Finding] = field(default_factory=list)
-    failed: set[tuple[int, int]] = field(default_factory=set)
-    """The group and an index of each interval with a violation. An archive's timeline marks these."""
+    failed: set[EntryId] = field(default_factory=set)
+    """Some entry of each interval with a violation. An archive's timeline marks those intervals."""
 
     def count(self, audit: str, checked: int, **figures: int) -> None:
         self.checked[audit] += checked
