@@ -70,12 +70,20 @@ class Activity:
         counts = self.counts[event.queue, event.log_time // _HOUR]
         counts[kind] += event.count
         if kind == "published":
-            published = _TimedRange(event.offset, event.stop, event.log_time)
-            _extend(self.publishes[event.queue, event.partition], published)
+            self._add_publish(event)
         elif kind == "delivered" and event.delivery_count == 1:
             self._add_first_delivery(event)
         elif kind == "delivered":
             counts["redelivered"] += event.count
+
+    def _add_publish(self, event: LogEvent) -> None:
+        # This is `_extend` with no `least_wait`. It runs for every batch, so it builds only one record.
+        publishes = self.publishes[event.queue, event.partition]
+        start = event.offset
+        stop = start + event.count
+        if publishes and publishes[-1].stop == start and publishes[-1].time == event.log_time:
+            start = publishes.pop().start
+        publishes.append(_TimedRange(start, stop, event.log_time))
 
     def _add_first_delivery(self, event: LogEvent) -> None:
         if event.published_at is not None:

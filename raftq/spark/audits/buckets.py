@@ -26,7 +26,10 @@ class Run(NamedTuple):
 
 
 class BatchRecord(NamedTuple):
-    """What a ledger is compared with. A batch that fails verification has none, and so is missing."""
+    """What a ledger is compared with. A batch that fails verification has none, and so is missing.
+
+    `send_batches` depends on the order of the fields.
+    """
 
     index: int  # type: ignore[assignment]  # Shadows tuple.index.
     offset: int
@@ -71,24 +74,28 @@ def send_batches(
             if batch.header is not None:
                 producer = signed(batch.header.producer)
                 digest = signed(xxh3_64_intdigest(bodies_of(batch.data, batch.header)))
-            record = BatchRecord(
-                index=read.index,
-                offset=stamp.base_offset,
-                count=stamp.count,
-                group=group,
-                chain=chain,
-                has_body=not batch.is_compacted,
-                is_marked=is_marked,
-                is_imported=stamp.is_imported if chain else stamp.arrival > 0,
-                is_chosen=choice.includes(group, stamp),
-                producer=producer,
-                digest=digest,
-                run=run_record,
-                is_lost=is_lost,
+            has_body = not batch.is_compacted
+            is_imported = stamp.is_imported if chain else stamp.arrival > 0
+            is_chosen = choice.includes(group, stamp)
+            # These are the fields of a `BatchRecord`, in order. This runs for every batch, and a plain
+            # tuple is much faster to build and to pickle.
+            fields = (
+                read.index,
+                stamp.base_offset,
+                stamp.count,
+                group,
+                chain,
+                has_body,
+                is_marked,
+                is_imported,
+                is_chosen,
+                producer,
+                digest,
+                run_record,
+                is_lost,
             )
-            # The flag tells batches from a ledger's rows. A plain tuple is faster to pickle.
-            is_row = False
-            item = is_row, tuple(record)
+            is_row = False  # The flag tells batches from a ledger's rows.
+            item = is_row, fields
             # A row is checked in the bucket where it begins, which may be where the run begins.
             for bucket in buckets_of(run_offset, stamp.base_offset + stamp.count):
                 output.add((stamp.queue, stamp.partition, bucket), item)

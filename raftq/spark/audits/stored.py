@@ -151,10 +151,12 @@ class StoredCheck:
                     self._summary.loads.append(load)
 
     def _add_batch(self, read: ReadEntry, batch: Decoded) -> None:
-        # This runs for every batch, so its records are built without keywords, which is faster.
+        # This runs for every batch, so it builds its records without keywords, and avoids calls.
         summary = self._summary
         stamp = batch.stamp
         header = batch.header
+        queue = stamp.queue
+        partition = stamp.partition
         count = stamp.count
         arrival = stamp.arrival
         summary.copies += count
@@ -162,10 +164,12 @@ class StoredCheck:
             summary.messages += count
         if read.entry is not None:  # The batches of kept files have gaps by design.
             self._batches += 1
-            series = offsets.Series(stamp.queue, stamp.partition, arrival, stamp.is_imported)
-            span = offsets.Span(read.index, stamp.base_offset, stamp.base_offset + count)
+            stop = stamp.base_offset + count
+            series = offsets.Series(queue, partition, arrival, stamp.is_imported)
+            span = offsets.Span(read.index, stamp.base_offset, stop)
             offsets.extend(summary.group, summary.spans, series, span, summary.tally)
-            offsets.raise_ends(summary.ends, [((stamp.queue, stamp.partition), span.stop)])
+            if stop >= summary.ends.get((queue, partition), 0):
+                summary.ends[queue, partition] = stop
         if batch.is_compacted:
             summary.tally.count(integrity.NAME, 0, bodies_released=1)
             for audit in sequences.NAMES:
@@ -174,7 +178,7 @@ class StoredCheck:
             self._numbered_batches += 1
             self._numbered_messages += count
             producer_id = signed(header.producer)
-            producer = sequences.Producer(stamp.queue, stamp.partition, arrival, producer_id)
+            producer = sequences.Producer(queue, partition, arrival, producer_id)
             sequences.extend(summary.numbers, producer, sequences.numbers_of(header, count))
 
     def finish(self) -> StoredSummary:
