@@ -79,7 +79,7 @@ class Contents(Struct):
     logs: dict[GroupId, GroupLog] = {}
     groups: dict[int, Group] = {}
     queues: dict[QueueId, KnownQueue] = {}
-    """The cluster's queues, including deleted ones."""
+    """The cluster's queues. A deleted one stays until the intervals that may have its entries are pruned."""
     pruned_files: list[str] = []
     """The files that the newest prune dropped. The next run deletes any that a kill has left."""
     replaced_drafts: list[str] = []
@@ -91,7 +91,7 @@ class Contents(Struct):
     def pending(self) -> dict[GroupId, Micros]:
         """The followed groups of which nothing is archived yet.
 
-        Each maps to the last time at which it was seen not to exist, so that it has no earlier entries.
+        Each maps to the last time at which it was seen not to exist. It can have no entries before that.
         That is 0 if there is no such time, as for the groups that are older than the archive.
         """
         return {
@@ -187,6 +187,8 @@ class Contents(Struct):
             case Cataloged():
                 self.groups = step.groups
                 self.queues.update(step.queues)
+                # These were deleted before the oldest archived entry. The catalog only gives names to the
+                # entries, so rule 1 does not cover it.
                 for queue in step.forgotten:
                     self.queues.pop(queue, None)
             case Pruned():
@@ -219,12 +221,14 @@ class Contents(Struct):
             raise Corrupted(f"it rewrites interval {step.number} of group {step.group}")
         # If the step does not start at the interval's end, a record that added the entries between is lost.
         skips_entries = step.start != current.end
+        # The first addition tells the log time of the interval's first entry, which is 0 until then.
+        first_time = step.first_time if current.first_time == 0 else current.first_time
         log.intervals[-1] = replace(
             current,
             end=step.end,
             term=step.term,
             chunks=(*current.chunks, *step.files),
-            first_time=current.first_time if current.first_time != 0 else step.first_time,
+            first_time=first_time,
             lacks_record=current.lacks_record or skips_entries,
         )
         log.until = max(log.until, step.end.log_time)

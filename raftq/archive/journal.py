@@ -45,7 +45,7 @@ from raftq.limits import KIB, MIB, SECOND
 
 REFUSALS: Final = (AccessDenied, InvalidArgument, PermissionError)
 """What a store raises if it may not delete or replace a file."""
-_CHECK_LASTS_MICROS: Final = SECOND
+_CHECK_VALID_MICROS: Final = SECOND
 """Uploads within this time share one check of the tip, which costs two reads.
 
 If the volume is swapped meanwhile, it only gains files that none of its records name.
@@ -148,7 +148,7 @@ class Journal:
         self._written_at = self._opened_at
         self._checked_at: int | None = None
         self._records_written = 0
-        self._head_attempted_at = chain.head_number
+        self._last_head_record = chain.head_number
         """The number of the record for which the head was last written, or refused."""
         self._must_rebuild_head = chain.head_number == 0
         """Whether the stored head is missing, damaged or of format 1."""
@@ -185,7 +185,7 @@ class Journal:
         """Store a file of interval `number`. It becomes part of the archive once a committed step names it."""
         async with self._tip_lock:
             now = self._clock.monotonic()
-            if self._checked_at is None or now - self._checked_at >= _CHECK_LASTS_MICROS:
+            if self._checked_at is None or now - self._checked_at >= _CHECK_VALID_MICROS:
                 await offload(self._check_tip)
                 self._checked_at = now
         # The upload does not move the tip, so groups can upload in parallel.
@@ -213,7 +213,7 @@ class Journal:
             return committed
 
     async def delete_pruned(self) -> None:
-        """Delete the files in `undeleted`."""
+        """Delete the files in `undeleted`. A refusal is raised, and the caller decides when to try again."""
         async with self._tip_lock:
             await offload(self._delete_pruned)
 
@@ -233,6 +233,7 @@ class Journal:
         return bool(unrecorded) and self.may_record
 
     def _next_record(self, steps: Sequence[Step]) -> Record:
+        """The next record, with these steps. A draft has the same form, so `_write_draft` takes it too."""
         contents = self.contents
         return Record(
             number=self._recorded.number + 1,
@@ -259,6 +260,7 @@ class Journal:
     def _write_draft(self, draft: Record) -> None:
         assert self._tip is not None, "a run begins with a record"
         name = formats.draft_name(draft.number, self._recorded.digest, self._stored_drafts + 1)
+        # Unlike a record, a draft links to the tip, which may be another draft.
         draft = replace(draft, previous=self._tip.digest)
         self._append(name, formats.encode(draft, is_compressed=True))
         self._stored_drafts += 1
@@ -308,7 +310,7 @@ class Journal:
         self._delete_drafts(self._recorded.replaced_drafts)
         is_first_record = self._records_written == 1
         rebuilds_now = self._must_rebuild_head and is_first_record
-        records_since_head = self._recorded.number - self._head_attempted_at
+        records_since_head = self._recorded.number - self._last_head_record
         is_due = is_final or records_since_head >= self._pace.records_per_head
         is_within_budget = self._head_bytes <= records_since_head * _HEAD_BYTES_PER_RECORD
         if rebuilds_now or (is_due and is_within_budget):
@@ -325,12 +327,13 @@ class Journal:
         except REFUSALS as error:
             self._warn(f"{formats.HEAD} was not replaced, so a start reads more records: {error}")
         # A refusal counts too, or every later record would try again and warn again.
-        self._head_attempted_at = self._recorded.number
+        self._last_head_record = self._recorded.number
         self._head_bytes = len(data)
 
     def _write_one_time_files(self) -> None:
         """Write what a new or upgraded archive needs once. The head follows, so a kill here repeats this."""
         if self._recorded.origin.was_version_1:
+            # Otherwise, with the old head put back, an audit of format 1 would pass a part of the archive.
             version_1.retire_catalog(self._store)
         # Many copying tools list all files first, and fetch them later. If the first prune came in between,
         # such a copy would lack both the pruned files and the notice. So the notice exists from the start.

@@ -358,7 +358,10 @@ def _lost_after(directory: Location, names: list[str]) -> int:
     An index file seals a segment, and is written only once the next segment exists. Without this
     evidence, a log that has lost its newest segment would look like a shorter, intact one.
     """
-    sequences = {name: number for name in names if (number := sequence_of(name)) is not None}
+    sequences = {}
+    for name in names:
+        if (number := sequence_of(name)) is not None:
+            sequences[name] = number
     last_sealed = max((number for name, number in sequences.items() if is_index(name)), default=0)
     for name, sequence in sequences.items():
         may_hold_entries = is_segment(name) or is_spare(name)

@@ -6,6 +6,9 @@ to *kept files* beside its log, and leaves out the batches that are settled. For
     offset 0                            passed                  end
     | kept | gap | kept |      gap      |  still in the log ...  |
 
+`passed` is the offset below which the truncations have left none of the partition's messages in the log. A
+`Key` names a queue, a partition, and the partition's *arrival*, which rises whenever it moves into the group.
+
 The files cannot show whether a gap is settled or lost, so the check asks a replayed state machine.
 
 1. It asks the state at the replica's *commit mark*, the highest index that the replica's own files record
@@ -17,8 +20,9 @@ The files cannot show whether a gap is settled or lost, so the check asks a repl
 4. A needed gap is lost only if the log does not have it either. The group decides a truncation, but each
    replica compacts later, so messages below `passed` may not have been copied yet.
 
-The check is a job in the sense of `steps`: tasks read the pieces of the files, `_check_needs` joins them
-and finds the gaps, and only if there are any, further tasks read the log for `_add_missing`.
+The check returns a `Step`, so that it can be spread over executors: either its result, or `Divided` work, which
+is some tasks and a function that takes their results. First, tasks read the pieces of the files, and
+`_check_needs` finds the gaps. Only if there are any, further tasks read the log for `_add_missing`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -51,7 +55,8 @@ class KeptBatches(NamedTuple):
     ranges: Sequence[KeptRange] = ()
     """They have each batch once, in the order of keys and offsets."""
     arriving: frozenset[Key] = frozenset()
-    """The partitions that are being copied into this group, and are not in service here yet."""
+    """The partitions that are being copied into this group, and are not in service here yet.
+    Readers treat their batches as imported copies, because the messages still belong to the source group."""
 
     @property
     def messages(self) -> int:
@@ -131,12 +136,13 @@ def _check_needs(
         if result.damage:
             problems.append(result.damage)
         ranges.append(KeptRange(directory, piece, result.intact))
+    # Pieces may overlap after a repair or a crash, and readers must get each batch only once.
     kept = KeptBatches(list(distinct(ranges)))
     if replica.base.index == 0:  # The log is whole, so it has every message.
         return KeptCheck(problems, kept)
 
     has_manifest = files.manifest is not None
-    first_needed: dict[Key, Offset] = {}
+    lowest_needed: dict[Key, Offset] = {}
     try:
         machine = _committed_state(directory, replica)
         # `passing` is None until the group first truncates its log past a needed message.
@@ -144,29 +150,31 @@ def _check_needs(
             kept = kept._replace(arriving=_arriving(machine))
             if not _begins_at_installed_snapshot(replica, machine):
                 for gap in needed_gaps(machine, ranges):
-                    first_needed.setdefault(gap.key, gap.start)
+                    lowest_needed.setdefault(gap.key, gap.start)
     except Exception as error:
-        # Without a manifest, the failure is ignored. Nothing then shows that kept files are expected,
-        # the entries can be read all the same, and audits report a log that does not replay.
+        # Without a manifest or a state, nothing shows that the replica ever had kept files, so rule 3
+        # cannot be applied. The failed replay is left to the audits, which report it themselves.
         if has_manifest:
             if isinstance(error, Busy | FileNotFoundError):
                 raise  # A running node has deleted a file. The caller scans again.
             problems.append(f"{_UNCHECKED}: {error}")
 
     checked = KeptCheck(problems, kept)
-    if not first_needed:
+    if not lowest_needed:
         return checked
     tasks = offset_tasks(log_parts(directory, replica, replica.last_index))
-    return Divided(tasks, partial(_add_missing, checked, first_needed, has_manifest=has_manifest))
+    return Divided(tasks, partial(_add_missing, checked, lowest_needed, has_manifest=has_manifest))
 
 
 def _begins_at_installed_snapshot(replica: Replica, machine: QueueMachine) -> bool:
     """Whether the replica's log begins after the group's truncation point.
 
-    Compaction never goes that far, so the replica has received a snapshot from its leader, and has not
-    begun to fetch what is older. Its gaps are expected, and reporting them would be a false alarm.
+    Compaction never goes that far, so the replica has received a snapshot from its leader. It has not
+    begun to fetch what is older either, because that first moves the log's base back. Its gaps are
+    expected, and reporting them would be a false alarm.
     """
-    truncation_point, _chain = machine.released
+    # `released` is the stored name of the last truncated entry's index and chain hash.
+    truncation_point, _chain_hash = machine.released
     return replica.base.index > truncation_point
 
 
@@ -207,19 +215,18 @@ def _arriving(machine: QueueMachine) -> frozenset[Key]:
 def needed_gaps(machine: QueueMachine, ranges: Iterable[KeptRange]) -> Iterator[NeededGap]:
     """The gaps that `ranges` leave below `passed` and that have a needed message, ascending for each key."""
     held = offsets_by_key(ranges)
+    # Each of these records says how far the truncations have passed one partition.
     for retention in machine.kept():
         key = Key(retention.queue, retention.partition, retention.arrival)
         for start, stop in held.get(key, RangeSet()).missing(0, retention.passed):
-            first_needed = machine.first_needed(
-                key.queue, key.partition, Offset(start), Offset(stop)
-            )
-            if first_needed is not None:
-                yield NeededGap(key, start=first_needed, stop=stop)
+            offset = machine.first_needed(key.queue, key.partition, Offset(start), Offset(stop))
+            if offset is not None:
+                yield NeededGap(key, start=offset, stop=stop)
 
 
 def _add_missing(
     checked: KeptCheck,
-    first_needed: Mapping[Key, Offset],
+    lowest_needed: Mapping[Key, Offset],
     log: Iterable[LogOffsets],
     *,
     has_manifest: bool,
@@ -229,7 +236,7 @@ def _add_missing(
     The log has every needed batch of a key from its first one on. So if it begins at or below the
     lowest gap, it covers the higher gaps too.
     """
-    missing = dict(first_needed)
+    missing = dict(lowest_needed)
     for part in log:
         for key, span in part.spans.items():
             if key in missing and span.start <= missing[key]:

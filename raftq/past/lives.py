@@ -21,7 +21,16 @@ from raftq.ids import Offset, Partition
 from raftq.past.difference import Event
 from raftq.past.lease import holding
 from raftq.past.moves import Stay, state_of, stays
-from raftq.past.record import ReplayableRange, Source, Start, Told, begin, read_entries, replay_to
+from raftq.past.record import (
+    RecordedLog,
+    ReplayableRange,
+    Source,
+    Start,
+    Told,
+    begin,
+    read_entries,
+    replay_to,
+)
 from raftq.past.replay import Replay
 from raftq.past.tracker import MessageTracker
 from raftq.queue.machine import QueueMachine
@@ -57,9 +66,10 @@ async def history(
     number = partition_of(info, partition)
     route = stays(info.groups[number], await source.moves(info.id), number)
     async with holding(source, "queue history", [stay.group for stay in route]):
-        record = source.record(route[-1].group)
-        batch_entry = await record.find(info.id, number, Offset(offset))
+        log = source.record(route[-1].group)
+        batch_entry = await log.find(info.id, number, Offset(offset))
         tracker = MessageTracker(info, number, Offset(offset), batch_entry)
+        # A first stay has an arrival if the partition was imported from another cluster.
         has_ever_moved = route[0].arrived is not None or route[0].left is not None
         if has_ever_moved:
             return await _across_moves(source, route, tracker, told)
@@ -67,14 +77,14 @@ async def history(
         if batch_entry is None:
             # Either the batch was compacted, or the offset is not assigned yet. The partition's end
             # tells which, and the replay from the newest snapshot is a short one.
-            latest = await replay_to(record, QueueMachine())
+            latest = await replay_to(log, QueueMachine())
             state = state_of(latest.machine, info.id, number)
             tracker.check_exists(0 if state is None else state.next_offset)
-        extent = await record.extent()
+        extent = await log.extent()
         start = _start_before(batch_entry, extent)
-        replay = await begin(record, QueueMachine(), start)
+        replay = await begin(log, QueueMachine(), start)
         tracker.enter(route[0], replay.machine, start)
-        await _follow(tracker, replay, read_entries(record, start, extent.last, told))
+        await _follow(tracker, replay, read_entries(log, start, extent.last, told))
         return tracker.events(extent)
 
 
@@ -88,36 +98,46 @@ def _start_before(batch_entry: Entry | None, extent: ReplayableRange) -> Start:
 
 
 async def _across_moves(
-    source: Source, route: list[Stay], tracker: MessageTracker, told: Told | None
+    source: Source, route: list[Stay], tracker: MessageTracker, on_progress: Told | None
 ) -> list[Event]:
     """Follow the message through each stay of the route, until it is no longer needed."""
     # `history` has opened the last stay's log, so at least that stay is replayed and sets `extent`.
     for stay in route:
         try:
-            record = source.record(stay.group)
+            log = source.record(stay.group)
         except InvalidArgument:
             # This group's directory was not given. The next stay reconstructs what it can.
             continue
-        extent = await record.extent()
-        # The index of the publish is known only in the last group, so the snapshots are tried one by
-        # one, newest first. If none is early enough, the loop ends with the oldest.
-        for start in reversed(extent.starts):
-            replay = await begin(record, QueueMachine(), start)
-            if tracker.misses_nothing_from(stay, replay.machine):
-                break
+        extent = await log.extent()
+        start, replay = await _begin_stay(log, extent, stay, tracker)
         tracker.enter(stay, replay.machine, start)
-        await _follow(tracker, replay, read_entries(record, start, extent.last, told))
+        await _follow(tracker, replay, read_entries(log, start, extent.last, on_progress))
         if tracker.is_finished:
             break
         tracker.leave()
+    # Only the replays show where the partition ends. If the loop has stopped early, that end may be too
+    # low, but the message was then seen to exist, and the check does not use it.
     tracker.check_exists(tracker.partition_end)
     return tracker.events(extent)
 
 
+async def _begin_stay(
+    log: RecordedLog, extent: ReplayableRange, stay: Stay, tracker: MessageTracker
+) -> tuple[Start, Replay[QueueMachine]]:
+    """Begin a replay at the newest start that misses nothing of the message, or else at the oldest."""
+    # The index of the publish is known only in the last group, so the snapshots are tried one by one.
+    oldest, *later = extent.starts
+    for start in reversed(later):
+        replay = await begin(log, QueueMachine(), start)
+        if tracker.misses_nothing_from(stay, replay.machine):
+            return start, replay
+    return oldest, await begin(log, QueueMachine(), oldest)
+
+
 async def _follow(
-    tracker: MessageTracker, replay: Replay[QueueMachine], log: AsyncGenerator[Entry, None]
+    tracker: MessageTracker, replay: Replay[QueueMachine], entries: AsyncGenerator[Entry, None]
 ) -> None:
-    async with aclosing(log) as entries:
+    async with aclosing(entries):
         async for entry in entries:
             if tracker.is_finished or tracker.has_left:
                 break

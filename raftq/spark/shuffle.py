@@ -5,8 +5,8 @@ items, grouped by key. With a Spark session both steps run as Spark tasks. Witho
 process, and `sorted_blocks.py` does the sorting.
 
 Spark never sees single items, which would be slow. It sees *blocks*: rows with the three parts of a key in
-the columns a, b and c, and a pickled list of items in `data`. A task has no other way to return something
-than rows, so it adds one *result row*, which is told from a block by its negative a:
+the columns a, b and c, and a pickled list of items in `data`. A task can return nothing but rows,
+so it adds one *result row*, which is told from a block by its negative a:
 
                  a     b                 c     data
     block        the parts of the key          the items

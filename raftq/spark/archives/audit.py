@@ -12,9 +12,9 @@ Rules:
 
 1. The archiver may run meanwhile. So files are listed after the records are read, when every file that
    they name has been written. A file that is then missing is no gap if a later prune explains it.
-2. Saved results lie where the archive's writers can forge them. With an anchor, an interval that is new
-   or longer since then is read again; the earlier audit has checked the others. Their saved results can
-   be forged too, so only a full audit, which trusts none, is proof against tampering.
+2. Saved results lie where the archive's writers can forge them. With an anchor, each interval that is new
+   or longer since then is read, so forged entries cannot bring a forged result along. A writer can still
+   damage an older interval and hide that in its saved result. Only a full audit, which trusts none, finds it.
 3. An interval that is lost as a whole is not joined. The cluster has reused its indexes and offsets, so
    the join would report false violations.
 """
@@ -148,7 +148,8 @@ class ArchiveAudit:
         if self._ledgers is not None and not self._ledgers.is_small:
             return False
         # A saved result cannot be compared with a ledger, so with ledgers any interval may be read.
-        may_be_read = self._results.parts if self._ledgers else self._results.pending.values()
+        has_ledgers = self._ledgers is not None
+        may_be_read = self._results.parts if has_ledgers else self._results.pending.values()
         size = sum(file.size for part in may_be_read for file in part.interval.files)
         return size < SMALL_BYTES
 
@@ -160,7 +161,7 @@ class ArchiveAudit:
         # Nothing else deletes the saved results of pruned intervals.
         self._cache.keep_only(self._contents.intervals())
         evidence = Evidence(self._chain, self._contents, self._expectations, self._now)
-        timeline = evidence.assess(self._checked, self._results.audited)
+        timeline = evidence.assess(self._checked, self._results.audited_count)
         audits = tuple(map(_without_claim_about_replicas, joined.audits))
         coverage = Coverage(notes=(_ONE_COPY,))
         coverage = coverage.plus(evidence.coverage)
@@ -201,7 +202,8 @@ class ArchiveAudit:
                 if not was_pruned:
                     if has_fallen_back_to_full:
                         raise
-                    # Without any saved result, not even this audit's, the first read finds the damage.
+                    # The next attempt uses no saved result, so that its first read reports the damage. That
+                    # includes the results that this audit has saved, because the damage may be newer.
                     has_fallen_back_to_full = True
                     self._is_full = True
                     self._cache.forget_own()
@@ -239,7 +241,7 @@ class ArchiveAudit:
         return LedgerCheck(
             ledgers=self._ledgers,
             is_complete=self._are_ledgers_complete,
-            ends=ends,
+            archive_ends=ends,
             find_lost=self._readable_lost_entries,
         )
 
@@ -265,7 +267,10 @@ class ArchiveAudit:
                 yield part, summary
 
     def _readable_lost_entries(self) -> list[Part]:
-        """The lost entries, from whole intervals or their tails. A ledger's row among them is a lost message."""
+        """The lost entries: whole intervals, and the end of each interval that a fork has cut.
+
+        If a ledger names one of these entries, the cluster has lost a message that it had acknowledged.
+        """
         readable = (checked.part for checked in self._checked.values() if checked.has_summary)
         lost_parts = (part.lost_entries() for part in readable)
         return [part for part in lost_parts if part is not None]

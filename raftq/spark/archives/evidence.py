@@ -56,7 +56,8 @@ class Evidence:
 
     Args:
         chain: The archive's records as they were read, with any damage.
-        contents: What the records and the newer drafts add up to, less what was pruned during the audit.
+        contents: What the records and the *drafts* add up to, less what was pruned during the audit. A draft
+            is a temporary file with the changes since the newest record.
         expectations: What the user demands.
         now: The auditor's clock.
     """
@@ -92,6 +93,8 @@ class Evidence:
         ends_at = self._not_in_the_future(contents.until, contents.written_at)
         self._check_span_is_covered(begins_at, ends_at, has_all_history=not late_starts)
         self._check_age()
+        # This adds a finding only if there is none so far, so it follows the checks that report breaks.
+        # Its place before the next check has no effect on the verdict.
         self._keep_lost_spans_from_passing(spans)
         self._check_extension()
         keys = [PartKey.of(interval) for interval in contents.intervals()]
@@ -166,12 +169,13 @@ class Evidence:
             text = self._with_queues(group, f"group {group} is not archived")
             absent_at = contents.pending.get(group)
             if absent_at:
-                # The archiver saw that this new group did not exist yet at that time. `Contents.until` goes
-                # no further until the group is copied, so the time that the archive claims is whole.
+                # The group is new: the archiver saw that it did not exist yet at that time. Until it is
+                # copied, the archive claims to cover nothing later, so it lacks nothing that it claims.
                 self._add_note(f"{text}; it was created after {utc(absent_at)}")
             else:
                 self._add_missing(text)
-        if METADATA_GROUP not in contents.listing.followed:
+        groups_being_copied = contents.listing.followed
+        if METADATA_GROUP not in groups_being_copied:
             self._add_note("the metadata group's log is left out (--no-users)")
 
     def _spans(self, group: GroupId, checked: Mapping[PartKey, Checked]) -> list[Span]:
@@ -185,7 +189,8 @@ class Evidence:
             text = self._with_queues(group, text)
             self._report(text, since=log.since, until=log.until, is_missing=True)
         if (damage := self._chain.doubt_about(log)) is not None:
-            # The damaged record may have named further entries, so the group was not provably idle.
+            # A damaged record may have named entries after the group's last known one, so the group was
+            # not provably idle. That doubt lasts until the next readable record, if there is one.
             until: int = log.until
             if damage.until:
                 until = damage.until
@@ -318,9 +323,10 @@ def _active_queue_groups(contents: Contents) -> list[GroupId]:
 def _begins_late(oldest: Interval) -> bool:
     """Whether a group's earlier history is absent, so that the archive claims nothing about that time."""
     was_pruned = oldest.number > 1
-    # With a recorded gap, the archiver was running before the group existed. That gap is reported with its
-    # times, and the time before it stays proven.
-    was_compacted_before_archiving = oldest.start.index > 0 and oldest.after is None
+    # A group that is newer than the archive may be compacted before its first copy. The archiver then
+    # records a gap since the group's creation. That is reported with its times, and earlier times stay proven.
+    has_recorded_gap = oldest.after is not None
+    was_compacted_before_archiving = oldest.start.index > 0 and not has_recorded_gap
     return was_pruned or was_compacted_before_archiving
 
 

@@ -30,7 +30,7 @@ class Results:
         self.parts = parts
         self.pending: dict[PartKey, Part] = {}
         """The parts that must be read."""
-        self.audited = 0
+        self.audited_count = 0
         """How many parts were checked so far, and not only compared with their checksums."""
         self._cache = cache
         self._damaged: dict[PartKey, Outcome] = {}
@@ -83,7 +83,7 @@ class Results:
     def _task(self, part: Part) -> Callable[[], Outcome]:
         saved_summary = self._cache.load(part).summary
         if saved_summary is None:
-            self.audited += 1
+            self.audited_count += 1
         return partial(check_part, part, saved_summary)
 
 

@@ -7,7 +7,8 @@ one of five outcomes:
 
     present    It is in the acknowledged entry, with its body. The entry may be past the commit mark, as the
                newest are when nodes were killed.
-    released   It is in the acknowledged entry, but compaction has replaced its batch with a digest.
+    released   It is in the acknowledged entry, but compaction has replaced its batch with a digest. This is
+               the report's name for it, and has nothing to do with a truncation, which removes whole entries.
     unchecked  No log has the entry, and none has to: it was truncated, or lies outside an archive.
     missing    It is absent, is in another entry, has another body, or has an offset that was acknowledged
                twice. This is a violation.
@@ -19,7 +20,8 @@ Rules:
 1. An entry is identified by its chain value. After a loss, the same index and offsets go to other messages,
    which would pass for the lost ones. For the same reason, an unchecked message does not count as checked.
 2. A row's digest is compared with the bodies wherever they are still stored. The digest that compaction
-   leaves is of the whole batch, so it is of no use here; but the acknowledged chain value covers it.
+   leaves is of the whole batch, so it cannot be compared with a row's. But the chain value is computed from
+   that digest, so a matching chain value proves that the compacted batch is the one that was sent.
 3. A batch in a kept file (a copy of messages that outlived their truncated entry) has no chain value. It is
    matched by its offsets and bodies alone.
 4. A row names an entry of the group that had the partition at the time. If the partition has moved, and that
@@ -92,7 +94,7 @@ class LogExtent:
     """By queue and partition, the offsets that should be in a kept file but are in none."""
     interval_ends: Mapping[int, Sequence[int]] = field(default_factory=dict)
     """By group, the last index of each interval of an archive, ascending."""
-    ends: Mapping[int, LogEnd] | None = None
+    archive_ends: Mapping[int, LogEnd] | None = None
     """By group, where an archive ends. It is None in an audit of replicas."""
 
     @classmethod
@@ -131,9 +133,11 @@ class LogExtent:
         """Whether the row's entry may rightly be gone. A row without a group may be from any group."""
         for bound in self.bounds_of(row):
             is_its_group = row.group < 0 or row.group == bound.group
-            is_truncated = row.index <= bound.released_index
+            truncation_point = bound.released_index
+            first_untruncated_offset = bound.released
+            is_truncated = row.index <= truncation_point
             # Truncated entries held no higher offsets, so a row with those is from a lost entry.
-            has_truncated_offsets = row.offset + row.count <= bound.released
+            has_truncated_offsets = row.offset + row.count <= first_untruncated_offset
             # If a replica still has an entry at that index, the batch must be in it.
             is_gone = not self.holds(bound.group, row.index)
             if is_its_group and is_truncated and has_truncated_offsets and is_gone:
@@ -141,17 +145,22 @@ class LogExtent:
         return False
 
     def is_newer_than_archive(self, row: Row) -> bool:
-        if self.ends is None:
+        """Whether the row's entry lies past the archive's end in each group that it may be from.
+
+        That includes a group of which nothing is archived yet.
+        """
+        ends = self.archive_ends
+        if ends is None:
             return False
         groups = [row.group] if row.group >= 0 else [bound.group for bound in self.bounds_of(row)]
-        return all(row.index > self.ends[group].index for group in groups if group in self.ends)
+        return all(row.index > ends[group].index for group in groups if group in ends)
 
     def cannot_follow_archive(self, row: Row) -> bool:
         """Whether the row's entry lies past the archive's end, but has an older term than that end.
 
         Terms never fall in a log, so such an entry was lost, and is not merely waiting to be archived.
         """
-        end = self.ends.get(row.group) if self.ends else None
+        end = None if self.archive_ends is None else self.archive_ends.get(row.group)
         if end is None or row.term <= 0:
             return False
         return row.index > end.index and row.term < end.term
@@ -266,6 +275,8 @@ def _phantom(queue: int, partition: int, batch: BatchRecord, messages: _Messages
 def _distinct_batches(stored: Iterable[BatchRecord], extent: LogExtent) -> list[BatchRecord]:
     """Each batch once, although every replica may have sent it, sorted by index and offset."""
 
+    # A copy with a body wins, or one replica's compaction would keep the bodies from being compared. Then
+    # comes one that is marked as committed, and then one that has the digest of its run.
     def best_copy_last(batch: BatchRecord) -> tuple[int, ...]:
         place = batch.index, batch.offset, batch.count, batch.group
         return *place, batch.has_body, batch.is_marked, batch.run is not None
@@ -274,7 +285,7 @@ def _distinct_batches(stored: Iterable[BatchRecord], extent: LogExtent) -> list[
     for batch in sorted(stored, key=best_copy_last):
         # A kept batch matches any chain value. If a log still has its entry, only that copy counts;
         # otherwise the messages would count twice, and a wrong chain value would go unnoticed.
-        if batch.chain or not extent.holds(batch.group, batch.index):
+        if batch.chain is not None or not extent.holds(batch.group, batch.index):
             best[batch.index, batch.offset, batch.count, batch.group, batch.chain] = batch
     return list(best.values())
 
@@ -312,6 +323,7 @@ def _match(row: Row, batches: list[BatchRecord]) -> _Match:
             match.with_body += overlap
         if not batch.is_marked:
             match.is_marked = False
+        # A row covers either one batch, or a *run*: an entry's batches with consecutive offsets.
         run = batch.run
         if batch.digest is not None and batch.offset == row.offset and batch.count == row.count:
             match.digests.add(batch.digest)
@@ -336,7 +348,8 @@ class _Bucket:
         self._lost_entries = {(batch.index, batch.chain) for batch in stored if batch.is_lost}
         self._batches = _distinct_batches((batch for batch in stored if not batch.is_lost), extent)
         self._chosen = {batch.offset: batch for batch in self._batches if batch.is_chosen}
-        """By offset, the one copy that stands for a batch, of which moves may have made several."""
+        """By offset, the one copy that stands for a batch, of which moves may have made several.
+        `logs.copies.choose` prefers a copy with a body, and then the earliest."""
         self._originals = {batch.offset: batch for batch in self._batches if not batch.is_imported}
         self._largest_count: dict[int, int] = {}
         """By index, the number of messages in the largest batch there."""
@@ -348,8 +361,9 @@ class _Bucket:
 
     def check(self, rows: Iterable[Row]) -> None:
         """The rows must be distinct, and sorted by offset."""
-        # Rows for one receipt may differ in their optional fields, or become equal by redirection.
-        # Their messages count once, but the digest of each row is compared.
+        # Distinct rows with a common offset are a violation, even if they name the same entry, because two
+        # sends were then told the same offset. Such rows may have one receipt, or get one by redirection.
+        # Their messages then count once, but the digest of each row is compared.
         by_receipt: dict[object, list[Row]] = {}
         acknowledged_until = 0
         for row in rows:
@@ -406,7 +420,8 @@ class _Bucket:
     def _mark_covered(self, row: Row, batches: list[BatchRecord]) -> None:
         original = self._originals.get(row.offset)
         if original is not None and row.group >= 0:
-            # A row that names a copy also covers the original, which would otherwise be a phantom.
+            # A row that names a copy also covers the original, which would otherwise be a phantom. A copy
+            # is in another group. If the two indexes happen to be equal, `batches` has the original already.
             names_a_copy = row.group != original.group and row.index != original.index
             if names_a_copy:
                 batches = batches + self._batches_at(original.index, row)
@@ -444,6 +459,7 @@ class _Bucket:
             return "the imported bodies are not those that were sent"
         if match.in_entry >= row.count:
             return None
+        # This must be tested first, because in an archive any entry may be absent.
         if self._was_abandoned(row):
             return "the cluster went on without that entry, as after a restore"
         if self._may_be_absent(row, has_copy=copy_digest is not None):
@@ -457,6 +473,7 @@ class _Bucket:
         copy_digest = self._copy_digest(row)
         match = _match(row, batches)
         if (problem := self._problem(row, sent_digests, match, copy_digest)) is not None:
+            # Several groups may have the batch at this index. The finding names any one, but always the same.
             group = max((batch.group for batch in batches), default=row.group)
             text = (
                 f"{count} messages from here on were acknowledged in entry {row.index}: {problem}"

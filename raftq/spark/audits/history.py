@@ -438,7 +438,8 @@ def _bounds(
     for queue_id, number in dict.fromkeys(own):
         state = state_of(machine, queue_id, number)
         end = EVERYTHING if state is None else state.released
-        if machine.passing and (kept := machine.kept_of(queue_id, number)) is not None:
+        kept = None if machine.passing is None else machine.kept_of(queue_id, number)
+        if kept is not None:
             end = max(end, kept.passed)
         ends[queue_id, number] = end
     for queue, partition in sorted(set(partitions) - ends.keys()):
@@ -459,10 +460,11 @@ def _bounds(
 def _unkept(machine: QueueMachine, members: list[Planned]) -> Iterator[LostRange]:
     """The needed messages that no replica has kept, and those that the state records as lost."""
     kept_ranges = (kept for member in members for kept in member.kept.ranges)
-    for (queue, number, _), gap_start, gap_stop in needed_gaps(machine, kept_ranges):
-        if (state := state_of(machine, queue, number)) is not None:
-            for start, stop in state.gone(gap_start, gap_stop).missing(gap_start, gap_stop):
-                yield LostRange(queue, number, start, stop)
+    for gap in needed_gaps(machine, kept_ranges):
+        key = gap.key
+        if (state := state_of(machine, key.queue, key.partition)) is not None:
+            for start, stop in state.gone(gap.start, gap.stop).missing(gap.start, gap.stop):
+                yield LostRange(key.queue, key.partition, start, stop)
     for kept in machine.kept():
         if (state := state_of(machine, kept.queue, kept.partition)) is not None:
             for start, stop in state.lost:

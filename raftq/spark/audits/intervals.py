@@ -63,7 +63,8 @@ _FORMAT: Final = f"raftq-audit-summary 3 {VERSION}".encode()
 _CHECKSUM_BYTES: Final = 16
 _AUDITS_OF_NODES: Final = ("replicas", "released")
 _ONLY_ORIGINALS: Final = choose(())
-"""Counts a moved batch where it was published, and never its imported copy, which needs no other interval."""
+"""With no copies to choose from, a moved batch counts where it was published, and its imported copy never does.
+Any other choice would depend on other intervals (rule 1)."""
 _NO_PRODUCER: Final = 0
 
 
@@ -163,14 +164,16 @@ class _SinglePass:
                 if is_intact:
                     yield entry
         except Corrupted as error:
-            # It is raised after the replay, which would take it for a finding (rule 3).
+            # If this reached the replay, it would become a finding (rule 3). `check_interval` raises it later.
             self.read_error = error
 
 
 def check_interval(interval: Interval, past: EventSummary | None = None) -> Summary:
     """Run all checks of one interval. Raises what the interval's methods raise.
 
-    The events are checked with an empty model of the deliveries, or with that in `past` if it is given.
+    The replay's events are checked against a *model* of which messages are delivered or finished (see
+    `lifecycle`). It normally starts empty. `past` has the model that the earlier intervals have left; if it is
+    given, the replay continues in that object, which becomes the summary's `events`.
     """
     group = interval.group
     start = interval.start
@@ -247,7 +250,7 @@ class LedgerCheck(NamedTuple):
     ledgers: Ledgers
     is_complete: bool = False
     """The user declares that every send is in a ledger, so any other stored message is a violation."""
-    ends: Mapping[int, LogEnd] | None = None
+    archive_ends: Mapping[int, LogEnd] | None = None
     """By group, the last entry of the archive."""
     find_lost: Callable[[], Iterable[Interval]] = _no_intervals
     """Gives the entries that the cluster went on without, as after a restore. It is called after the join,
@@ -346,6 +349,8 @@ class _Join:
                 # The audit `machine` covers the previous replay, because `append` now compares the
                 # state that it reached with this interval's snapshot.
                 covered += last_replayed
+            # If the interval's events contradict the earlier ones, as by delivering a finished message,
+            # `append` has it replayed with their model, to find the entries that are at fault.
             events.append(summary.events, partial(self._replay_again, interval))
             self.moves.append(interval.entries, spans, summary.moves, follows=follows)
             last_index = summary.last
@@ -355,11 +360,11 @@ class _Join:
             if tally.violations.total() > violations_before:
                 tally.failed.add(EntryId(group=group, index=last_index))
         if group != METADATA_GROUP:
-            tally.count("machine", covered, covered=covered, unchecked=last_index - covered)
+            tally.count("machine", checked=covered, covered=covered, unchecked=last_index - covered)
         if any(name in self._chosen for name in sequences.NAMES):
             tally.merge(producers.check(stored.numbers, self._tasks))
         self.activity.add_totals(events.activity)
-        # The producers' numbers have been checked, and would only fill the driver's memory.
+        # The producers' sequence numbers have been checked, and would only fill the driver's memory.
         self.logs.append(replace(stored, numbers={}))
 
     def _replay_again(self, interval: Interval, past: EventSummary) -> EventSummary:
@@ -376,7 +381,9 @@ class _Join:
             pass
         survey = against.ledgers.survey
         extent = LogExtent.of(self.logs, self._bounds(survey), unkept={})
-        extent = replace(extent, interval_ends=self._interval_ends, ends=against.ends)
+        extent = replace(
+            extent, interval_ends=self._interval_ends, archive_ends=against.archive_ends
+        )
         self.tally.merge(acknowledged(shuffle, extent, survey, is_complete=against.is_complete))
 
     def _bounds(self, survey: Survey) -> Iterator[CompactionBound]:
@@ -407,6 +414,7 @@ def _concerns_ledgers(against: LedgerCheck, stored: StoredSummary) -> bool:
     ledger = against.ledgers.survey
     # If offsets went back within the interval, a partition's first offset is not its lowest.
     is_ordered = not stored.tally.violations[offsets.NAME]
+    # A series is one arrival's batches of a partition, so a partition that has moved may have several.
     for series, span in stored.spans.items():
         partition = series.queue, series.partition
         ledger_start, ledger_stop = ledger.offsets.get(partition, (0, 0))
@@ -417,7 +425,7 @@ def _concerns_ledgers(against: LedgerCheck, stored: StoredSummary) -> bool:
         return False
     if any(ledger.speaks_for(producer.queue, producer.id) for producer in stored.numbers):
         return True
-    # Batches without a producer have no numbers, so any queue in the interval may have some.
+    # `numbers` lists only the batches that have a producer. Any queue in the interval may also have others.
     return any(ledger.speaks_for(queue, _NO_PRODUCER) for queue, _ in stored.ends)
 
 

@@ -72,7 +72,8 @@ def _advance(
     try:
         replay = _begin(span) if progress.state is None else _resume(progress.state)
         while _replay_part(span, replay, progress):
-            if may_hand_over and (state := _save(replay, state_bytes_max)) is not None:
+            state = _save(replay, state_bytes_max) if may_hand_over else None
+            if state is not None:
                 return SpanReplay(events, moved, state)
             may_hand_over = False  # The state is too large, and each try costs a snapshot.
         events.last_digest = replay.machine.digest()

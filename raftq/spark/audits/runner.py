@@ -233,8 +233,16 @@ class AuditRunner:
         with task_errors():
             results = differences(groups.values(), self._tasks.stream)
         for group, of_group in zip(groups, results, strict=True):
-            for queue, partition, offset, detail in of_group:
-                self._tally.add(violation(replicas.NAME, group, queue, partition, offset, detail))
+            for difference in of_group:
+                finding = violation(
+                    replicas.NAME,
+                    group=group,
+                    queue=difference.queue,
+                    partition=difference.partition,
+                    offset=difference.offset,
+                    detail=difference.detail,
+                )
+                self._tally.add(finding)
 
     def _check_ledgers(self, shuffle: Shuffle) -> None:
         ledgers = self._options.ledgers

@@ -48,7 +48,9 @@ class StoredSummary:
     """The ranges [start, stop) of the indexes whose entries could be read."""
     spans: offsets.Spans = field(default_factory=dict)
     ends: offsets.Ends = field(default_factory=dict)
+    """By queue and partition, the offset after the highest stored one."""
     numbers: dict[sequences.Producer, sequences.Numbers] = field(default_factory=dict)
+    """The first and last sequence numbers of each producer."""
     loads: list[StateLoad] = field(default_factory=list)
     recoveries: list[int] = field(default_factory=list)
     """The indexes of forced recoveries."""
