@@ -10,6 +10,7 @@ simulator (`raftq.sim`). The modules here are the real implementations:
     secret_files                  files with passwords, tokens, keys and certificates
     descriptors, owner            the open-file limit; ownership of files that root creates
     network, streams, tls/        TCP, writes to a connection, and TLS over any network
+    resolver                      host names, and their last addresses while DNS is down
     loop, offload                 the event loop, and CPU-bound work off it
     child_sockets                 Unix sockets to a node in a child process
     process, signals, stdio       forks, exit, SIGHUP and the standard streams
@@ -30,7 +31,7 @@ Rules
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from raftq.ids import Micros
 
@@ -217,6 +218,15 @@ class Network(Protocol):
 
         Raises: OSError if the address is in use or not local.
         """
+        ...
+
+
+@runtime_checkable
+class NameCache(Protocol):
+    """A `Network` that dials the last addresses of a host name while DNS is down."""
+
+    def remember(self, host: str, port: int) -> None:
+        """Look up the name in the background, for a later `connect`."""
         ...
 
 

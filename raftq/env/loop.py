@@ -15,12 +15,12 @@ import asyncio
 import gc
 import os
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import Any, TypeVar, cast
 
 from raftq.env.clock import monotonic_seconds
 from raftq.env.descriptors import fill_standard_descriptors, raise_open_file_limit
-from raftq.env.threads import run_on_thread, unpatched
+from raftq.env.resolver import getaddrinfo_on_thread
+from raftq.env.threads import unpatched
 from raftq.errors import InvalidArgument, NotInstalled
 
 Result = TypeVar("Result")
@@ -47,7 +47,7 @@ class StandardLoop(asyncio.SelectorEventLoop):
         return monotonic_seconds()
 
     async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
-        return await _getaddrinfo(host, port, **options)
+        return await getaddrinfo_on_thread(host, port, **options)
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
@@ -72,7 +72,7 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
     def factory() -> asyncio.AbstractEventLoop:
         loop: Any = uvloop.new_event_loop()
-        loop.getaddrinfo = _getaddrinfo
+        loop.getaddrinfo = getaddrinfo_on_thread
         return cast("asyncio.AbstractEventLoop", loop)
 
     return factory
@@ -82,12 +82,6 @@ def private_loop() -> asyncio.AbstractEventLoop:
     """A new loop for a thread of raftq's own in an application."""
     factory = loop_factory()
     return StandardLoop() if factory is asyncio.new_event_loop else factory()
-
-
-async def _getaddrinfo(host: str | None, port: int | None, **options: int) -> Any:
-    """Resolve without libuv's thread pool: once that is started, forked children crash at exit."""
-    resolve = partial(unpatched("socket", "getaddrinfo"), host, port, **options)
-    return await run_on_thread(resolve, name="raftq-resolve")
 
 
 def run(main: Coroutine[Any, Any, Result], *, server: bool = False) -> Result:

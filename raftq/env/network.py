@@ -7,6 +7,8 @@ Rules
 2. The factory's protocol is installed before the first byte arrives.
 3. A protocol that got `connection_made` gets `connection_lost`, even if its dial is cancelled.
 4. The wildcard `::` accepts IPv4 as well as IPv6, so one setting serves a host with either or both.
+5. While DNS fails or hangs, a name is dialled at its last addresses (`resolver.py`). Another process
+   may have those by now, so a caller must check in its handshake whom it has reached.
 """
 
 import asyncio
@@ -17,12 +19,14 @@ import ipaddress
 import os
 import socket
 from asyncio.proactor_events import BaseProactorEventLoop
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
 import aiohappyeyeballs
 
 from raftq.env import Listener, ProtocolFactory
+from raftq.env.resolver import HostName, Lookup
 from raftq.errors import InvalidArgument
 
 SILENCE_SECONDS = 10
@@ -238,47 +242,90 @@ class RealListener:
             vars(self._server).update(_attach=lambda *_: None, _detach=lambda *_: None)
 
 
+async def _connect_socket(
+    addresses: list[aiohappyeyeballs.AddrInfoType], dial_number: int
+) -> socket.socket:
+    """Each dial starts at another address, because one may accept connections and never respond."""
+    first = dial_number % len(addresses)
+    return await aiohappyeyeballs.start_connection(
+        addresses[first:] + addresses[:first],
+        happy_eyeballs_delay=NEXT_ADDRESS_SECONDS,
+        socket_factory=(lambda info: _ProactorSocket(*info[:3])) if _is_proactor() else None,
+    )
+
+
+def _is_proactor() -> bool:
+    return isinstance(asyncio.get_running_loop(), BaseProactorEventLoop)
+
+
+def _abandon(attempt: asyncio.Task[socket.socket]) -> None:
+    """Cancel an attempt to connect, and close its socket if it has succeeded all the same."""
+
+    def close_socket(_: object) -> None:
+        if not attempt.cancelled() and attempt.exception() is None:
+            attempt.result().close()
+
+    attempt.cancel()
+    attempt.add_done_callback(close_socket)
+
+
+async def _connect_during_lookup(name: HostName, lookup: Lookup, dial_number: int) -> socket.socket:
+    """Connect to the known addresses, and change over if the lookup returns others first.
+
+    An old address that belongs to nobody is silent, and would use up the dial's time.
+    """
+    addresses = name.addresses
+    attempt = asyncio.create_task(_connect_socket(addresses, dial_number))
+    try:
+        await asyncio.wait([attempt, lookup.task], return_when=asyncio.FIRST_COMPLETED)
+        if set(name.addresses) == set(addresses):
+            return await attempt
+    except BaseException:
+        _abandon(attempt)
+        raise
+    _abandon(attempt)
+    return await _connect_socket(name.addresses, dial_number)
+
+
 class RealNetwork:
     """TCP. Addresses are host names or IP literals."""
 
-    __slots__ = ("_dials", "_lookups")
+    __slots__ = ("_dials", "_names")
 
     def __init__(self) -> None:
-        self._lookups: dict[tuple[str, int], asyncio.Future[Any]] = {}
-        self._dials: dict[tuple[str, int], int] = {}
+        self._names: dict[Address, HostName] = {}
+        self._dials: Counter[Address] = Counter()
 
     async def connect(self, host: str, port: int, factory: ProtocolFactory) -> None:
-        is_proactor = isinstance(asyncio.get_running_loop(), BaseProactorEventLoop)
-        if parse_ip(host) is not None and not is_proactor:
+        if parse_ip(host) is not None and not _is_proactor():
             await _open(factory, host=host, port=port)
             return
-        addresses = await self._resolve(host, port)
-        # Each dial starts at another address: one may accept connections and never respond.
-        dials = self._dials[host, port] = self._dials.get((host, port), -1) + 1
-        first = dials % len(addresses)
-        connected = await aiohappyeyeballs.start_connection(
-            addresses[first:] + addresses[:first],
-            happy_eyeballs_delay=NEXT_ADDRESS_SECONDS,
-            socket_factory=(lambda info: _ProactorSocket(*info[:3])) if is_proactor else None,
-        )
+        address = Address(host, port)
+        name = self._name(address)
+        lookup = name.look_up()
+        await name.wait_for_addresses(lookup)
+        dial_number = self._dials[address]
+        self._dials[address] += 1
+        if not lookup.task.done():
+            connected = await _connect_during_lookup(name, lookup, dial_number)
+        else:
+            try:
+                connected = await _connect_socket(name.addresses, dial_number)
+            except OSError as error:
+                if (failure := lookup.task.result()) is None:
+                    raise
+                reason = f"name lookup failed ({failure}), and so did the last address ({error})"
+                raise OSError(reason) from error
         await _open(factory, sock=connected)
-        self._lookups.pop((host, port), None)
 
-    async def _resolve(self, host: str, port: int) -> list[aiohappyeyeballs.AddrInfoType]:
-        """Look up a name. The lookup outlives a dial that times out, and serves the next one."""
-        loop = asyncio.get_running_loop()
-        lookup = self._lookups.pop((host, port), None)
-        try:
-            if lookup is None or lookup.cancelled() or lookup.get_loop() is not loop:
-                lookup = asyncio.ensure_future(
-                    loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-                )
-                lookup.add_done_callback(lambda done: done.cancelled() or done.exception())
-            if not lookup.done():
-                self._lookups[host, port] = lookup
-            return list(await asyncio.shield(lookup))
-        except UnicodeError as error:
-            raise OSError(f"{host!r} is not a valid host name") from error
+    def remember(self, host: str, port: int) -> None:
+        if parse_ip(host) is None:
+            self._name(Address(host, port)).look_up()
+
+    def _name(self, address: Address) -> HostName:
+        if address not in self._names:
+            self._names[address] = HostName(address.host, address.port)
+        return self._names[address]
 
     async def listen(self, host: str, port: int, factory: ProtocolFactory) -> Listener:
         loop = asyncio.get_running_loop()

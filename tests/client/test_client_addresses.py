@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
 
@@ -214,3 +214,35 @@ def test_a_dead_address_of_a_name_does_not_use_up_the_timeout(tmp_path):
         dead = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0)).getsockname()
         stack.enter_context(socket.create_connection(dead))
         asyncio.run(main(dead))
+
+
+def test_a_node_that_restarts_while_dns_is_down_is_found_by_its_peer_and_its_client(tmp_path):
+    def fail(_port):
+        raise socket.gaierror(socket.EAI_NONAME, "no such name")
+
+    async def main():
+        first_port, second_port, client_port = await free_ports(3)
+        ports = {"n1": first_port, "n2": second_port}
+
+        def node(name):
+            return Node(
+                name,
+                data=tmp_path / name,
+                listen=f"127.0.0.1:{client_port if name == 'n1' else 0}",
+                members={each: f"{each}.test:{port}" for each, port in ports.items()},
+                peer_listen=f"127.0.0.1:{ports[name]}",
+                groups=1,
+            )
+
+        resolve_to(lambda port: [("127.0.0.1", port)])
+        async with node("n2"), AsyncExitStack() as stack:
+            async with node("n1"):
+                client = await stack.enter_async_context(
+                    raftq.AsyncClient(f"n1.test:{client_port}")
+                )
+                await client.create_queue("q")
+                resolve_to(fail)
+            async with node("n1"):
+                await client.send("q", b"x")
+
+    asyncio.run(main())

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, cast
 
-from raftq.env import Buffer, Listener, Network, ProtocolFactory, Transport
+from raftq.env import Buffer, Listener, NameCache, Network, ProtocolFactory, Transport
 from raftq.errors import TlsError
 
 _CHUNK_BYTES: Final = 256 * 1024
@@ -92,6 +92,10 @@ class TlsNetwork:
             await self._network.connect(
                 host, port, lambda: _Stream(factory(), self._acceptor, host)
             )
+
+    def remember(self, host: str, port: int) -> None:
+        if isinstance(self._network, NameCache):
+            self._network.remember(host, port)
 
     async def listen(self, host: str, port: int, factory: ProtocolFactory) -> Listener:
         return await self._network.listen(host, port, lambda: self._acceptor.wrap(factory()))
