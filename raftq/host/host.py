@@ -168,7 +168,12 @@ class Host:
     def warnings(self) -> list[str]:
         """Problems with members that do not keep this node from serving."""
         kept = rival.warnings(self.environment.disk, self.identity.name)
-        return [*self.bootstrap_state.warnings(), *self.guard.warnings(), *kept]
+        return [
+            *self.bootstrap_state.warnings(),
+            *self.guard.warnings(),
+            *self.links.warnings(),
+            *kept,
+        ]
 
     def slowness(self) -> list[slowness.Slowness]:
         """What this node finds slow at present: its disk, its links or its process."""

@@ -9,6 +9,9 @@ Peer port     PEER_HELLO    {magic, versions, features, cluster, node, incarnati
 From feature level 3 both peer frames add the fields of `DirectoryLineage`: {run, history, expects?, seen?,
 linked, probe}. A generation is [run, number]; `history` holds them as pairs of little-endian u64.
 
+`padding` is a byte string of zeros in both peer frames (`raftq.host.transport.padding`). It is empty in a
+greeting that need not test the path, and absent if the sender never pads.
+
 `magic` is the bytes "raftq", or "raftq-peer" between peers, so each port refuses the other's users.
 `versions` lists the caller's protocol versions; the reply names the highest that both support.
 `features` are names, and each side uses only those that both listed. `cluster` is 16 bytes,
@@ -141,6 +144,7 @@ class PeerHello(NamedTuple):
     incarnation: NodeIncarnation
     boot: int
     lineage: DirectoryLineage | None = None
+    padding_bytes: int | None = None
 
 
 class PeerWelcome(NamedTuple):
@@ -153,6 +157,7 @@ class PeerWelcome(NamedTuple):
     incarnation: NodeIncarnation
     boot: int
     lineage: DirectoryLineage | None = None
+    padding_bytes: int | None = None
 
 
 def choose_version(theirs: Sequence[int]) -> int:
@@ -245,6 +250,7 @@ def decode_peer_hello(body: memoryview | bytes) -> PeerHello:
         NodeIncarnation(fields.number("incarnation")),
         fields.number("boot"),
         _lineage(fields),
+        fields.padding_bytes(),
     )
 
 
@@ -262,6 +268,7 @@ def decode_peer_welcome(body: memoryview | bytes) -> PeerWelcome:
         NodeIncarnation(fields.number("incarnation")),
         fields.number("boot"),
         _lineage(fields),
+        fields.padding_bytes(),
     )
 
 
@@ -274,6 +281,7 @@ def _peer(side: PeerHello | PeerWelcome) -> dict[str, Any]:
         "incarnation": side.incarnation,
         "boot": side.boot,
         **(_lineage_fields(side.lineage) if side.lineage else {}),
+        **({} if side.padding_bytes is None else {"padding": bytes(side.padding_bytes)}),
     }
 
 
@@ -350,6 +358,14 @@ class _Fields:
         if type(value) is not int or value < 0:
             raise ProtocolError(f"a handshake needs the number {name}")
         return value
+
+    def padding_bytes(self) -> int | None:
+        if "padding" not in self.values:
+            return None
+        padding = self.values["padding"]
+        if type(padding) is not bytes:
+            raise ProtocolError("the padding of a handshake must be a byte string")
+        return len(padding)
 
     def version(self) -> int:
         version = self.number("version")

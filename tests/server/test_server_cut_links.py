@@ -271,3 +271,16 @@ def test_a_frame_has_the_documented_bytes():
     message, body = TunnelMessage(Step.DATA, "n2", b"data", is_relayed=True), b"\4\1\2\0n2data"
     assert b"".join(encode_tunnel(message)) == body
     assert decode_tunnel(memoryview(body)) == message
+
+
+def test_dialling_an_old_address_that_another_member_has_taken_breaks_no_link(world):
+    network = world.nodes["n1"].environment.network
+    connect = network.connect
+    network.connect = lambda host, port, factory: connect(host.replace("n2", "n3"), port, factory)
+    epoch = link(world, "n3", "n1").epoch
+    world.kill("n2")
+    world.run(5)
+    assert link(world, "n3", "n1").epoch == epoch
+    world.start("n2")
+    world.until(lambda: link(world, "n1", "n2").is_direct)
+    assert link(world, "n3", "n1").epoch == epoch

@@ -110,6 +110,7 @@ def test_founding_waits_until_every_seed_has_answered(dns):
     async def scenario(site):
         dns["n3"] = None
         site.fabric.block("n3", "n1")
+        site.fabric.block("n3", "n2")  # Otherwise it would answer through a tunnel.
         site.list_seeds(THREE)
         site.start(*THREE)
         await assert_stay_empty(site, *THREE)

@@ -23,6 +23,7 @@ class Recorder:
         self.acts = []
         self.state = dict.fromkeys(self.nodes, "up")
         self.blocked = set()
+        self.limited = set()
         self.full = set()
         self.latency = None
         self.rates = {}
@@ -80,6 +81,15 @@ class Recorder:
         self.blocked.remove((source, target))
         self._note("unblock", source, target)
 
+    def limit_packets(self, source, target):
+        assert source != target
+        self.limited.add((source, target))
+        self._note("limit_packets", source, target)
+
+    def lift_packet_limit(self, source, target):
+        self.limited.remove((source, target))
+        self._note("lift_packet_limit", source, target)
+
     def reset_connections(self, one, other):
         assert one != other
         self._note("reset", one, other)
@@ -122,6 +132,7 @@ class Recorder:
         return (
             set(self.state.values()) == {"up"}
             and not self.blocked
+            and not self.limited
             and not self.full
             and self.count["freeze"] == self.count["thaw"]
             and self.latency is None

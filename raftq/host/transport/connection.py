@@ -6,6 +6,7 @@ only its group and replicas.
 TCP takes many seconds to notice a partition. So each end sends a PING in every tick without heartbeats,
 and closes the connection after several ticks without input (`liveness.py`). A PING gets no response:
 each end sends its own, so keepalive does not wait behind a backlog in the other direction.
+Greetings and some PINGs are padded, so that a path that passes only small packets is silent too (`padding.py`).
 """
 
 import asyncio
@@ -18,8 +19,15 @@ from raftq.env import Buffer, Transport
 from raftq.env.streams import write, write_vectors
 from raftq.env.tls.contexts import covers, peer_hosts
 from raftq.errors import AuthenticationFailed, ClusterMismatch, ProtocolError, RaftqError, TlsError
-from raftq.host.transport.link import FULL_BYTES, Link
+from raftq.host.transport.link import FULL_BYTES, Link, PeerProcess
 from raftq.host.transport.liveness import TICK_MICROS, Liveness
+from raftq.host.transport.padding import (
+    PADDED_PING,
+    PADDING_MICROS,
+    PING_BURST,
+    GreetingReader,
+    GreetingSize,
+)
 from raftq.host.transport.peers import Handshake, Peers
 from raftq.host.transport.tunnels import Route, Tunnels
 from raftq.limits import HANDSHAKE_MICROS, SECOND
@@ -33,6 +41,8 @@ LINK_BUFFER_MAX = 2 * FULL_BYTES
 
 COPY_BELOW_BYTES = 16 * 1024
 """Smaller frames are copied: a slice kept by the log's window would pin its receive chunk."""
+
+_PADDING_TICKS = PADDING_MICROS // TICK_MICROS
 
 _FORWARDED_PING = b"".join(forwarding.encode_forward(FrameKind.PING))
 
@@ -56,6 +66,7 @@ class PeerConnection(BufferedProtocol):
         self._redial = redial
         self._dialled = dialled
         self._reader = FrameReader()
+        self._greeting = GreetingReader(self._reader)
         self._transport: Transport | None = None
         self._link: Link | None = None
         self._deadline: asyncio.TimerHandle | None = None
@@ -63,6 +74,9 @@ class PeerConnection(BufferedProtocol):
         self._held: handshake.PeerHello | None = None
         self._liveness: Liveness
         """Set with `_link`."""
+        self._is_refused = False
+        self._padding = PADDED_PING
+        self._ticks = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("Transport", transport)
@@ -72,7 +86,9 @@ class PeerConnection(BufferedProtocol):
         limit = HANDSHAKE_MICROS + 2 * self._peers.delays.commit_micros()
         self._deadline = loop.call_later(limit / SECOND, self._time_out)
         if self._dialled is not None:
-            self._send_handshake(FrameKind.PEER_HELLO, self._peers.hello(self._dialled))
+            is_direct = self._route is None
+            size = self._peers.direct_hello_size(self._dialled) if is_direct else GreetingSize.SMALL
+            write(self._transport, self._peers.hello(self._dialled, size))
             return
         for other in self._peers.pending.evict(keep=self._peers.pending_limit - 1):
             other.abort("too many connections have not finished their handshake")
@@ -89,10 +105,6 @@ class PeerConnection(BufferedProtocol):
         self._peers.pending.refused["timeout"] += self in self._peers.pending
         self.abort("no handshake in time")
 
-    def _send_handshake(self, frame_kind: int, body: bytes) -> None:
-        assert self._transport is not None
-        write_vectors(self._transport, encode_frame(frame_kind, 0, body))
-
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._reader.get_buffer(sizehint)
 
@@ -101,8 +113,8 @@ class PeerConnection(BufferedProtocol):
             if self._link is None:
                 self._peers.pending.advance(self, Stage.REQUEST)
                 # Frames after the handshake are not subject to its size limit, even in the same read.
-                for frame in self._reader.received(nbytes, one=True):
-                    self._on_frame(frame)
+                if (greeting := self._greeting.received(nbytes)) is not None:
+                    self._on_frame(greeting)
                 nbytes = 0
                 if self._link is None:
                     return
@@ -114,6 +126,7 @@ class PeerConnection(BufferedProtocol):
             self._reject(error)
 
     def _reject(self, error: RaftqError) -> None:
+        self._is_refused = True
         self._peers.pending.refused["invalid"] += self in self._peers.pending
         self._peers.log_refusal(self._name(), self._host(), str(error))
         if isinstance(error, ClusterMismatch):
@@ -204,6 +217,8 @@ class PeerConnection(BufferedProtocol):
             if frame.kind != FrameKind.PEER_WELCOME:
                 raise ProtocolError(f"expected a peer's greeting, got frame kind {frame.kind}")
             welcome = handshake.decode_peer_welcome(frame.body)
+            if self._route is None and welcome.node != self._dialled:
+                self._peers.link(self._dialled).path.is_in_doubt = True
             self._peers.events.check_self(welcome)
             self._peers.check(welcome, self._dialled)
             self._establish(welcome)
@@ -214,16 +229,36 @@ class PeerConnection(BufferedProtocol):
         peers.events.check_self(hello)
         peers.check(hello, None)
         is_probe = hello.lineage is not None and hello.lineage.is_probe
-        if not peers.is_open and not is_probe:
+        # This node may have another member's old address. A link would replace the caller's good one.
+        wants_link = not is_probe and not self._is_for_another_node(hello)
+        if not peers.is_open and wants_link:
             self._held = hello
             return
+        is_same_process = _process_of(hello) == peers.link(hello.node).last_process
+        if self._route is None and is_same_process and peers.is_barred(hello.node):
+            self.abort("the last direct links fell silent")
+            return
         # A copy of a member gets the welcome too, and learns from it that it is a copy.
-        self._send_handshake(FrameKind.PEER_WELCOME, peers.welcome(hello.node, version))
-        if is_probe:
-            assert self._transport is not None
-            self._transport.close()
-        else:
+        assert self._transport is not None
+        write(self._transport, peers.welcome(hello.node, version, self._welcome_size(hello)))
+        if wants_link:
             self._establish(hello)
+        else:
+            self._transport.close()
+
+    def _is_for_another_node(self, hello: handshake.PeerHello) -> bool:
+        expected = hello.lineage.expects if hello.lineage else None
+        return expected is not None and expected.node != self._peers.identity.name
+
+    def _welcome_size(self, hello: handshake.PeerHello) -> GreetingSize:
+        """As large as the hello. A caller that never pads cannot ask, and gets padding anyway."""
+        if self._greeting.filler_frames:
+            return GreetingSize.JUMBO
+        if hello.padding_bytes is None:
+            is_padded = self._route is None and self._peers.sends_padding
+        else:
+            is_padded = hello.padding_bytes > 0
+        return GreetingSize.PADDED if is_padded else GreetingSize.SMALL
 
     def resume(self) -> None:
         """Respond to a handshake that arrived while this node was still probing its peers."""
@@ -243,14 +278,21 @@ class PeerConnection(BufferedProtocol):
         link = self._peers.link(hello.node)
         if link.drop():
             self._peers.lost(hello.node)
-        run = hello.lineage.run if hello.lineage else 0
-        if (hello.boot, run) != link.last_process or (self._route is not None and link.via is None):
+        process = _process_of(hello)
+        has_restarted = process != link.last_process
+        if has_restarted or (self._route is not None and link.via is None):
             link.silent_since = None  # The peer was down or the link was cut: neither is a pause.
-        link.last_process = (hello.boot, run)
+        if has_restarted:
+            link.path.peer_restarted()
+        if self._route is None:
+            peer_pads = hello.padding_bytes is not None
+            link.path.linked(self._peers.delays.clock.monotonic(), peer_pads=peer_pads)
+            self._padding = PADDED_PING if peer_pads else PING_BURST
+        link.last_process = process
         link.via = self._route.neighbour if self._route else None
         self._link = link
         self._liveness = Liveness(link, self._peers.delays, self._peers.events.peer_delayed)
-        link.attach(self, run)
+        link.attach(self, process.run)
         self._deadline = self._peers.loop.call_later(TICK_MICROS / SECOND, self._tick)
         self._peers.established(hello)
 
@@ -285,6 +327,9 @@ class PeerConnection(BufferedProtocol):
         if not self._link.has_sent_beat:
             write(self._transport, PING)
         self._link.has_sent_beat = False
+        self._ticks += 1
+        if self._ticks % _PADDING_TICKS == 0 and self._route is None and self._peers.sends_padding:
+            write(self._transport, self._padding)
         self._deadline = self._peers.loop.call_later(TICK_MICROS / SECOND, self._tick)
 
     @property
@@ -327,7 +372,8 @@ class PeerConnection(BufferedProtocol):
     def _refuse(self, error: RaftqError) -> None:
         """Send the error and close gracefully. The handshake timeout still applies."""
         if self._transport is not None and not self._peers.is_closed:
-            self._send_handshake(FrameKind.ERROR, errors.encode_error(error))
+            refusal = encode_frame(FrameKind.ERROR, 0, errors.encode_error(error))
+            write_vectors(self._transport, refusal)
             self._transport.close()
 
     def eof_received(self) -> bool:
@@ -343,7 +389,17 @@ class PeerConnection(BufferedProtocol):
             self._deadline.cancel()
         if self._link is not None and self._link.detach(self):
             self._peers.lost(self._link.node)
+        if self._dialled is not None and self._link is None and self._route is None:
+            path = self._peers.link(self._dialled).path
+            if self._is_refused or isinstance(exc, TlsError):
+                path.skips_filler = False  # The filler may be what another process refused.
+            else:
+                path.is_in_doubt = True
         if self._dialled is not None:
             self._redial(self._dialled)
         elif self._link is not None:
             self._redial(self._link.node)
+
+
+def _process_of(greeting: Handshake) -> PeerProcess:
+    return PeerProcess(boot=greeting.boot, run=greeting.lineage.run if greeting.lineage else 0)

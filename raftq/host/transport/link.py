@@ -6,11 +6,12 @@ Otherwise Raft messages would queue behind megabytes of them, and commits would 
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Hashable, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from raftq.env import Buffer
 from raftq.env.network import WRITE_BUFFER_HIGH_BYTES
 from raftq.errors import Busy, ConnectionFailed, RaftqError
+from raftq.host.transport.direct_path import DirectPath
 from raftq.host.transport.lanes import Lanes, WaitingFrame
 from raftq.ids import GroupId
 from raftq.limits import KIB, MIB
@@ -26,6 +27,13 @@ FULL_BYTES: Final = 64 * MIB
 
 OnResponse = Callable[[int, Buffer | RaftqError], None]
 """Receives the result of a forwarded request: (reply kind, body), or (ERROR, the error)."""
+
+
+class PeerProcess(NamedTuple):
+    """The boot id of a peer's machine, and the id of its process; that is 0 below feature level 3."""
+
+    boot: int
+    run: int
 
 
 class LinkConnection(Protocol):
@@ -58,12 +66,13 @@ class Link:
         """Counts connections: a response must use the connection that its request arrived on."""
         self.run = 0
         """The id of the linked process; 0 while there is none, and below feature level 3."""
-        self.last_process = (0, 0)
-        """The boot id and `run` of the last handshake."""
+        self.last_process = PeerProcess(boot=0, run=0)
+        """The process of the last handshake."""
         self.silent_since: int | None = None
         """If the last connection was lost while the peer was silent: when it was last heard."""
         self.via: str | None = None
         """If the last connection is or was a tunnel: the node that it passes through."""
+        self.path = DirectPath()
         self.has_sent_beat = False
         """Whether heartbeats, their responses or a QUIET frame were sent since the connection last reset this."""
         self.is_full = False
@@ -91,7 +100,8 @@ class Link:
     @property
     def is_cut(self) -> bool:
         """Whether the peer is alive, but the direct path to it does not work."""
-        return self.is_up and self.via is not None
+        is_tunnelled = self.is_up and self.via is not None
+        return is_tunnelled or self.path.drops_large_packets
 
     @property
     def is_responsive(self) -> bool:

@@ -2,6 +2,9 @@
 
 While a link is down, that node also seeks the peer through its neighbours. If the peer responds there
 and a fresh dial still fails, the link is cut, and a tunnel replaces it until a dial succeeds.
+
+A hello replaces the link at the node that gets it, even if the response is lost. So while there is a
+tunnel, or after a hello that went wrong, probes test the path before the next dial.
 """
 
 import asyncio
@@ -11,15 +14,16 @@ from collections.abc import Iterator
 
 from raftq import levels
 from raftq.backoff import Backoff
-from raftq.env import Environment, Listener, ProtocolFactory
+from raftq.env import Environment, Listener, NameCache, ProtocolFactory
 from raftq.errors import RaftqError
 from raftq.host.identity import Identity, Member
 from raftq.host.transport.connection import PeerConnection
-from raftq.host.transport.peers import Events, Handshake, Peers
+from raftq.host.transport.padding import GreetingSize
+from raftq.host.transport.peers import Events, Handshake, Peers, other_node_text
 from raftq.host.transport.probe import ProbeConnection
 from raftq.host.transport.tunnels import Tunnels
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
-from raftq.limits import FEATURE_LEVEL, SECOND
+from raftq.limits import FEATURE_LEVEL, HANDSHAKE_MICROS, SECOND
 from raftq.observability.logs import logger
 from raftq.wire import handshake
 
@@ -39,6 +43,9 @@ address, or have been removed."""
 
 SEEK_SECONDS = 0.3
 """The interval between searches for a peer, and then the head start of a dial over a tunnel."""
+
+GREETING_SECONDS = 0.7
+"""The further head start of a dial that has connected: on a slow link, its padding takes a while."""
 
 
 class Links(Peers):
@@ -91,13 +98,16 @@ class Links(Peers):
         self._dial_members()
         self._dial_back([])
 
-    async def probe(self, member: Member) -> handshake.PeerWelcome | None:
+    async def probe(
+        self, member: Member, size: GreetingSize = GreetingSize.SMALL
+    ) -> handshake.PeerWelcome | None:
         """The member's handshake, without a link; None if it refuses or does not respond."""
-        probe = ProbeConnection(self.hello(member.name, is_probe=True), self.loop)
+        probe = ProbeConnection(self.hello(member.name, size, is_probe=True), self.loop)
+        seconds = PROBE_SECONDS if size is GreetingSize.SMALL else HANDSHAKE_MICROS / SECOND
         self._probes[probe] = None
         try:
             await self._open(member, lambda: probe)
-            async with asyncio.timeout(PROBE_SECONDS * self.delays.slowdown):
+            async with asyncio.timeout(seconds * self.delays.slowdown):
                 welcome = await probe.welcome
             if welcome is not None and not self.is_closed:
                 self.events.check_self(welcome)
@@ -166,6 +176,11 @@ class Links(Peers):
         self._timeouts.pop(hello.node, None)
         self._paths.pop(hello.node, None)
         self._probe_seconds.pop(hello.node, None)
+        member = self.identity.member(hello.node)
+        is_dialled_by_peer = hello.node < self.identity.name
+        if member is not None and is_dialled_by_peer and isinstance(self._network, NameCache):
+            # If the peer restarts while DNS is down, it knows no address, and this node must dial.
+            self._network.remember(member.host, member.port)
         super().established(hello)
 
     def lost(self, node: str) -> None:
@@ -180,15 +195,23 @@ class Links(Peers):
             seconds = SEEK_SECONDS * self.delays.slowdown + self._probe_seconds.pop(node, 0)
             self._searches[node] = self.loop.call_later(seconds, self._search, node)
 
-    def _search(self, node: str) -> None:
+    def _search(self, node: str, waits_for_greeting: bool = True) -> None:
         via = self._paths.pop(node, None)
         if self.link(node).is_up or self.identity.member(node) is None:
             return
         if via is None:
             self._tunnels.seek(node)
+        elif waits_for_greeting and self._is_greeting(node):
+            self._paths[node] = via
+            seconds = GREETING_SECONDS * self.delays.slowdown
+            self._searches[node] = self.loop.call_later(seconds, self._search, node, False)
+            return
         else:
             self._tunnels.open(node, via)
         self._search_later(node)
+
+    def _is_greeting(self, node: str) -> bool:
+        return any(connection.is_greeting(node) for connection in self.connections)
 
     def _found(self, node: str, via: str) -> None:
         """The node is alive. It may just have returned, so dial it afresh before opening a tunnel."""
@@ -196,7 +219,7 @@ class Links(Peers):
             return
         self._paths[node] = via
         self._search_later(node)
-        if not any(each.is_greeting(node) for each in self.connections):
+        if not self._is_greeting(node):
             for attempt in (self._timers.pop(node, None), self._dials.pop(node, None)):
                 if attempt is not None:
                     attempt.cancel()
@@ -213,21 +236,49 @@ class Links(Peers):
         member = self.identity.member(node)
         if member is None:
             return
-        if self.link(node).is_up:
-            # A greeting ends the tunnel even if its response is lost, so test both directions first.
-            began = self.loop.time()
-            if await self.probe(member) is None or self.link(node).is_direct:
-                self.redial(node)
-                return
-            self._probe_seconds[node] = self.loop.time() - began
+        if not await self._may_dial(member):
+            self.redial(node)
+            return
         try:
             await self._open(member, lambda: self._connection(node))
         except OSError as error:
+            # The process that listens there next may be of another release.
+            self.link(node).path.skips_filler = False
             reason, now = str(error), self._environment.clock.monotonic()
             if self._refusal_repeats.due((node, type(error).__name__), now=now) is not None:
                 address = f"{member.host}:{member.port}"
                 _log.warning("cannot connect to peer", peer=node, address=address, reason=reason)
             self.redial(node)
+
+    async def _may_dial(self, member: Member) -> bool:
+        """Probe the direct path if a hello could do harm: first with small packets, then with large."""
+        link = self.link(member.name)
+        path = link.path
+        if self.is_barred(member.name):
+            return False
+        if not link.is_up and not path.is_in_doubt:
+            return True
+        if not self.sends_padding:
+            return True  # A probe of a cluster that is forming would be taken for a link.
+        welcome = await self.probe(member)
+        if welcome is None:
+            path.is_in_doubt = False
+            path.drops_large_packets = False
+            return not link.is_up  # The dial will report why it fails.
+        if welcome.node != member.name:
+            path.drops_large_packets = False
+            self.log_refusal(member.name, member.name, other_node_text(member.name, welcome.node))
+            return False
+        path.skips_filler = welcome.padding_bytes is not None
+        began = self.loop.time()
+        welcome = await self.probe(member, self.direct_hello_size(member.name))
+        if link.is_direct:
+            return False
+        path.drops_large_packets = welcome is None
+        path.is_in_doubt = welcome is None
+        if welcome is not None and link.is_up:
+            self._probe_seconds[member.name] = self.loop.time() - began
+        return welcome is not None
 
     def redial(self, node: str) -> None:
         """Dial again after a pause that doubles while the node stays away."""

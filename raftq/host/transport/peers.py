@@ -3,12 +3,14 @@
 from asyncio import AbstractEventLoop
 from typing import Any, Protocol
 
+from raftq import levels
 from raftq.env import Environment
 from raftq.errors import ClusterMismatch
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.identity import UNKNOWN, Identity
 from raftq.host.roster import removal_text
 from raftq.host.transport.link import Link, LinkConnection
+from raftq.host.transport.padding import GreetingSize
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.ids import GroupId, Micros, NodeIncarnation
 from raftq.limits import FEATURE_LEVEL
@@ -18,6 +20,7 @@ from raftq.pending import SMALL_PORT_CONNECTIONS, PendingConnections
 from raftq.raft import Message
 from raftq.wire import handshake
 from raftq.wire.feature_level import level_features, level_of
+from raftq.wire.frames import FrameKind
 from raftq.wire.repair_messages import RepairMessage
 
 _log = logger("raftq.host")
@@ -120,13 +123,33 @@ class Peers:
             "lineage": self.events.lineage(node, is_probe=is_probe),
         }
 
-    def hello(self, node: str, *, is_probe: bool = False) -> bytes:
+    def hello(self, node: str, size: GreetingSize, *, is_probe: bool = False) -> bytes:
+        """The frames that open a connection to `node`."""
         fields = self._handshake_fields(node, is_probe=is_probe)
-        return handshake.encode_peer_hello(handshake.PeerHello(handshake.VERSIONS, **fields))
+        hello = handshake.PeerHello(handshake.VERSIONS, **fields, padding_bytes=size.padding_bytes)
+        return size.encode(FrameKind.PEER_HELLO, handshake.encode_peer_hello(hello))
 
-    def welcome(self, node: str, version: int) -> bytes:
+    def welcome(self, node: str, version: int, size: GreetingSize) -> bytes:
+        """The frames that respond to the hello of `node`."""
         fields = self._handshake_fields(node)
-        return handshake.encode_peer_welcome(handshake.PeerWelcome(version, **fields))
+        welcome = handshake.PeerWelcome(version, **fields, padding_bytes=size.padding_bytes)
+        return size.encode(FrameKind.PEER_WELCOME, handshake.encode_peer_welcome(welcome))
+
+    @property
+    def sends_padding(self) -> bool:
+        """Padding breaks a link that passes only small packets, so a tunnel must be able to replace it."""
+        return self.identity.state == "active" and levels.TUNNELS.at(self.identity.level)
+
+    def direct_hello_size(self, node: str) -> GreetingSize:
+        if not self.sends_padding:
+            return GreetingSize.SMALL
+        return GreetingSize.JUMBO if self.link(node).path.skips_filler else GreetingSize.PADDED
+
+    def is_barred(self, node: str) -> bool:
+        """Whether a direct link to the node must wait, because the last ones fell silent."""
+        link = self.link(node)
+        now = self._environment.clock.monotonic()
+        return self.sends_padding and link.path.is_barred(now, has_tunnel=link.is_up)
 
     def link(self, node: str) -> Link:
         found = self._links.get(node)
@@ -164,6 +187,14 @@ class Peers:
     def cut(self) -> list[str]:
         return [name for name, link in self._links.items() if link.is_cut]
 
+    def warnings(self) -> list[str]:
+        return [
+            f"the link between {self.identity.name} and {name} passes only small packets; "
+            "check the MTU of their network"
+            for name, link in self._links.items()
+            if link.path.drops_large_packets and self.identity.member(name) is not None
+        ]
+
     def check(self, hello: Handshake, dialled: str | None) -> None:
         """Raises: ClusterMismatch if the peer may not be linked to this node."""
         identity = self.identity
@@ -185,7 +216,7 @@ class Peers:
                 f"from the members {source} node {identity.name!r} ({names})"
             )
         if dialled is not None and hello.node != dialled:
-            raise ClusterMismatch(f"dialled {dialled!r}, but {hello.node!r} answers there")
+            raise ClusterMismatch(other_node_text(dialled, hello.node))
         is_foreign = identity.state == "active" and hello.cluster not in (0, identity.cluster)
         if not is_foreign and level_of(hello.features) < identity.level:
             raise ClusterMismatch(
@@ -222,6 +253,10 @@ class Peers:
         self.events.link_up(hello.node)
 
     def lost(self, node: str) -> None:
+        link = self.link(node)
+        if link.via is None:
+            now = self._environment.clock.monotonic()
+            link.path.lost(now, was_silent=link.silent_since is not None)
         self.events.link_lost(node)
 
     def log_event(self, event: str, peer: str, host: str, **keys: str) -> None:
@@ -237,6 +272,10 @@ class Peers:
         unsaid = self._refusal_repeats.due((host, reason), now=now)
         if unsaid is not None:
             _log.warning("peer connection refused", peer=peer, reason=reason, unsaid=unsaid)
+
+
+def other_node_text(dialled: str, reached: str) -> str:
+    return f"dialled {dialled!r}, but {reached!r} answers there"
 
 
 def is_claim(identity: Identity, peer: Handshake) -> bool:

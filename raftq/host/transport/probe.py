@@ -4,31 +4,33 @@ import asyncio
 from typing import cast
 
 from raftq.env import Transport
-from raftq.env.streams import write_vectors
+from raftq.env.streams import write
 from raftq.errors import RaftqError
+from raftq.host.transport.padding import GreetingReader
 from raftq.wire import handshake
-from raftq.wire.frames import FrameKind, FrameReader, encode_frame
+from raftq.wire.frames import FrameKind, FrameReader
 
 
 class ProbeConnection(asyncio.BufferedProtocol):
-    """Sends `hello`. `welcome` gets the response, or None after a refusal or a lost connection."""
+    """Sends the frames `hello`. `welcome` gets the response, or None after a refusal or a lost connection."""
 
     def __init__(self, hello: bytes, loop: asyncio.AbstractEventLoop) -> None:
         self.welcome: asyncio.Future[handshake.PeerWelcome | None] = loop.create_future()
         self._hello = hello
         self._reader = FrameReader()
+        self._greeting = GreetingReader(self._reader)
         self._transport: Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("Transport", transport)
-        write_vectors(self._transport, encode_frame(FrameKind.PEER_HELLO, 0, self._hello))
+        write(self._transport, self._hello)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._reader.get_buffer(sizehint)
 
     def buffer_updated(self, nbytes: int) -> None:
         try:
-            for frame in self._reader.received(nbytes, one=True):
+            if (frame := self._greeting.received(nbytes)) is not None:
                 is_welcome = frame.kind == FrameKind.PEER_WELCOME
                 self.close(handshake.decode_peer_welcome(frame.body) if is_welcome else None)
         except RaftqError:

@@ -135,14 +135,21 @@ class Tunnels:
     def _is_allowed(self, node: str) -> bool:
         identity = self._peers.identity
         is_peer = node != identity.name and identity.member(node) is not None
-        return is_peer and levels.TUNNELS.at(identity.level)
+        # A cluster that is forming has no level yet, and cannot form unless its first node reaches all.
+        level = identity.level if identity.state == "active" else self._peers.supported_level
+        return is_peer and levels.TUNNELS.at(level)
+
+    def _can_carry(self, node: str) -> bool:
+        return self._peers.link(node).is_up and levels.TUNNELS.at(self._peers.peer_levels[node])
 
     def leads_to(self, node: str) -> bool:
         return any(route.peer == node for route in self._ends)
 
     def seek(self, node: str) -> None:
         """Call the node through every neighbour. The quickest path responds first."""
-        for neighbour in self._peers.up() if self._is_allowed(node) else ():
+        if not self._is_allowed(node):
+            return
+        for neighbour in filter(self._can_carry, self._peers.up()):
             _send(self._peers.link(neighbour), 0, TunnelMessage(Step.SEEK, node))
 
     def open(self, node: str, via: str) -> None:
@@ -182,7 +189,7 @@ class Tunnels:
         if route in self._relayed:
             self._pass_on(route, step, message.data)
         elif step in {Step.SEEK, Step.FOUND, Step.OPEN}:
-            if self._is_allowed(route.peer) and self._peers.link(route.peer).is_up:
+            if self._is_allowed(route.peer) and self._can_carry(route.peer):
                 self._pass_on(route, step)
             elif step == Step.OPEN:
                 self._pass_on(route.reverse(), Step.CLOSE)

@@ -32,7 +32,7 @@ class Health:
         cluster, client = self._cluster, self._client
         nodes = [node for node in cluster.nodes if node not in cluster.removed]
         pairs = itertools.combinations((*nodes, client), 2)
-        faults = {Hosts(pair) for pair in pairs if not cluster.fabric.is_open_both_ways(*pair)}
+        faults = {Hosts(pair) for pair in pairs if not cluster.fabric.is_intact(*pair)}
         faults |= {Hosts([node]) for node in nodes if not self._is_healthy(node)}
         if self._is_held() or not self._runs(client):
             faults.add(Hosts([client]))

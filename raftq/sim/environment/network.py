@@ -6,7 +6,8 @@ Rules
    stall like TCP, and resume when it heals unless an endpoint has timed out.
 2. The kernel of a killed process refuses connections and closes its streams. A machine without
    power is silent; after it boots, it resets connections that it does not know.
-3. All delays come from the fabric's one generator. The order of events, and so the seed, determines
+3. A link with a packet limit stalls a connection at its first larger write, like a wrong MTU.
+4. All delays come from the fabric's one generator. The order of events, and so the seed, determines
    the order of draws.
 """
 
@@ -26,6 +27,8 @@ from raftq.sim.environment.stream import SimTransport
 ANY_ADDRESS = frozenset({"", "0.0.0.0", "::", "localhost", "127.0.0.1"})  # noqa: S104 - simulated.
 
 EPHEMERAL_PORT_FIRST = 32_768
+
+SMALL_PACKET_BYTES = 1_400
 
 CONNECT_WAITS_SECONDS = (0, 1, 2, 4, 8)
 """The wait before each connection attempt. After the last one fails, the connect times out."""
@@ -49,6 +52,8 @@ class Fabric:
         self.random: random.Random = generator(seed, "network")
         self.lines: dict[tuple[str, str], Line] = {}
         """The slow links, by source and target. A line may be replaced, but not removed."""
+        self.packet_limits: dict[tuple[str, str], int] = {}
+        """The largest packet that passes, in bytes, by source and target."""
         self._latency = self._usual_latency = latency or Latency()
         self._draw = self.random.random
         self._serials = 0
@@ -83,6 +88,14 @@ class Fabric:
         if self._blocked.pop((source, target), False):
             self._link_changed(source, target)
 
+    def limit_packets(self, source: str, target: str, size: int = SMALL_PACKET_BYTES) -> None:
+        """Silently drop packets of more than `size` bytes from `source` to `target`."""
+        self.packet_limits[source, target] = size
+
+    def lift_packet_limit(self, source: str, target: str) -> None:
+        if self.packet_limits.pop((source, target), None) is not None:
+            self._link_changed(source, target)
+
     def partition(self, one_side: Iterable[str], other_side: Iterable[str]) -> None:
         """Block every link between the two sides, both ways."""
         others = tuple(other_side)
@@ -95,6 +108,8 @@ class Fabric:
     def heal(self) -> None:
         for source, target in tuple(self._blocked):
             self.unblock(source, target)
+        for source, target in tuple(self.packet_limits):
+            self.lift_packet_limit(source, target)
 
     def reset_connections(self, one: str, other: str) -> int:
         """Reset all connections between two hosts, as a middlebox would. Return the endpoint count."""
@@ -141,6 +156,11 @@ class Fabric:
 
     def is_open_both_ways(self, one: str, other: str) -> bool:
         return self.is_open(one, other) and self.is_open(other, one)
+
+    def is_intact(self, one: str, other: str) -> bool:
+        """Whether packets of every size pass both ways."""
+        is_limited = (one, other) in self.packet_limits or (other, one) in self.packet_limits
+        return not is_limited and self.is_open_both_ways(one, other)
 
     def latency(self) -> int:
         """Draw the delay of the next chunk, in microseconds."""

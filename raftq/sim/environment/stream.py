@@ -72,6 +72,7 @@ class Medium(Protocol):
     loop: SimLoop
     random: Random
     lines: dict[tuple[str, str], Line]
+    packet_limits: dict[tuple[str, str], int]
 
     def is_open(self, source: str, target: str) -> bool: ...
     def is_open_both_ways(self, one: str, other: str) -> bool: ...
@@ -250,11 +251,13 @@ class SimTransport(asyncio.Transport):
     def _pump(self) -> None:
         pending, line = self._pending, self._fabric.lines.get(self._hosts)
         window = WINDOW_BYTES if line is None else line.buffer_bytes
+        # A kernel fills its packets, so a large write never passes a limit as two small ones.
+        may_split = self._hosts not in self._fabric.packet_limits
         while pending and (room := window - self._in_window) > 0:
             data = pending.popleft()
             length = len(data)
             limit = min(CHUNK_BYTES_MAX, room) if line is None else room
-            if length > 1 and self._fabric.one_in(SPLIT_ONE_IN):
+            if may_split and length > 1 and self._fabric.one_in(SPLIT_ONE_IN):
                 limit = min(limit, 1 + self._fabric.random.randrange(length - 1))
             if length > limit:
                 pending.appendleft(data[limit:])
@@ -325,7 +328,11 @@ class SimTransport(asyncio.Transport):
         if not self._fabric.is_open(self.local[0], self.remote[0]):
             return  # Stalled until `link_changed` restarts the wire.
         wire, peer, now = self._wire, self.peer, self._sim_loop.now
+        packet_limit = self._fabric.packet_limits.get(self._hosts)
         while wire and wire[0][0] <= now:
+            if packet_limit is not None and _exceeds(wire[0][1], packet_limit):
+                peer._take()
+                return  # All that follows is stalled too, until `link_changed` restarts the wire.
             chunk = wire.popleft()[1]
             if peer.is_lost:
                 # The peer's kernel responds to data with a reset, but not to an end marker.
@@ -389,6 +396,10 @@ class SimTransport(asyncio.Transport):
                 self._pump()
         else:
             self._unacknowledged += count
+
+
+def _exceeds(chunk: bytes | StreamEnd, limit: int) -> bool:
+    return not isinstance(chunk, StreamEnd) and len(chunk) > limit
 
 
 def _next_segment(

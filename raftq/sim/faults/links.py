@@ -35,11 +35,12 @@ class LinkFaults:
         self._cluster = cluster
         self._choose = choose
         self._blocks: collections.Counter[tuple[str, str]] = collections.Counter()
+        self._packet_limits: collections.Counter[tuple[str, str]] = collections.Counter()
         self._slow = 0
 
     @property
     def are_healed(self) -> bool:
-        return not +self._blocks
+        return not +self._blocks and not +self._packet_limits
 
     def _cut(self, pairs: Iterable[tuple[str, str]], text: str) -> Callable[[], None]:
         cut = tuple(pairs)
@@ -113,6 +114,28 @@ class LinkFaults:
     def cut_one_way(self, _fault: Fault) -> Callable[[], None]:
         source, target = self._leaders_link()
         return self._cut([(source, target)], f"{target} does not hear {source}")
+
+    def small_packets(self, _fault: Fault) -> Callable[[], None]:
+        """One of the leader's links drops large packets, in one direction or both."""
+        source, target = self._leaders_link()
+        pairs = [(source, target)]
+        text = f"only small packets from {source} to {target}"
+        if self._choose.randrange(2):
+            pairs.append((target, source))
+            text += " and back"
+        self._loop.record(text)
+        for pair in pairs:
+            self._packet_limits[pair] += 1
+            self._cluster.fabric.limit_packets(*pair)
+
+        def end() -> None:
+            self._loop.record(f"healed: {text}")
+            for pair in pairs:
+                self._packet_limits[pair] -= 1
+                if self._packet_limits[pair] == 0:
+                    self._cluster.fabric.lift_packet_limit(*pair)
+
+        return end
 
     def flap(self, fault: Fault) -> Callable[[], None]:
         """Block and unblock the link between two nodes at random intervals."""

@@ -52,6 +52,7 @@ KINDS = {
     "bridge": FaultShape(2, 300_000, 6 * MICROS),
     "cut_link": FaultShape(2, 8 * MICROS, 20 * MICROS),
     "cut_one_way": FaultShape(1, 8 * MICROS, 20 * MICROS),
+    "small_packets": FaultShape(1, 8 * MICROS, 20 * MICROS),
     "flap": FaultShape(1, 1 * MICROS, 4 * MICROS),
     "cut_client": FaultShape(1, 300_000, 4 * MICROS),
     "reset": FaultShape(2, 1, 2),
