@@ -771,7 +771,10 @@ class ClientConnection(BufferedProtocol):
     def _abort_slow_client(self) -> None:
         self._out = []
         self._out_bytes = 0
-        if self._transport is not None and not self._transport.is_closing():
+        if self._transport is None:
+            return
+        # A connection that is closing gracefully keeps its write buffer until the client reads it.
+        if not self._transport.is_closing() or self._transport.get_write_buffer_size():
             _log.warning(
                 "client is not reading responses, closing its connection", client=self._peer()
             )

@@ -10,6 +10,7 @@ from raftq.errors import Busy, InvalidArgument
 from raftq.limits import KIB, MIB, SECOND
 from raftq.server import read_buffer_memory
 from raftq.wire import cbor, reading, requests
+from raftq.wire.connection import GOODBYE
 from raftq.wire.frames import FrameKind
 
 BUDGET = 4 * MIB
@@ -48,8 +49,8 @@ class Scene:
         client = self.world.connect(name or self.leader)
         return client, client.open_session(self.group)
 
-    def ask_read(self, client, offset=0, wait_us=0):
-        read = reading.Read(self.queue["id"], 0, offset, 8 * MIB, wait_us)
+    def ask_read(self, client, offset=0, wait_us=0, max_bytes=8 * MIB):
+        read = reading.Read(self.queue["id"], 0, offset, max_bytes, wait_us)
         return client.ask(FrameKind.READ, *reading.encode_read(read))
 
     def stall(self, count, name=None):
@@ -184,6 +185,69 @@ def test_a_client_that_pipelines_and_does_not_read_takes_only_its_share(one):
     one.until(lambda: all(asked), 60)
     assert {heard[0][0] for heard in asked} == {FrameKind.BATCHES}
     one.assert_bounded_and_freed()
+
+
+def test_stalled_clients_whose_connections_are_closing_are_disconnected_too(one):
+    one.fill()
+    stalled = one.stall(20)
+    one.until(lambda: one.buffers().responses.waiting)
+    one.world.run(0.2)
+    for each in stalled:
+        each.transport.write(GOODBYE)
+    heard = one.ask_read(one.admin)
+    one.until(lambda: heard, 20)
+    assert heard[0][0] == FrameKind.BATCHES
+    assert one.buffers().responses.disconnected <= len(stalled)
+
+
+def test_forwarded_reads_that_may_wait_reserve_for_responses_of_any_size(three):
+    three.bodies = [b"x" * (60 * KIB)]
+    three.fill()
+    greedy = three.world.connect(three.follower)
+    greedy.transport.pause_reading()
+    asked = [three.ask_read(greedy, wait_us=SECOND, max_bytes=1) for _ in range(60)]
+    read_at = three.world.loop.now + SECOND // 2
+    three.until(lambda: three.world.loop.now > read_at)
+    greedy.transport.resume_reading()
+    three.until(lambda: all(asked))
+    assert {heard[0][0] for heard in asked} == {FrameKind.BATCHES}
+    three.assert_bounded_and_freed()
+
+
+def test_a_receive_does_not_hold_messages_of_one_group_while_another_has_no_memory():
+    with World(groups=2, buffer_bytes=BUDGET) as world:
+        for group, name in {1: "n1", 2: "n2"}.items():
+            while (leader := world.leader(group)) != name:
+                world.group(leader, group).transfer(name)
+                world.run(0.5)
+        scene = Scene(world)
+        scene.fill()
+        jobs = scene.admin.create("jobs", partitions=2)
+        leaders = [world.leader(each["group"]) for each in jobs["partitions"]]
+        assert {scene.leader} < set(leaders)
+        for partition in [0, 1] * 4:
+            scene.admin.publish(jobs, [b"job"], partition=partition)
+        stalled = [world.connect(scene.leader) for _ in range(20)]
+
+        async def scenario(client):
+            # Each receive begins with the next group, so the one without memory is asked last.
+            while (
+                leaders[(await client.receive("jobs", max_messages=1))[0].partition] != scene.leader
+            ):
+                pass
+            for each in stalled:
+                each.transport.pause_reading()
+                for _ in range(4):
+                    scene.ask_read(each)
+            await asyncio.sleep(0.2)
+            assert scene.buffers().responses.waiting
+            began = world.loop.now
+            messages = await client.receive("jobs", max_messages=100)
+            assert world.loop.now - began < SECOND // 2
+            assert messages
+            await client.ack(messages)
+
+        world.carry_out(scenario)
 
 
 def test_a_cancelled_receive_and_a_lost_connection_leave_the_line(one):

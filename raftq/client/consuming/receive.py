@@ -381,6 +381,7 @@ class Receiver(Generic[AnyMessage]):
                 if self._info is not info:
                     break  # Another call has followed a move.
                 tried = deadline if len(order) == 1 else deadline.part(GROUP_RETRY_SECONDS)
+                tried.holds_messages = bool(found)
                 try:
                     some = await self._take_from(
                         group,

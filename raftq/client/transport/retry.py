@@ -53,7 +53,7 @@ class RetryDeadline:
 
     __slots__ = (
         "_call_until", "_expired_certificate", "_explain", "_outside", "_seconds", "_tries",
-        "_whole", "before_retry", "full", "is_patient", "unknown", "until",
+        "_whole", "before_retry", "full", "holds_messages", "is_patient", "unknown", "until",
     )  # fmt: skip
 
     def __init__(
@@ -80,6 +80,8 @@ class RetryDeadline:
         """Whether an attempt may have been applied."""
         self.full: QueueFull | None = None
         """The last attempt's error, if it was QueueFull."""
+        self.holds_messages = False
+        """The call has deliveries from another group, whose visibility timeout is running."""
         self.before_retry: Callable[[], None] | None = None
         """Called after each backoff. It may raise to end the retries."""
 

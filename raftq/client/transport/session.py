@@ -68,6 +68,10 @@ ANY_SESSION: Final = SessionId(-1)
 """Settles deliveries that this client received in another cluster, before their queue moved."""
 
 REQUEUE_SECONDS: Final = 10.0
+_HURRY_SECONDS: Final = 0.1
+"""After this long, a call that holds messages asks the next group to respond now. Otherwise their
+deliveries could run out while that group's leader waits for memory.
+"""
 _EXTEND_SECONDS: Final = 10.0
 _LOCK_GRACE_SECONDS: Final = 0.1
 EXPIRED_TRIES: Final = 2
@@ -353,6 +357,9 @@ class GroupSession:
         attempt = Attempt(
             connection, future, deadline.left(), wait=wait, is_patient=deadline.is_patient
         )
+        hurry = None
+        if deadline.holds_messages and kind == FrameKind.RECEIVE:
+            hurry = loop.call_later(_HURRY_SECONDS, connection.cancel, stream)
         try:
             if credit is not None and wait:
                 return await self._stand(attempt, connection, stream, deadline, credit)
@@ -372,6 +379,8 @@ class GroupSession:
                 self._on_late_response(number, future.result(), late)
             raise
         finally:
+            if hurry is not None:
+                hurry.cancel()
             if uncounted := attempt.uncounted():
                 deadline.postpone(int(uncounted * SECOND_US))
 

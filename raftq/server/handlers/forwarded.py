@@ -18,6 +18,7 @@ from raftq.ids import GroupId
 from raftq.limits import MAX_RECEIVE_BYTES
 from raftq.machine import Buffer
 from raftq.queue.structures.message_bytes import SMALL_BATCH_BYTES
+from raftq.server.buffers.requests import SMALL_REQUEST_BYTES
 from raftq.server.context import NodeContext
 from raftq.server.handlers.dispatch import NOTHING
 from raftq.server.routing.request import Request
@@ -129,8 +130,8 @@ def forward_read(router: Router, request: Request, read: reading.Read, group: Gr
 
     def answered(kind: int, parts: tuple[Buffer, ...]) -> None:
         size = sum(map(len, parts))
-        # The allowance is for the response's own fields, which `max_bytes` does not count.
-        if size > reserved + SMALL_BATCH_BYTES:
+        # The quarter is for the response's own fields, which `max_bytes` does not count.
+        if size > max(reserved * 5 // 4, SMALL_REQUEST_BYTES):
             request.free_memory()
             request.body = memoryview(b"".join(reading.encode_read(read._replace(wait_us=0))))
             if not router.reserve(request, remote_need(size)):
