@@ -40,6 +40,10 @@ MovesOption = Annotated[
 LimitsOption = Annotated[
     bool, typer.Option("--limits", help="Use fair queues, delivery limits and pauses.")
 ]
+BuffersOption = Annotated[
+    bool,
+    typer.Option("--buffers", help="Give every run a small buffer budget, and stalled clients."),
+]
 TableOption = Annotated[
     bool, typer.Option("--table", help="Print the events, with one column per node.")
 ]
@@ -186,6 +190,7 @@ def simulate(
     failover: FailoverOption = False,
     ageing: AgeingOption = False,
     appends: AppendsOption = False,
+    buffers: BuffersOption = False,
 ) -> None:
     """Run the real node and client code on simulated disks, networks and clocks.
 
@@ -213,8 +218,7 @@ def simulate(
     from raftq.sim.reexec import fix_hashes  # noqa: PLC0415
 
     kinds, bug = _read_names(kind or (), bug)
-    if not 5 <= seconds < math.inf or not (lasting is None or 1 <= lasting < math.inf):
-        raise typer.BadParameter("--seconds must be at least 5 seconds, and --for at least 1")
+    _check_durations(seconds, lasting)
     if seed is not None:
         first, seeds = seed, 1
     fix_hashes()
@@ -227,6 +231,7 @@ def simulate(
         "moves": moves,
         "limits": limits,
         "table": table,
+        **({"buffers": True} if buffers else {}),
     }
     fleet = fleet or (progress and conditions is None and not backups)
     progress = progress or conditions is not None
@@ -237,6 +242,11 @@ def simulate(
         _soak(lasting, first, jobs, campaign, as_json=as_json)
         return
     _run_seeds(range(first, first + seeds), jobs, campaign, as_json=as_json)
+
+
+def _check_durations(seconds: float, lasting: float | None) -> None:
+    if not 5 <= seconds < math.inf or not (lasting is None or 1 <= lasting < math.inf):
+        raise typer.BadParameter("--seconds must be at least 5 seconds, and --for at least 1")
 
 
 def _run_seeds(seeds: range, jobs: int, campaign: _Campaign, *, as_json: bool) -> None:
@@ -354,7 +364,7 @@ def _flags(options: dict[str, Any]) -> list[str]:
     defaults = {"nodes": None, "seconds": SECONDS, "operations": OPERATIONS, "faults": FAULTS}
     flags = [f"--{name} {options[name]}" for name in defaults if options[name] != defaults[name]]
     flags += [f"--kind {kind}" for kind in options["kinds"]]
-    return flags + [f"--{name}" for name in ("moves", "limits") if options[name]]
+    return flags + [f"--{name}" for name in ("moves", "limits", "buffers") if options.get(name)]
 
 
 def _conclude(

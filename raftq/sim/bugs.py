@@ -41,6 +41,7 @@ from raftq.sim.quiet_scenario import quiet_leader_fails
 from raftq.sim.reader_scenario import reader_stays_with_old_leader
 from raftq.sim.run import Plan, Result, run_plan
 from raftq.sim.scenario import Scenario, ScenarioDriver
+from raftq.sim.workloads.hogs import SLOW, STALLED, UPLOADING, HogLoad
 from raftq.storage.sizes import Sizes
 
 SMALL_SEGMENTS = Tuning(sizes=Sizes(segment_bytes_first=64 * KIB, segment_bytes_max=64 * KIB))
@@ -385,6 +386,14 @@ def _copying(workload: str, action: str, *mishaps: str) -> Plan:
     return _light(seconds=12, faults=0, crossing=Crossing(workload, action, mishaps, pace=1.5))
 
 
+def _hogging(kind: str, *, nodes: int = 1, seconds: int = 20) -> Plan:
+    """A run without faults, with a small budget for buffers and hogs of one kind that outlast it."""
+    hogs = partial(HogLoad, kinds=(kind,), stall_seconds=(seconds,))
+    return _light(
+        nodes=nodes, groups=1, seconds=seconds, faults=0, buffer_bytes=256 * KIB, hogs=hogs
+    )
+
+
 # The violations that several bugs are expected to cause.
 _REPLICA: Final = r"group \d+: \w+ as replica \d+"
 _UNSYNCED_ACK: Final = _REPLICA + r" acknowledges index \d+, which is in write"
@@ -604,6 +613,13 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     "columns-not-folded": Bug(SHORT_AGEING, _GROWING + r"Column\._values"),
     "client-keeps-queues": Bug(QUEUE_CHURN, _GROWING + r"AsyncClient\._producers"),
     "node-keeps-queues": Bug(QUEUE_CHURN._replace(has_users=True), _GROWING + r"Guard\._allowed"),
+    "delivery-without-reservation": Bug(_hogging(STALLED), r"\w+ holds \d+ bytes of unsent"),
+    "reservation-leaked": Bug(
+        _hogging(STALLED, nodes=3, seconds=4), r"\w+ still counts \d+ remote response bytes"
+    ),
+    "stalled-client-kept": Bug(_hogging(STALLED), _SLOW_FAILOVER + ".* hold up its memory"),
+    "slow-client-dropped": Bug(_hogging(SLOW), r"\w+ broke its busy connection"),
+    "upload-not-counted": Bug(_hogging(UPLOADING), r"\w+ holds \d+ bytes of \d+ large requests"),
 }
 """The mutation of each bug has the same name, with underscores."""
 

@@ -27,7 +27,13 @@ from raftq.sim.checks import coverage
 from raftq.sim.checks.ledger import Availability
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.crossing import Crossing, Crossings, draw_crossing, draw_focused_crossing
-from raftq.sim.deployment.cluster import SimCluster, has_small_budgets, tuning_of
+from raftq.sim.deployment.cluster import (
+    SimCluster,
+    has_small_budgets,
+    has_small_buffers,
+    small_buffer_bytes,
+    tuning_of,
+)
 from raftq.sim.deployment.encryption import seeded_nonces
 from raftq.sim.deployment.setup import OPEN, Setup, draw_setup
 from raftq.sim.deployment.users import seeded_logins
@@ -51,6 +57,7 @@ from raftq.sim.operators.moving import PartitionShuffler
 from raftq.sim.operators.scaling import CRASHES_PER_CHANGE, Scaler
 from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads import old_messages
+from raftq.sim.workloads.hogs import HogLoad
 from raftq.sim.workloads.hosts import CRASHING, HOSTS, WITH_LIMITS
 from raftq.sim.workloads.old_messages import OldMessages
 from raftq.sim.workloads.probes import Probes
@@ -140,7 +147,8 @@ class Plan:
     fair, limited and paused in turn. The seed draws the `setup`, except that a scenario's is `OPEN`.
     `old_messages` makes sure that truncations pass some, as they do in most runs with drawn faults.
     With `groups` 0 the seed chooses the number of groups for queues. A `crossing` adds further workloads
-    and a copy.
+    and a copy. With `buffer_bytes`, each node has that budget for its buffers, and `hogs` makes the
+    clients that hold on to it. Some runs that draw from all kinds of faults draw such a budget.
     """
 
     nodes: int = 0
@@ -159,6 +167,8 @@ class Plan:
     old_messages: bool = False
     groups: int = 0
     crossing: Crossing | None = None
+    buffer_bytes: int | None = None
+    hogs: Callable[[SimCluster, random.Random], HogLoad] = HogLoad
 
 
 def simulate(
@@ -173,12 +183,16 @@ def simulate(
     limits: bool = False,
     table: bool = False,
     workload: str | None = None,
+    buffers: bool = False,
 ) -> Result:
     """Run one seed with random faults. With `table`, the result includes the events.
 
     A run of full length has a crossing. So has one with a `workload`, which replaces the seed's own.
+    With `buffers`, the nodes have a small budget for their buffers.
     """
     plan = Plan(nodes or 0, seconds, operations, faults, tuple(kinds), moves=moves, limits=limits)
+    if buffers:
+        plan = replace(plan, buffer_bytes=small_buffer_bytes(seed))
     if workload is not None or seconds >= SECONDS:
         crossing = draw_focused_crossing(seed, workload) if workload else draw_crossing(seed)
         has_limits = limits or crossing.workload == coverage.LIMITS
@@ -262,6 +276,9 @@ class _Run:
         tuning = plan.tuning or tuning_of(
             seed, small_budgets=is_old, is_long=plan.seconds >= SECONDS
         )
+        buffer_bytes = plan.buffer_bytes
+        if buffer_bytes is None and draws_all and has_small_buffers(seed):
+            buffer_bytes = small_buffer_bytes(seed)
         self.cluster = SimCluster(
             loop,
             seed,
@@ -270,6 +287,7 @@ class _Run:
             groups=groups,
             tuning=tuning,
             setup=plan.setup or (OPEN if plan.scenario else drawn),
+            buffer_bytes=buffer_bytes,
         )
         self.initial_nodes = len(self.cluster.nodes)
         self.availability = Availability(bound=Micros(UNAVAILABLE_SECONDS_MAX * MICROS))
@@ -295,6 +313,7 @@ class _Run:
         self.probes = None
         if has_probes:
             self.probes = Probes(self.cluster, generator(seed, "probes"), pause=PROBE_SECONDS)
+        self.hogs = plan.hogs(self.cluster, generator(seed, "hogs")) if buffer_bytes else None
         self.crossings = None
         if plan.crossing is not None:
             self.crossings = Crossings(
@@ -347,6 +366,8 @@ class _Run:
             self.old_messages.stop()
         if self.crossings:
             self.crossings.stop_loads()
+        if self.hogs:
+            self.hogs.stop()
         self._check_terms()
         self._wait("enough operations", FINISH_SECONDS_MAX, lambda: workload.is_enough)
         self._wait("joins and removals", FINISH_SECONDS_MAX, lambda: self.scaler.is_done)
@@ -357,6 +378,8 @@ class _Run:
         workload.names.check()
         for host in HOSTS:
             cluster.machine(host).kill()
+        if self.hogs:
+            self._finish("the calls beside the hogs", FINISH_SECONDS_MAX, self.hogs.check())
         if self.crossings:
             self._finish("the copy and the last calls", COPY_SECONDS_MAX, self.crossings.finish())
         if cluster.monitor.kept.corrupted:
@@ -371,6 +394,15 @@ class _Run:
         if self.crossings:
             judging = self.crossings.judge.judge_primary()
             self._finish("the check of the primary", FINISH_SECONDS_MAX, judging)
+        self._check_memory_is_freed()
+
+    def _check_memory_is_freed(self) -> None:
+        rules, loop = self.cluster.buffer_rules, self.loop
+        until = loop.now + CONVERGE_SECONDS_MAX * MICROS
+        while rules is not None and (leak := rules.leak()) is not None:
+            if loop.now > until:
+                raise ViolationError(leak)
+            loop.run_for(Micros(MICROS // 10))
 
     def _upgrade(self) -> None:
         # If the old node has been removed, the level has risen already, and later messages met no upgrade.
@@ -437,6 +469,8 @@ class _Run:
             "unavailable milliseconds": self.availability.waited // 1_000,
             **count_faults([fault.kind for fault in self.nemesis.begun]),
             **monitor.kept.counters,
+            **(self.cluster.buffer_rules.counters() if self.cluster.buffer_rules else {}),
+            **(self.hogs.counters if self.hogs else {}),
             **dict(sorted(self.kept_faults.counters.items())),
             **dict(sorted(self.scaler.counters.items())),
             **dict(sorted(self.shuffler.counters.items())),
@@ -450,6 +484,7 @@ class _Run:
         probes, machine = self.probes, self.cluster.machine("c1")
         grants = {**self.workload.grants, **(probes.grants if probes else {})}
         grants.update(self.crossings.grants if self.crossings else {})
+        grants.update(self.hogs.grants if self.hogs else {})
         await self.cluster.create_users(grants)
         process, environment = machine.start()
         await process.spawn(self._create_queues(environment))
@@ -460,6 +495,8 @@ class _Run:
             await probes.start()
         if self.crossings:
             await self.crossings.start()
+        if self.hogs:
+            await self.hogs.start()
 
     async def _create_queues(self, environment: Environment) -> None:
         client = AsyncClient(self.cluster.url_for("c1"), outside=environment)

@@ -3,9 +3,10 @@
 import collections
 from typing import Any
 
-from raftq.sim.checks import kept
+from raftq.sim.checks import buffers, kept
 from raftq.sim.checks.coverage import Coverage
 from raftq.sim.run import Result
+from raftq.sim.workloads import hogs
 
 SECONDS_PER_HOUR = 3_600
 FAULT = "fault "
@@ -20,6 +21,8 @@ class Summary:
         """The first violation of each failed seed."""
         self.faults: collections.Counter[str] = collections.Counter()
         self.compaction = dict.fromkeys(kept.COUNTERS, 0)
+        self.buffers = dict.fromkeys((*buffers.COUNTERS, *hogs.COUNTERS), 0)
+        """How often the runs with a small budget for buffers have reached each situation."""
         self.coverage = Coverage()
         self.milliseconds = 0
         self.operations = 0
@@ -41,6 +44,8 @@ class Summary:
         for name, count in counters.items():
             if name in self.compaction:
                 self.compaction[name] += count
+            if name in self.buffers:
+                self.buffers[name] += count
             if name.startswith(FAULT):
                 self.faults[name.removeprefix(FAULT)] += count
 
@@ -57,5 +62,6 @@ class Summary:
             "acknowledged": self.acknowledged,
             "unavailable_ms": self.unavailable_milliseconds,
             **{name.replace(" ", "_"): count for name, count in self.compaction.items()},
+            **{name.replace(" ", "_"): count for name, count in self.buffers.items()},
             "faults": dict(sorted(self.faults.items())),
         }

@@ -1,7 +1,9 @@
 """Sums of many runs."""
 
+from raftq.sim.checks import buffers
 from raftq.sim.run import Result
 from raftq.sim.summary import Summary
+from raftq.sim.workloads import hogs
 
 
 def result(seed, violations=(), **counters):
@@ -21,6 +23,7 @@ def test_runs_are_summed_up():
                 "fault kill": 1,
                 "fault pause": 1,
                 "kept repairs": 2,
+                "waits for memory": 7,
                 "unavailable milliseconds": 70,
             },
         )
@@ -38,5 +41,7 @@ def test_runs_are_summed_up():
         "passing_releases": 0,
         "kept_repairs": 2,
         "packing_replicas": 0,
+        **{name.replace(" ", "_"): 0 for name in (*buffers.COUNTERS, *hogs.COUNTERS)},
+        "waits_for_memory": 7,
         "faults": {"kill": 3, "pause": 1},
     }

@@ -4,6 +4,7 @@ replication.py      Raft's safety properties, and durability before acknowledgem
 log_time.py         log time under clock jumps
 ledger.py           messages and availability, as clients see them
 majority.py         the time that calls may take during faults
+buffers.py          what a node's connections hold, against its budget for buffers
 prefetch.py         the messages in flight to one consumer
 register.py         linearizability of queue creation and deletion
 copies.py           a restored, promoted or recovered queue, against a committed prefix of its original

@@ -9,6 +9,8 @@ Rules
 2. A node or link that fails during a call restarts its time, because that may take another
    failover. Each does so only once, so a minority that keeps failing excuses nothing.
 3. During a partial cut, nodes have `PARTIAL_CUT_SECONDS` after each change to find a way around it.
+4. A call that *needs memory* from a small budget for buffers may also wait while a slow or stalled client
+   holds that memory, and during any fault, because a request that waits for the fault keeps its memory.
 """
 
 import itertools
@@ -63,6 +65,7 @@ class _Call:
     began: float
     deadline: float
     faults: set[Hosts]
+    needs_memory: bool
 
 
 class MajorityBound:
@@ -78,14 +81,21 @@ class MajorityBound:
         self._calls: list[_Call] = []
 
     @contextmanager
-    def call(self, name: str, now: float) -> Iterator[None]:
+    def call(self, name: str, now: float, *, needs_memory: bool = False) -> Iterator[None]:
         faults = set(self._situation.faults if self._situation else ())
         self.checked += bool(faults and self._formed)
-        self._calls.append(call := _Call(name, now, now + FAILOVER_SECONDS, faults))
+        call = _Call(name, now, now + FAILOVER_SECONDS, faults, needs_memory)
+        self._calls.append(call)
         try:
             yield
         finally:
             self._calls.remove(call)
+
+    def excuse_memory(self, until: float) -> None:
+        """The time of the calls that need memory starts again at `until`."""
+        for call in self._calls:
+            if call.needs_memory:
+                call.deadline = max(call.deadline, until + FAILOVER_SECONDS)
 
     def observe(self, situation: Situation, now: float) -> None:
         """Raises: ViolationError if a call is overdue."""
@@ -103,6 +113,7 @@ class MajorityBound:
                     f"{call.name}, begun at {call.began:.2f} s, has not ended at {now:.2f} s, "
                     f"although {'+'.join(sorted(majority))} have been a fast, connected majority "
                     f"since {formed:.2f} s; faulty: {faults or 'nothing'}"
+                    + ("; no client may hold up its memory any more" if call.needs_memory else "")
                 )
 
     def _change(self, situation: Situation, now: float) -> None:

@@ -28,8 +28,10 @@ from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import FEATURE_LEVEL, KIB, MIB
 from raftq.raft import Role
 from raftq.server import Address, Node, NodeConfig
+from raftq.server.buffers import BUFFER_BYTES_DEFAULT
 from raftq.server.controller.feature_level import active_level, applied_level
 from raftq.server.routing.request import Request
+from raftq.sim.checks.buffers import BufferRules
 from raftq.sim.deployment.monitor import Monitor
 from raftq.sim.deployment.replacement import Operator
 from raftq.sim.deployment.setup import OPEN, Setup
@@ -66,6 +68,9 @@ RETENTION_MICROS_IF_LONG = (300_000, 2_000_000, 2_000_000, 5_000_000, 10_000_000
 LIVE_BATCHES = (0, 5, 30)
 LOG_ENTRIES = (1, 50, 200)
 DEFAULT_BUDGETS_ONE_IN = 4
+SMALL_BUFFERS_ONE_IN = 4
+SMALL_BUFFER_BYTES = (256 * KIB, 512 * KIB, 1 * MIB, 2 * MIB)
+"""Half is for responses, and each of those reserves at least 64 KiB."""
 
 PARTITION_BYTES = 100_000
 """Makes an elastic queue open and close partitions often, at the workload's ten batches a second."""
@@ -92,6 +97,15 @@ def draw_tuning(choose: random.Random) -> Tuning:
 def has_small_budgets(seed: int) -> bool:
     """The other seeds keep a long log, which they pack and repair."""
     return generator(seed, "has budgets").randrange(DEFAULT_BUDGETS_ONE_IN) > 0
+
+
+def has_small_buffers(seed: int) -> bool:
+    """The nodes of the other seeds have the default budget for their buffers, which no run fills."""
+    return generator(seed, "has buffers").randrange(SMALL_BUFFERS_ONE_IN) == 0
+
+
+def small_buffer_bytes(seed: int) -> int:
+    return generator(seed, "buffers").choice(SMALL_BUFFER_BYTES)
 
 
 def tuning_of(seed: int, *, small_budgets: bool, is_long: bool = False) -> Tuning:
@@ -133,7 +147,9 @@ class SimCluster:
         tuning: Tuning = DEFAULT_TUNING,
         setup: Setup = OPEN,
         prefix: str = "n",
+        buffer_bytes: int | None = None,
     ) -> None:
+        """With `buffer_bytes`, the nodes have that budget, and `buffer_rules` checks it."""
         self.setup = setup
         self.loop = loop
         self.fabric = Fabric(loop, seed=seed)
@@ -143,6 +159,12 @@ class SimCluster:
         self.corrupter = Corrupter()
         self.servers: dict[str, Node] = {}
         """The running nodes by name, including paused ones."""
+        self.buffer_rules: BufferRules | None = None
+        if buffer_bytes is not None:
+            self.buffer_rules = BufferRules(loop, self.servers, CLIENT_PORT, self.monitor.record)
+            self.fabric.watcher = self.buffer_rules
+            self.monitor.on_commit.append(self.buffer_rules.count_waits)
+        self._buffer_bytes = buffer_bytes or BUFFER_BYTES_DEFAULT
         self.had_full_disk = False
         self.is_copied = False
         """Whether a backup or a mirror may have begun."""
@@ -174,6 +196,8 @@ class SimCluster:
     def start(self) -> None:
         for name in self.nodes:
             self.restart(name)
+        if self.buffer_rules is not None:
+            self.buffer_rules.sample()
 
     @property
     def url(self) -> str:
@@ -240,6 +264,7 @@ class SimCluster:
             is_joining=joins,
             groups=self._groups,
             tuning=self._tuning,
+            buffer_bytes=self._buffer_bytes,
             hooks=self.monitor,
             admin_verifier=None if joins else self.setup.admin_verifier,
         )

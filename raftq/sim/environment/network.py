@@ -22,7 +22,7 @@ from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.line import Line
 from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.process import Process
-from raftq.sim.environment.stream import SimTransport
+from raftq.sim.environment.stream import SimTransport, StreamWatcher
 
 ANY_ADDRESS = frozenset({"", "0.0.0.0", "::", "localhost", "127.0.0.1"})  # noqa: S104 - simulated.
 
@@ -54,6 +54,7 @@ class Fabric:
         """The slow links, by source and target. A line may be replaced, but not removed."""
         self.packet_limits: dict[tuple[str, str], int] = {}
         """The largest packet that passes, in bytes, by source and target."""
+        self.watcher: StreamWatcher | None = None
         self._latency = self._usual_latency = latency or Latency()
         self._draw = self.random.random
         self._serials = 0

@@ -66,6 +66,16 @@ ORDERLY: Final = StreamEnd(is_reset=False)
 RESET: Final = StreamEnd(is_reset=True)
 
 
+class StreamWatcher(Protocol):
+    """A checker that follows what the processes do with their endpoints."""
+
+    def backlogged(self, end: "SimTransport", written: bytes) -> None:
+        """A write has left bytes in the write buffer."""
+
+    def aborting(self, end: "SimTransport") -> None:
+        """The process is about to break the connection."""
+
+
 class Medium(Protocol):
     """What a connection needs from the network; `Fabric` implements it."""
 
@@ -73,6 +83,7 @@ class Medium(Protocol):
     random: Random
     lines: dict[tuple[str, str], Line]
     packet_limits: dict[tuple[str, str], int]
+    watcher: StreamWatcher | None
 
     def is_open(self, source: str, target: str) -> bool: ...
     def is_open_both_ways(self, one: str, other: str) -> bool: ...
@@ -98,6 +109,10 @@ class SimTransport(asyncio.Transport):
         self.peer: SimTransport = self
         self.is_lost = False
         self.serial = fabric.next_serial()
+        self.sent_at = 0
+        """When the kernel last took bytes from the write buffer."""
+        self.received_at = 0
+        """When the protocol last got bytes."""
         self._fabric = fabric
         self._sim_loop = fabric.loop
         self._protocol: asyncio.BufferedProtocol | None = None
@@ -133,6 +148,8 @@ class SimTransport(asyncio.Transport):
         self._pending.append(memoryview(data))
         self._pending_bytes += len(data)
         self._pump()
+        if self._pending and self._fabric.watcher is not None:
+            self._fabric.watcher.backlogged(self, data)
         if self._pending_bytes > WRITE_BUFFER_HIGH_BYTES and not self._writing_paused:
             self._writing_paused = True
             assert self._protocol is not None, "written before connection_made"
@@ -151,8 +168,11 @@ class SimTransport(asyncio.Transport):
             self._finish(ORDERLY)
 
     def abort(self) -> None:
-        if not self.is_lost:
-            self._finish(RESET)
+        if self.is_lost:
+            return
+        if self._fabric.watcher is not None:
+            self._fabric.watcher.aborting(self)
+        self._finish(RESET)
 
     def is_closing(self) -> bool:
         return self._is_closing or self.is_lost
@@ -265,6 +285,7 @@ class SimTransport(asyncio.Transport):
                 length = limit
             self._pending_bytes -= length
             self._in_window += length
+            self.sent_at = self._sim_loop.now
             self._send(data, length)
         if self._writing_paused and self._pending_bytes <= WRITE_BUFFER_LOW_BYTES:
             self._writing_paused = False
@@ -370,6 +391,7 @@ class SimTransport(asyncio.Transport):
             data = parts[0] if len(parts) == 1 else b"".join(parts)
             buffer[:count] = data
             buffer.release()
+            self.received_at = self._sim_loop.now
             self._fabric.delivered(self, data)
             self.peer._taken(count)
             protocol.buffer_updated(count)

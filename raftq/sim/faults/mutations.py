@@ -55,8 +55,10 @@ from raftq.raft.messages import Append, AppendReply, Heartbeat
 from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
 from raftq.server.access.guard import Guard
+from raftq.server.buffers.responses import Recipient, Reservation, ResponseMemory
 from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.handlers import transaction
+from raftq.server.handlers.dispatch import ReceiveDispatcher
 from raftq.server.handlers.read import ReadHandler
 from raftq.server.listener import ClientConnection
 from raftq.server.metadata_view import MetadataView
@@ -119,6 +121,11 @@ def _send_before_sync(original: Function, replica: Replica, *args: Any, **kwargs
     original(replica, *args, **kwargs)
     replica.send_now += replica.send_after[held:]
     del replica.send_after[held:]
+
+
+def _free_only_local(original: Function, reservation: Reservation) -> None:
+    if not (reservation.need.is_remote and reservation.size):
+        original(reservation)
 
 
 def _count_own_vote(original: Function, voter: Replica, *args: Any, **kwargs: Any) -> None:
@@ -522,6 +529,16 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "client_keeps_queues": [Wrap(Sweeper, "add", _returns(None))],
     # A connection keeps its permissions for deleted queues.
     "node_keeps_queues": [Wrap(Guard, "_forget_deleted", _returns(None))],
+    # Messages are delivered whether or not there is memory for the response.
+    "delivery_without_reservation": [Wrap(ReceiveDispatcher, "_reserve", _returns(True))],
+    # The memory for a forwarded request's response is never freed.
+    "reservation_leaked": [Wrap(Reservation, "free", _free_only_local)],
+    # A client that has stopped reading keeps its connection and its memory.
+    "stalled_client_kept": [Wrap(ResponseMemory, "_disconnect_stalled", _returns(None))],
+    # Every client with unsent responses passes for a stalled one.
+    "slow_client_dropped": [Wrap(Recipient, "has_stalled", lambda _, it: it.is_client)],
+    # A request counts only once it is complete.
+    "upload_not_counted": [Wrap(ClientConnection, "_count_upload", _returns(None))],
     # Log truncation also drops messages that are still needed.
     "truncation_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

@@ -15,6 +15,7 @@ from raftq import levels
 from raftq.client.client import AsyncClient
 from raftq.ids import QueueId
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.deployment.cluster import has_small_buffers, small_buffer_bytes
 from raftq.sim.deployment.setup import draw_setup
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import SimLoop
@@ -43,10 +44,14 @@ RUNS_MAX: Final = 20
 
 
 def run_fleet(seed: int, plan: FleetPlan | None = None, *, table: bool = False) -> Result:
-    """Run one seed, which draws the plan unless it is given. Each kind of violation is listed once."""
+    """Run one seed, which draws the plan unless it is given. Each kind of violation is listed once.
+
+    A drawn plan may come with a small budget for buffers. It has no hogs, for which workers would wait.
+    """
+    buffer_bytes = small_buffer_bytes(seed) if plan is None and has_small_buffers(seed) else None
     plan = plan or draw_fleet(seed)
     with simulation(seed, table=table) as loop:
-        fleet = _Fleet(loop, seed, plan)
+        fleet = _Fleet(loop, seed, plan, buffer_bytes)
         running = partial(loop.run_until_complete, fleet.run())
         fatal = violations_of(loop, running, fleet.cluster.monitor.violations)
         counters = {
@@ -55,6 +60,7 @@ def run_fleet(seed: int, plan: FleetPlan | None = None, *, table: bool = False) 
             "delivered": fleet.rules.deliveries,
             "faults": len(plan.events),
             **fleet.cluster.setup.counters(),
+            **(fleet.cluster.buffer_rules.counters() if fleet.cluster.buffer_rules else {}),
         }
         violations = [*fleet.rules.violations.values(), *fatal]
         return Result.of(loop, seed, plan.conditions.nodes, violations, counters)
@@ -70,10 +76,14 @@ def with_fleet(result: Result, *, table: bool) -> Result:
 class _Fleet:
     """The cluster, the workers, and an application that sends the jobs and changes the queues."""
 
-    def __init__(self, loop: SimLoop, seed: int, plan: FleetPlan) -> None:
+    def __init__(self, loop: SimLoop, seed: int, plan: FleetPlan, buffer_bytes: int | None) -> None:
         self._loop, self._seed, self._plan = loop, seed, plan
         self._testbed = SimTestbed(
-            loop, seed, plan.conditions, draw_setup(seed, levels.FAIR_QUEUES)
+            loop,
+            seed,
+            plan.conditions,
+            draw_setup(seed, levels.FAIR_QUEUES),
+            buffer_bytes=buffer_bytes,
         )
         self.cluster = self._testbed.cluster
         self._fetch = plan.conditions.need(FETCH)

@@ -25,10 +25,22 @@ class SimTestbed:
     """The `Testbed` of the simulator."""
 
     def __init__(
-        self, loop: SimLoop, seed: int, conditions: Conditions, setup: Setup = OPEN
+        self,
+        loop: SimLoop,
+        seed: int,
+        conditions: Conditions,
+        setup: Setup = OPEN,
+        *,
+        buffer_bytes: int | None = None,
     ) -> None:
         self.cluster = cluster = SimCluster(
-            loop, seed, nodes=conditions.nodes, clients=2, groups=conditions.groups, setup=setup
+            loop,
+            seed,
+            nodes=conditions.nodes,
+            clients=2,
+            groups=conditions.groups,
+            setup=setup,
+            buffer_bytes=buffer_bytes,
         )
         self._conditions = conditions
         self._choose = generator(seed, "slowness")

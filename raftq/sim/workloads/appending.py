@@ -150,7 +150,7 @@ class AppendLoad(SideLoad):
                 raise
 
     async def _call_timed(self, client: AsyncClient) -> None:
-        await self._timer.timed("a call to a log", partial(self._call, client))
+        await self._timer.timed("a call to a log", partial(self._call, client), needs_memory=True)
 
     async def _call_or_cancel(self, client: AsyncClient) -> None:
         seconds = self._choose.choice((None, None, self._choose.uniform(0, CALL_SECONDS)))

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -10,7 +11,7 @@ from typing import Final, TypeVar
 
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound, SessionExpired, StaleReceipt
-from raftq.sim.checks.majority import MajorityBound
+from raftq.sim.checks.majority import RECOVERY_SECONDS, MajorityBound
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.health import Health
 from raftq.sim.deployment.users import EVERYTHING
@@ -33,6 +34,8 @@ class CallTimer:
 
     def __init__(self, cluster: SimCluster, host: str) -> None:
         self.calls = 0
+        self.faulty_at = -math.inf
+        """When a fault was last seen."""
         self._cluster = cluster
         self._host = host
         self._bound = MajorityBound()
@@ -43,14 +46,25 @@ class CallTimer:
 
     def start(self) -> None:
         cluster = self._cluster
-        if cluster.machine(self._host).is_up:
-            self._bound.observe(self._health.sample(), cluster.loop.time())
-            cluster.loop.call_later(SAMPLE_SECONDS, self.start)
+        if not cluster.machine(self._host).is_up:
+            return
+        situation, now = self._health.sample(), cluster.loop.time()
+        if situation.faults:
+            self.faulty_at = now
+        if cluster.buffer_rules is not None:
+            self._bound.excuse_memory(self.faulty_at + RECOVERY_SECONDS)
+            if cluster.buffer_rules.is_memory_held():
+                self._bound.excuse_memory(now)
+        self._bound.observe(situation, now)
+        cluster.loop.call_later(SAMPLE_SECONDS, self.start)
 
-    async def timed(self, name: str, call: Callable[[], Awaitable[Result]]) -> Result:
+    async def timed(
+        self, name: str, call: Callable[[], Awaitable[Result]], *, needs_memory: bool = False
+    ) -> Result:
         """A call that fails is repeated, and has ended only when it succeeds."""
         self.calls += 1
-        with self._bound.call(name, self._cluster.loop.time()):
+        needs_memory = needs_memory and self._cluster.buffer_rules is not None
+        with self._bound.call(name, self._cluster.loop.time(), needs_memory=needs_memory):
             while True:
                 with suppress(*EXPECTED):
                     return await call()
@@ -102,14 +116,15 @@ class Probes:
     async def _consume(self) -> None:
         client = self._client
         queue = self._choose.choice((QUEUE, QUEUE, QUEUE, DEAD))
-        messages = await self._timed("receive", partial(client.receive, queue, max_messages=100))
+        receive = partial(client.receive, queue, max_messages=100)
+        messages = await self._timed("receive", receive, needs_memory=True)
         if not messages:
             return
         if queue == DEAD or self._choose.randrange(3):
             await self._timed("ack", partial(client.ack, messages))
         else:
             await self._timed("nack", partial(client.nack, messages, reject=True))
-            await self._timed("dead-letter forwarding", self._forwarded)
+            await self._timed("dead-letter forwarding", self._forwarded, needs_memory=True)
 
     async def _forwarded(self) -> None:
         while await self._client.dead_letters(QUEUE):  # noqa: ASYNC110 - no event announces that.
