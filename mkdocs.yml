@@ -144,4 +144,5 @@ nav:
       - 0036 The key index: decisions/0036-key-index.md
       - 0037 The archive's chain: decisions/0037-archive-chain.md
       - 0038 The buffer budget: decisions/0038-buffer-budget.md
+      - 0039 Overload: decisions/0039-overload.md
       - Differences from the Raft paper: decisions/raft-divergence.md

@@ -66,6 +66,10 @@ UNSYNCED_BYTES_MAX = 8 * MIB
 """Bytes written or queued but not synced, above which a group adds no entry."""
 PENDING_BYTES_MAX = 8 * MIB
 """Bytes of a group's proposals waiting for an entry, above which proposers get Busy."""
+SMALL_WRITE_BYTES = 16 * KIB
+"""Bytes up to which a send or transaction passes the larger ones that wait for an overloaded group."""
+ROOM_WAIT_MICROS_MAX = 60_000_000
+"""Microseconds for which one call of `wait_for_room` may wait."""
 HOLD_BYTES = 1 * MIB
 """Bytes of pending proposals at which group commit stops waiting for a sync or more proposals."""
 HOLD_MICROS = 5_000

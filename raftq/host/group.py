@@ -34,6 +34,7 @@ from raftq.host.proposals.held import HeldProposals
 from raftq.host.proposals.pending import Proposal, Proposals, Redirect, Trailer
 from raftq.host.proposals.predicted import Candidate, Prediction, Predictor
 from raftq.host.proposals.reads import Reads
+from raftq.host.proposals.window import Appended, CommitWindow
 from raftq.host.repair.coordinator import RepairCoordinator
 from raftq.host.snapshots.keeper import CopyTurn
 from raftq.host.snapshots.loader import SnapshotLoader
@@ -55,7 +56,7 @@ from raftq.ids import (
     Term,
     WriteSeq,
 )
-from raftq.limits import DEFERRAL_MICROS, HOLD_BYTES, PENDING_BYTES_MAX, SECOND
+from raftq.limits import DEFERRAL_MICROS, HOLD_BYTES, PENDING_BYTES_MAX, SECOND, SMALL_WRITE_BYTES
 from raftq.machine import Admission, Buffer, Machine, Meta
 from raftq.observability.histogram import Histogram
 from raftq.observability.logs import logger
@@ -293,7 +294,8 @@ class Group:
     def _watch_log(self) -> None:
         self.sync_durations = Histogram()
         self.commit_durations = Histogram()
-        self._proposed_at: dict[Index, Micros] = {}
+        self.window = CommitWindow()
+        self._appended: dict[Index, Appended] = {}
         self.log.on_sync = self._on_sync
         self.log.on_persisted = self._on_persisted
         self.log.on_failure = self._on_failure
@@ -345,6 +347,29 @@ class Group:
         """Whether an entry is about to be built, which a new proposal would share."""
         return self._proposals.is_pending
 
+    @property
+    def pending_bytes(self) -> int:
+        """The bytes of the proposals that wait for an entry."""
+        return self._proposals.pending_bytes
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The bytes of the proposals that are not applied yet, in the log or before it."""
+        return self._proposals.pending_bytes + self._proposals.in_log_bytes
+
+    def overloaded(self) -> Busy:
+        """The error for a write that this leader has no room for. It names what the group waits for."""
+        node = self.nodes.get(self.replica)
+        is_synced_ahead = self.raft.durable_index > self.raft.commit_index
+        if is_synced_ahead and not self.log.is_busy:
+            cause = f"the followers of node {node} (their disks, or the links to them)"
+        else:
+            cause = f"the disk of node {node}"
+        return Busy(
+            f"the write queue of group {self.group} is full: it waits for {cause}; slow down",
+            retry_after=0.02,
+        )
+
     def redirect(self, *, applied: bool = False) -> RaftqError:
         """The error for a proposal to a replica that does not lead."""
         leader, own = self.leader_node, self.nodes.get(self.replica)
@@ -380,10 +405,11 @@ class Group:
         proposal = Proposal(header, body, done, give_up_at, rest, when)
         pending = self._proposals.pending_bytes
         if pending and pending + proposal.size > PENDING_BYTES_MAX:
-            done(
-                Busy("too many writes are waiting for the disk; slow down", retry_after=0.02), None
-            )
-            return
+            # One large message can fill the limit, and must not get acks and small sends refused.
+            is_favored = reserve or proposal.size <= SMALL_WRITE_BYTES
+            if not is_favored or pending > 2 * PENDING_BYTES_MAX:
+                done(self.overloaded(), None)
+                return
         if self.log.is_full and not reserve:
             done(StorageFull(full_text(self.nodes.get(self.replica))), None)
             return
@@ -667,8 +693,9 @@ class Group:
             )
             if batch:
                 raft.propose(batch, log_time)
-                self._proposed_at[index] = now
+                bytes_before = proposals.in_log_bytes
                 proposals.proposed(LogPosition(index, raft.term, raft.log.last_chain, log_time))
+                self._appended[index] = Appended(now, bytes_before, proposals.in_log_bytes)
                 self._drain()
                 self.log_time_alarm.entry(log_time, now=now, wall=self._lead.log_time_of(raft.wall))
                 self._predict_soon(index)
@@ -814,8 +841,9 @@ class Group:
         self._applied_log_time = entry.log_time
         position = LogPosition(entry.index, entry.term, entry.chain, entry.log_time)
         self._proposals.applied(entry, replies, position, self.redirect)
-        if (proposed_at := self._proposed_at.pop(entry.index, None)) is not None:
-            took = self._clock.monotonic() - proposed_at
+        if (appended := self._appended.pop(entry.index, None)) is not None:
+            took = self._clock.monotonic() - appended.at
+            self.window.committed(appended, took)
             self.commit_durations.observe(took)
             self.delays.record(self.delays.commits, took)
         self.snapshotter.applied(entry, len(replies))
@@ -847,7 +875,7 @@ class Group:
 
     def _fail_waiting(self) -> None:
         """Fail all waiting proposals and reads. Those already in the log may still commit."""
-        self._proposed_at.clear()
+        self._appended.clear()
         self.predictor.prediction = None
         self._reads.fail(self.redirect)
         self._proposals.fail(unknown=self.redirect(applied=True), not_applied=self.redirect())

@@ -586,6 +586,7 @@ class ClientConnection(BufferedProtocol):
                 handshake.CREDIT,
                 handshake.PROGRESS,
                 handshake.SKIPPED,
+                handshake.ROOM,
             ),
             cluster=self._context.host.identity.cluster,
             node=self._context.config.name,

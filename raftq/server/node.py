@@ -84,6 +84,7 @@ from raftq.server.events import Events
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.disconnect import DisconnectHandler
 from raftq.server.handlers.leases import LeaseOperations
+from raftq.server.handlers.overload.admission import WriteAdmission
 from raftq.server.handlers.publish import PublishHandler
 from raftq.server.handlers.read import ReadHandler
 from raftq.server.handlers.receive import ReceiveHandler
@@ -218,13 +219,14 @@ class Node:
         self.health = GroupHealth(context, router, calls)
 
         coalescer, relay = PublishCoalescer(context, router, stats), Relay(context, router, calls)
-        publishes = PublishHandler(context, router, stats, coalescer)
+        admission = add(WriteAdmission(context, router))
+        publishes = PublishHandler(context, router, stats, coalescer, admission)
         self._neighbours = publishes.neighbours
         self.receive_handler = ReceiveHandler(
             context, router, calls, stats, relay, publishes.arriving_bytes
         )
         SettleHandler(router, stats, relay)
-        TransactionHandler(context, router, calls, stats, relay)
+        TransactionHandler(context, router, calls, stats, relay, admission)
         self._skipped_offsets = add(SkippedOffsets(context))
         ReadHandler(context, router, self._skipped_offsets.has_none)
         add(ReadKeyOperation(KeyIndexer(context), self._skipped_offsets.of))

@@ -60,6 +60,9 @@ CREDIT: Final = "credit"
 PROGRESS: Final = "progress"
 """The feature of nodes that send progress reports (`progress.py`), and of clients that accept them."""
 
+ROOM: Final = "room"
+"""The feature of nodes that know `wait_for_room`."""
+
 ROUTES: Final = "routes"
 """The feature of clients that take the `stream` field of a PONG as the checksum of the node's routes."""
 

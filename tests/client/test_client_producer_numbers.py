@@ -6,6 +6,7 @@ import pytest
 from fake_server import K, run
 
 from raftq.errors import (
+    Busy,
     ConnectionFailed,
     InvalidArgument,
     ProducerFenced,
@@ -184,5 +185,24 @@ def test_an_opening_whose_answer_is_lost_is_tried_again():
                 cluster.n1.swallow[K.CONTROL] = 2
                 async with client.producer("orders", name="ingest") as producer:
                     assert (await producer.send(b"%d" % number)).offset == number
+
+    run(scenario)
+
+
+def test_batches_whose_attempts_were_all_refused_are_not_applied_and_leave_no_gap():
+    async def scenario(cluster):
+        cluster.create_queue("orders")
+        async with cluster.client(timeout=1.0) as client, client.producer("orders") as producer:
+            await producer.send(b"0")
+            cluster.n1.refuse[K.PUBLISH] = refusals = [Busy("the disk is full")] * 100
+            sends = [producer.send_many([b"x" * 40_000]) for _ in range(8)]
+            for error in await asyncio.gather(*sends, return_exceptions=True):
+                assert isinstance(error, Busy)
+                assert error.outcome == "not_applied"
+                assert "the disk is full" in str(error)
+            assert 100 - len(refusals) < 8 + 12, "only the first batch is tried again"
+            refusals.clear()
+            assert (await producer.send(b"1")).offset == 1
+            assert producer._outboxes[0]._identity.epoch == 0
 
     run(scenario)

@@ -213,6 +213,7 @@ def use_groups(world, wire, queue):
     follower = next(name for name in world.names if name != leader)
     replica = world.nodes[follower].host.groups[group].replica
     for request in (
+        ops.WAIT_FOR_ROOM(**of, sender=6, size=1, timeout=1_000_000),
         ops.OPEN_NODE_PRODUCER(**of, producer=6, opener=1, epoch=0),
         ops.MEMBERS(),
         ops.DROP_MARKERS(group=group, queue=queue.id, partitions=[0]),

@@ -3,4 +3,5 @@
 - `producer`: `Producer`, which fills batches. `many`: splits the input of `send_many` into batches.
 - `outgoing`: one batch. `outbox`: sends and retries one partition's batches in order.
 - `identity`: producer id, epoch and sequence. `receipts`: the results.
+- `response_time`: how long an outbox's responses take.
 """

@@ -27,6 +27,13 @@ producer starts a new epoch (`Identity.renew`) and learns the last sequence in t
 to it are resent unchanged, to get their offsets, and the rest are renumbered. A gap thus costs a
 delay and no error, unless the server has evicted the idle producer: then the outcome is unknown.
 
+Under overload the outbox holds back, so that a body crosses the network once and its outcome is known:
+
+- After a refusal it waits for the responses to its other attempts. Batches that were all refused give
+  their sequence numbers back and are queued again, so that those which then time out leave no gap.
+- While the group is crowded (`transport/crowding.py`), each large batch waits for room at the leader.
+- A batch that has too little time left for a commit fails without being sent.
+
 A batch with acks below "quorum" is done on its response, and may still be lost with its leader.
 That is an ordinary gap: later batches are appended after what survived.
 
@@ -45,7 +52,9 @@ from raftq.batch import read_header
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import Identity
 from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.response_time import ResponseTime
 from raftq.client.transport.connection import ATTEMPT_SECONDS, Connection
+from raftq.client.transport.crowding import Write, is_overload, leader_timeout_us
 from raftq.client.transport.retry import final_error, pause_before
 from raftq.client.transport.routing import Router
 from raftq.errors import (
@@ -70,6 +79,8 @@ RETRY_US_MAX: Final = 24 * 3_600 * SECOND_US
 
 SWEEP_SECONDS_MAX: Final = 1.0
 SWEEP_SECONDS_MIN: Final = 0.01
+
+_RESPONSES_POLL_SECONDS: Final = 0.01
 
 
 class Owner(Protocol):
@@ -115,7 +126,7 @@ class Outbox:
         self._queue = queue
         self._compression = compression
         self._window_max = self._window = window
-        """After Throttled the window starts at 0, which sends one batch, and each success adds one."""
+        """After Throttled or Busy the window starts at 0, which sends one batch, and each success adds one."""
         self._to_resend: deque[OutgoingBatch] = deque()
         """The tail of `_outstanding` that this generation has not resent yet, for lack of window."""
         self._seconds = seconds
@@ -129,9 +140,16 @@ class Outbox:
         self._error: WireError | None = None
         self._reason: WireError | None = None
         """The last error to report to the caller. Sequence gaps are handled here and never reported."""
+        self._silent_node: str | None = None
+        """The node whose silence ended the last connection."""
         self._renew = False
         self._recovery: asyncio.Task[None] | None = None
         self._sweep_timer: asyncio.TimerHandle | None = None
+        self._asking: asyncio.Task[None] | None = None
+        """Waits for room at the leader."""
+        self._has_room = False
+        """Whether the leader has promised room for the next batch."""
+        self._response_time = ResponseTime()
 
     @property
     def _group(self) -> GroupId:
@@ -159,6 +177,7 @@ class Outbox:
         """Send the batch, after those put before it."""
         if self.is_idle:
             self._reason = None  # It belonged to an earlier batch.
+            self._response_time.forget()
         self._queued.append(batch)
         if self._recovery is None:
             self._pump()
@@ -179,12 +198,15 @@ class Outbox:
         """Reconnect if that task was cancelled from outside, as `asyncio.run` does when it ends."""
         if self._recovery is not None and self._recovery.cancelled():
             self._recovery = None
+        if self._asking is not None and self._asking.cancelled():
+            self._connection = None
         if self._recovery is None and self._connection is None and not self.is_idle:
             self._recover(None)
 
     def close(self) -> None:
         if self._recovery is not None:
             self._recovery.cancel()
+        self._stop_asking()
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
             self._sweep_timer = None
@@ -211,7 +233,12 @@ class Outbox:
                 return  # Wait for the forwarded batches, so that none is reordered.
             connection = self._connection = direct
         while self._queued and len(self._outstanding) < (self._window or 1):
+            if self._must_wait_for_room(self._queued[0], connection):
+                break
             batch = self._queued.popleft()
+            if self._response_time.usual_us and self._is_hopeless(batch):
+                self._fail(batch, self._window_full())
+                continue
             if not self._number(batch):
                 continue
             self._outstanding.append(batch)
@@ -234,7 +261,7 @@ class Outbox:
 
     def _send(self, batch: OutgoingBatch, connection: Connection) -> bool:
         now = self._clock.monotonic()
-        left_ms = max(min(batch.until - now, RETRY_US_MAX) // 1_000, 1)
+        left_ms = max(leader_timeout_us(min(batch.until - now, RETRY_US_MAX)) // 1_000, 1)
         parts = requests.encode_publish(requests.Publish(batch.shared.acks, left_ms, batch.data))
         callback = partial(self._on_response, batch, self._generation)
         try:
@@ -242,19 +269,117 @@ class Outbox:
         except RaftqError as error:
             self._recover(error)
             return False
-        # An earlier attempt without a response may still be applied.
-        batch.is_unknown = batch.may_be_applied
-        batch.is_answered = False
-        batch.generation = self._generation
+        batch.unanswered.append(self._generation)
         batch.sent_us = now
+        self._has_room = False
         return True
+
+    # --- Holding back ------------------------------------------------------------------------
+
+    def _must_wait_for_room(self, batch: OutgoingBatch, connection: Connection) -> bool:
+        """Whether the next batch must wait. If so, the leader is being asked for room."""
+        crowding = self._router.crowding
+        if self._asking is not None:
+            return True
+        if self._has_room or not crowding.groups:
+            return False
+        if not crowding.must_ask(self._group, connection, batch.size):
+            return False
+        self._asking = asyncio.get_running_loop().create_task(self._ask(connection, batch.size))
+        return True
+
+    async def _ask(self, connection: Connection, size: int) -> None:
+        """Wait for room, then send the first batch that still has time for a commit."""
+        crowding = self._router.crowding
+        write = Write(self._queue, self.partition, sender=self._identity.producer, size=size)
+        self._reason = crowding.reason(self._group) or self._reason
+        self._postpone()
+        # With the first deadline, the outbox would lose its place in the line whenever a batch expires.
+        last_deadline = max((batch.until for batch in (*self._to_resend, *self._queued)), default=0)
+        left_us = max(last_deadline - self._clock.monotonic(), 0)
+        try:
+            turn = await crowding.ask(self._group, connection, write, left_us)
+        except (RaftqError, NotLeader, Moved) as error:
+            self._asking = None
+            self._router.note_failure(self._group, error)
+            self._recover(error)
+            return
+        self._reason = crowding.reason(self._group) or self._reason
+        if turn.refusal is not None:
+            await asyncio.sleep(pause_before(self._router.outside, 0, turn.refusal) / SECOND_US)
+        self._postpone()
+        # A failure's callback may send more, so the outbox must be up to date before the first one.
+        hopeless = self._take_queued_before(self._clock.monotonic() + turn.needed_us)
+        self._asking = None
+        self._has_room = turn.refusal is None and bool(self._to_resend or self._queued)
+        for batch in hopeless:
+            self._fail(batch, self._final(batch))
+        if self._recovery is None:
+            self._pump()
+
+    def _stop_asking(self) -> None:
+        self._has_room = False
+        if self._asking is not None:
+            self._asking.cancel()
+            self._asking = None
+
+    def _take_queued_before(self, deadline: int) -> list[OutgoingBatch]:
+        taken: list[OutgoingBatch] = []
+        while self._queued and self._queued[0].until <= deadline:
+            taken.append(self._queued.popleft())
+        return taken
+
+    def _is_hopeless(self, batch: OutgoingBatch) -> bool:
+        """Whether the batch has waited so long for the window that its response would come too late."""
+        if not batch.is_bounded or self._has_room:
+            return False
+        left_us = batch.until - self._clock.monotonic()
+        return left_us < min(self._response_time.usual_us, self._seconds * SECOND_US * 3 / 4)
+
+    def _window_full(self) -> RaftqError:
+        slow = self._router.explain()
+        return Timeout(
+            f"not sent, because no response would have come within {self._seconds:g} s: the "
+            f"producer's window of {self._window_max} batches was full"
+            f"{f', and {slow}' if slow else ''}; slow down, or raise `timeout`",
+            outcome="not_applied",
+        )
+
+    async def _await_responses(self) -> None:
+        """After a refusal, wait for the attempts in flight, so that they are not sent twice."""
+        while any(batch.unanswered and not batch.is_done for batch in self._outstanding):
+            waited_us = self._clock.monotonic() - self._outstanding[-1].sent_us
+            if not self._left_us() or waited_us > ATTEMPT_SECONDS * SECOND_US:
+                return
+            await asyncio.sleep(_RESPONSES_POLL_SECONDS)
+
+    def _take_numbers_back(self) -> None:
+        """Queue the last outstanding batches again, as far as every attempt of theirs was refused.
+
+        Their numbers must be the last that were given out. A later batch that has failed with an unknown
+        outcome could still be stored, and a new batch with its number would pass for its duplicate.
+        """
+        identity = self._identity
+        while self._outstanding:
+            batch = self._outstanding[-1]
+            is_last = batch.sequence + len(batch.bodies) == identity.next_sequence
+            if (
+                batch.is_done
+                or batch.may_be_applied
+                or batch.epoch != identity.epoch
+                or not is_last
+            ):
+                return
+            identity.next_sequence = batch.sequence
+            self._queued.appendleft(self._outstanding.pop())
 
     # --- Responses ---------------------------------------------------------------------------
 
     def _on_response(self, batch: OutgoingBatch, generation: int, reply: Frame | WireError) -> None:
         if batch.is_done:
             return
-        batch.is_answered = batch.is_answered or generation == batch.generation
+        if generation in batch.unanswered:
+            batch.unanswered.remove(generation)
         if isinstance(reply, Frame):
             if reply.was_forwarded:
                 self._router.find_leader_later(self._group)
@@ -267,6 +392,8 @@ class Outbox:
             else:
                 self._tries = 0
                 self._acknowledged_at = self._clock.monotonic()
+                if self._queued:
+                    self._response_time.observe(batch.sent_us, self._acknowledged_at)
                 self._identity.stored_in(published.group)
                 if not self._to_resend:
                     self._reason = None
@@ -304,9 +431,9 @@ class Outbox:
             self._renew = self._renew or batch is self._outstanding[0]
             self._recover(error)
         elif isinstance(error, NotLeader | Moved) or error.retriable:
-            if isinstance(error, Throttled):
+            if isinstance(error, Throttled) or is_overload(error):
                 self._window = 0  # The node would read and refuse a full window on every retry.
-            self._router.note_failure(self._group, error)
+            self._router.note_refusal(self._group, self._connection, error, len(batch.data))
             self._recover(error)
         else:
             self._give_up(batch, error)
@@ -324,6 +451,8 @@ class Outbox:
             # The latest attempt was not applied, but an earlier one may have been.
             error = type(error)(str(error), outcome="unknown", retry_after=error.retry_after)
         batch.fail(error)
+        if self._asking is not None and self.is_idle:
+            self._stop_asking()
         self._owner.batch_done(self, batch)
 
     def _done(self, batch: OutgoingBatch) -> None:
@@ -351,6 +480,9 @@ class Outbox:
             self._note(error)
         self._generation += 1
         self._to_resend.clear()
+        self._stop_asking()
+        if self._connection is not None and self._connection.has_timed_out:
+            self._silent_node = self._connection.node
         self._connection = None
         if self._recovery is None:
             loop = asyncio.get_running_loop()
@@ -361,6 +493,10 @@ class Outbox:
         try:
             while generation != self._generation:
                 generation = self._generation
+                if self._error is not None and is_overload(self._error):
+                    await self._await_responses()
+                    self._take_numbers_back()
+                    self._postpone()
                 if self._error is not None:
                     await self._pause()
                 self._fail_late()
@@ -405,6 +541,11 @@ class Outbox:
         self._tries += 1
         left = self._left_us()
         deadline = self._clock.monotonic() + left
+        if self._error is not None and is_overload(self._error):
+            # A refusal would not come back in the last moments, so no attempt begins in them.
+            timeout_us = int(self._seconds * SECOND_US)
+            if left - pause < timeout_us - leader_timeout_us(timeout_us):
+                pause = left
         await asyncio.sleep(min(pause, left) / SECOND_US)
         # A timer can fire early. An attempt in the instant that remains would time out, and turn a
         # clear refusal into a Timeout with an unknown outcome.
@@ -428,6 +569,10 @@ class Outbox:
             self._renew = False
             self._sort_outstanding(self._identity.next_sequence - 1)
         self._connection = await self._router.to_leader(self._group, self._left_seconds())
+        if self._connection.node == self._silent_node:
+            self._silent_node = None
+            if isinstance(self._reason, ConnectionFailed):
+                self._reason = None  # The node has responded again, so it was only busy.
 
     def _sort_outstanding(self, published: int) -> None:
         """After `renew`: keep the batches up to sequence `published`, and queue the rest for
@@ -463,6 +608,8 @@ class Outbox:
         connection, waiting = self._connection, self._to_resend
         assert connection is not None
         while waiting and len(self._outstanding) - len(waiting) < (self._window or 1):
+            if not waiting[0].is_done and self._must_wait_for_room(waiting[0], connection):
+                break
             batch = waiting.popleft()
             if not batch.is_done and not self._send(batch, connection):
                 return False
@@ -492,24 +639,27 @@ class Outbox:
                 self._fail(batch, self._final(batch))
 
     def _final(self, batch: OutgoingBatch) -> RaftqError:
-        # A batch that awaits its response may have been applied too.
-        return final_error(
-            self._reason, self._seconds, unknown=batch.may_be_applied, slow=self._router.explain()
-        )
+        reason = self._reason or self._router.crowding.reason(self._group)
+        slow = self._router.explain()
+        if batch.unanswered and reason is not None and is_overload(reason):
+            # The refusal explains the wait, but the attempt in flight was not refused.
+            return final_error(None, self._seconds, unknown=True, slow=str(reason))
+        return final_error(reason, self._seconds, unknown=batch.may_be_applied, slow=slow)
 
     # --- Timeouts ----------------------------------------------------------------------------
 
     def _watch(self) -> None:
-        """Schedule a check of the first outstanding batch's deadline and attempt timeout."""
-        if self._sweep_timer is not None or not self._outstanding:
+        """Schedule a check of the first batch's deadline and attempt timeout."""
+        if self._sweep_timer is not None or self.is_idle:
             return
-        left = self._outstanding[0].until - self._clock.monotonic()
+        first = self._outstanding[0] if self._outstanding else self._queued[0]
+        left = first.until - self._clock.monotonic()
         seconds = min(max(left / SECOND_US, SWEEP_SECONDS_MIN), SWEEP_SECONDS_MAX)
         self._sweep_timer = asyncio.get_running_loop().call_later(seconds, self._sweep)
 
     def _sweep(self) -> None:
         self._sweep_timer = None
-        if self._recovery is not None or not self._outstanding:
+        if self._recovery is not None or self.is_idle:
             return
         self._postpone()
         self._fail_late()
@@ -518,7 +668,6 @@ class Outbox:
             first = self._outstanding[0]
             is_sent = not (self._to_resend and first in self._to_resend)
             if is_sent and self._is_stalled(first):
-                first.is_unknown = True
                 error = Timeout("no response in time")
                 self._router.note_failure(self._group, ConnectionFailed())
                 self._recover(error)

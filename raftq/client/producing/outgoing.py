@@ -77,9 +77,9 @@ class OutgoingBatch:
 
     __slots__ = (
         "_waiters", "bodies", "count", "data", "dedup", "due", "epoch", "error", "expire", "full",
-        "generation", "headers", "is_answered", "is_bounded", "is_done", "is_plain", "is_unknown",
+        "headers", "is_bounded", "is_done", "is_plain", "is_unknown",
         "keys", "priorities", "producer", "published", "sent_us", "sequence", "shared", "size",
-        "submitted", "time", "times", "until",
+        "submitted", "time", "times", "unanswered", "until",
     )  # fmt: skip
 
     def __init__(
@@ -112,13 +112,11 @@ class OutgoingBatch:
         """The sequence number of the first message; -1 until the batch is first sent."""
         self.data = b""
         self.sent_us = 0
-        self.generation = 0
-        """The outbox's generation at the latest attempt."""
-        self.is_answered = False
-        """Whether the latest attempt got a response, even an error."""
+        self.unanswered: list[int] = []
+        """The outbox's generation for each attempt that has no response yet."""
         self.is_done = False
         self.is_unknown = False
-        """Whether an attempt may have been applied without a response confirming it."""
+        """Whether an attempt has ended with an unknown outcome."""
         self.published: Published | None = None
         self.error: RaftqError | None = None
         self.submitted = False
@@ -128,7 +126,7 @@ class OutgoingBatch:
     @property
     def may_be_applied(self) -> bool:
         """Whether any attempt has an unknown outcome."""
-        return self.is_unknown or (self.sent_us > 0 and not self.is_answered)
+        return self.is_unknown or bool(self.unanswered)
 
     @property
     def is_full(self) -> bool:
@@ -136,7 +134,8 @@ class OutgoingBatch:
 
     def unsent(self) -> None:
         """Record that no attempt was applied, or ever will be."""
-        self.is_unknown = self.is_answered = False
+        self.is_unknown = False
+        self.unanswered.clear()
         self.sent_us = 0
 
     def add(self, body: bytes, key: bytes | None, headers: Headers | None, extras: Extras) -> int:

@@ -23,7 +23,7 @@ from functools import cached_property, partial
 from types import TracebackType
 from typing import Generic, Self, Unpack, cast
 
-from raftq.batch import Headers
+from raftq.batch import Headers, read_header
 from raftq.client import tracing
 from raftq.client.compat import older_nodes
 from raftq.client.consuming.receive import FindReceiver, Receiver, Receivers, check_receive
@@ -48,6 +48,7 @@ from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transactions.append import Append, prepare_append
 from raftq.client.transactions.locations import Locations, Placements
 from raftq.client.transactions.transaction_buffer import TransactionBuffer, cross_group_error
+from raftq.client.transport.crowding import UNASKED_BYTES_MAX, Write
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, EncodedRequest, Sessions
@@ -499,9 +500,11 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             )
             return FrameKind.COMMIT, transactions.encode_commit(request)
 
+        session = self._sessions.of(through)
+        write = _write_of(batches)
         while True:
             try:
-                reply = await self._sessions.of(through).command(make, _committed, deadline, None)
+                reply = await session.command(make, _committed, deadline, None, write=write)
                 break
             except SessionExpired as error:
                 if deadline.unknown:
@@ -542,6 +545,15 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             await self._settling.nack(messages, delay=0.0, reason=reason, count=count, reject=False)
         except RaftqError:
             pass
+
+
+def _write_of(batches: Sequence[bytes]) -> Write | None:
+    """What the batches need room for. The session fills in the sender."""
+    size = sum(map(len, batches))
+    if size <= UNASKED_BYTES_MAX:
+        return None
+    header = read_header(batches[0])
+    return Write(queue=header.queue, partition=header.partition, sender=0, size=size)
 
 
 def _committed(frame: Frame) -> transactions.Committed:

@@ -4,5 +4,6 @@
 - `connection`, `pool`, `agreement`: one connection, all of them, and the check of the cluster id.
 - `routing`, `leaders`, `queue_info`: `Router` and its cached metadata. `discovery`: when it is polled.
 - `session`: numbered commands. `retry`: deadlines and backoff. `paging`: paged responses.
+- `crowding`: holds large writes back while a group is overloaded.
 - `misuse`: errors for a closed, forked or wrong-loop client.
 """

@@ -66,6 +66,8 @@ connection; the watchdog's fewest silent ticks take about as long as the other n
 leader.
 """
 
+_WRITES: Final = frozenset({FrameKind.PUBLISH, FrameKind.COMMIT})
+
 _JOIN_BELOW_BYTES: Final = 16 * 1024
 """Short frames are joined: one copy is cheaper than three vectors."""
 
@@ -82,7 +84,7 @@ def _is_settled(frame: Frame) -> bool:
     return frame.kind == FrameKind.SETTLED
 
 
-def _resolve(future: asyncio.Future[Frame], reply: Frame | WireError) -> None:
+def resolve(future: asyncio.Future[Frame], reply: Frame | WireError) -> None:
     if future.done():
         return
     if isinstance(reply, Frame):
@@ -243,7 +245,7 @@ class Connection(asyncio.BufferedProtocol):
         Raises: Timeout (unknown), ConnectionFailed, NotLeader, Moved, or the error that came back.
         """
         future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-        stream = self.send(kind, parts, partial(_resolve, future))
+        stream = self.send(kind, parts, partial(resolve, future))
         try:
             attempt = Attempt(self, future, seconds, is_patient=is_patient)
             return await attempt.response(is_timed=kind != FrameKind.READ)
@@ -305,7 +307,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._transport is None:
             raise ConnectionFailed(f"{self.address} closed the connection at once")
         stream, vectors = self._wire.request(FrameKind.HELLO, handshake.encode_hello(hello))
-        self._callbacks[stream] = partial(_resolve, future)
+        self._callbacks[stream] = partial(resolve, future)
         self._write(vectors)
         return await self.step(future)
 
@@ -465,7 +467,8 @@ class Connection(asyncio.BufferedProtocol):
             watchdog.heard(now)
         elif watchdog.is_dead_after(now, self._tick_seconds):
             self.has_timed_out = True
-            self._reason = ConnectionFailed(f"{self.address} stopped responding")
+            is_writing = not _WRITES.isdisjoint(self._wire.streams.values())
+            self._reason = ConnectionFailed(watchdog.describe_silence(now, is_writing=is_writing))
             self.abort()
             return
         missing = self._wire.reader.missing_bytes

@@ -186,7 +186,7 @@ def final_error(
             f"no leader could be reached within {seconds:g} s{cause}; {advice}",
             outcome=outcome,
         )
-    elif error is None or (isinstance(error, Timeout) and not isinstance(error, ConnectionFailed)):
+    elif error is None or (isinstance(error, Timeout) and error.outcome == "unknown"):
         advice = _SLOW_ADVICE if slow else "check `raftq cluster status`"
         found = Timeout(f"no response within {seconds:g} s{cause}; {advice}", outcome=outcome)
     else:

@@ -18,6 +18,7 @@ from raftq.client.encryption import Keyring, Keys
 from raftq.client.ledger import LedgerWriter
 from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.connection import Connection
+from raftq.client.transport.crowding import Crowding, is_overload
 from raftq.client.transport.leaders import Leaders
 from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, queue_info
@@ -70,6 +71,7 @@ class Router(ConnectionPool):
         super().__init__(outside, servers, name, network, ledger)
         self.keyring = Keyring(keys, outside.entropy)
         self._leaders = Leaders(self.patience.replaced)
+        self.crowding = Crowding(outside.clock)
         self.dead_groups: frozenset[GroupId] = frozenset()
         """Groups that cannot elect a leader, according to the latest metadata."""
         self._queues: dict[str, QueueInfo] = {}
@@ -203,6 +205,18 @@ class Router(ConnectionPool):
         elif error.retriable and not isinstance(error, QueueFull | Throttled):
             # A full queue or a spent quota says nothing against the leader.
             self._leaders.forget(group)
+
+    def note_refusal(
+        self, group: GroupId, connection: Connection | None, error: WireError, size: int
+    ) -> None:
+        """As `note_failure`, for a write of `size` bytes that was sent over `connection`."""
+        if connection is not None and isinstance(error, RaftqError) and is_overload(error):
+            self.crowding.refused(group, connection, error)
+            if self.crowding.must_ask(group, connection, size):
+                # Forgetting a busy leader would send the next bodies through a follower. If the node
+                # has another reason for its refusal, the call for room fails too.
+                return
+        self.note_failure(group, error)
 
     def forget(self, queue: str) -> None:
         """Drop a queue's cached metadata, which turned out to be stale."""

@@ -37,6 +37,7 @@ from typing import Any, Final, TypeVar
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.connection import Attempt, Connection
 from raftq.client.transport.credit import Credit, Credits
+from raftq.client.transport.crowding import Write
 from raftq.client.transport.in_transit import InTransit
 from raftq.client.transport.response import PromptResponse
 from raftq.client.transport.retry import RetryDeadline
@@ -258,11 +259,13 @@ class GroupSession:
         deadline: RetryDeadline,
         late: tuple[QueueId, str] | None,
         credit: Credit | None = None,
+        write: Write | None = None,
     ) -> Result:
         """Run one numbered command, retrying until it gets a response.
 
         `read` runs before the number is freed, so that its deliveries are recorded by then.
         `late` is the queue and subscription of a receive, for requeueing a late delivery.
+        `write` describes the messages of a transaction, which may have to wait for room.
 
         Raises: SessionExpired (the session is replaced), Moved (only a receive), RaftqError.
         """
@@ -277,7 +280,10 @@ class GroupSession:
                 try:
                     if not number and self._is_stuck():
                         self._connection = None  # Attaching frees the abandoned numbers.
-                    connection = await self._attached(deadline)
+                    if write and number:
+                        connection = await self._ready(deadline, write)
+                    else:
+                        connection = await self._attached(deadline)
                     if not number:
                         number, session = await self._reserve(), self.id
                         if credit is not None:
@@ -314,10 +320,7 @@ class GroupSession:
                 except (RaftqError, NotLeader, Moved) as error:
                     if isinstance(error, RaftqError) and error.outcome == "unknown":
                         uncertain, unfenced = True, header.attachment if header else unfenced
-                    if number in self._abandoned:
-                        # It will be retried, so neither an attach nor a late response may free it.
-                        self._abandoned.remove(number)
-                    self._router.note_failure(self.group, error)
+                    self._note_failure(error, number, write if header else None)
                     if late is not None and isinstance(error, Moved):
                         if uncertain:  # An attach lists what the earlier attempt delivered.
                             self._in_background(self._attach_again(number))
@@ -328,6 +331,29 @@ class GroupSession:
                 self._abandon(number, late)
             if number and number not in self._abandoned:
                 self._finished(number)
+
+    async def _ready(self, deadline: RetryDeadline, write: Write) -> Connection:
+        """As `_attached`, and wait for room if the group is crowded. Raises as `Crowding.ask`, or Busy."""
+        connection = await self._attached(deadline)
+        crowding = self._router.crowding
+        if not crowding.must_ask(self.group, connection, write.size):
+            return connection
+        left_us = int(deadline.left() * SECOND_US)
+        turn = await crowding.ask(self.group, connection, write._replace(sender=self.id), left_us)
+        if turn.refusal is not None:
+            raise turn.refusal
+        return await self._attached(deadline)  # The connection may have broken meanwhile.
+
+    def _note_failure(self, error: WireError, number: int, sent: Write | None) -> None:
+        """An attempt has failed. `sent` is its write, if it got as far as sending one."""
+        if number in self._abandoned:
+            # It will be retried, so neither an attach nor a late response may free it.
+            self._abandoned.remove(number)
+        if sent is not None:
+            self._router.note_refusal(self.group, self._connection, error, sent.size)
+        elif error is not self._router.crowding.reason(self.group):
+            # A lack of room says nothing against the leader.
+            self._router.note_failure(self.group, error)
 
     async def _exchange(
         self,

@@ -3,6 +3,9 @@
 A node is dead after `SILENT_TICKS_MAX` ticks without a byte, or later if it has been slow lately
 (`patience.py`). Silence is counted in ticks, so a client that was itself held up blames no node.
 
+A node that has just refused writes for overload may be silent for longer, unless its peers raise an alert.
+Giving up on it would make the outcome of every write in flight unknown, and add their resends to its load.
+
 A ping queues behind an upload, and buffers on the way hide how far that has got. So the node reports
 what it has read (`raftq.wire.progress`).
 """
@@ -28,6 +31,10 @@ PING_SECONDS: Final = 1.0
 """A node that owes a response is pinged this often even if it is not silent. That keeps the round trip
 measured, and makes it say what is slow.
 """
+
+_OVERLOAD_SECONDS: Final = 10.0
+"""How long a node counts as overloaded after the last sign of that."""
+_OVERLOADED_SILENCE_SECONDS: Final = 3.0
 
 _SLOW_RESPONSE_SECONDS: Final = 0.25
 _SLOW_TRANSFER_SECONDS: Final = 0.3
@@ -73,6 +80,8 @@ class Watchdog:
         """When a retry last seemed useless: data advanced, the node said that something is slow, or
         it answered no ping either.
         """
+        self.overloaded_at = NEVER
+        """When the node last refused a write for overload, or made one wait."""
         self.responses = Peak()
         self._patience = patience
         self._stopwatch = stopwatch
@@ -146,8 +155,23 @@ class Watchdog:
         self.silent_ticks += 1
         if self.silent_ticks < SILENT_TICKS_MAX or self._unanswered < self._allowed:
             return False
+        if self._is_overloaded(now) and self._unanswered < _OVERLOADED_SILENCE_SECONDS:
+            return False
         self._end_silence(now, was_given_up=True)
         return True
+
+    def _is_overloaded(self, now: float) -> bool:
+        is_recent = now - self.overloaded_at < _OVERLOAD_SECONDS
+        return is_recent and self._patience.alerted_at < self.overloaded_at
+
+    def describe_silence(self, now: float, *, is_writing: bool) -> str:
+        """Why the node was given up. A brief silence under load does not show that it has stopped."""
+        if is_writing or self._is_overloaded(now):
+            return (
+                f"{self._address} was silent for {self._unanswered:.1f} s during a send; it may be "
+                "overloaded, down or cut off"
+            )
+        return f"{self._address} stopped responding"
 
     def _end_silence(self, now: float, *, was_given_up: bool) -> None:
         if self._patience.alerted_at <= self._answered_at:

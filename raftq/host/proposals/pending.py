@@ -132,7 +132,8 @@ class Proposals:
         self._taken_bytes = 0
         self._taken_commands: Sequence[Command] = ()
         self._in_log: deque[_Entry] = deque()
-        self._in_log_bytes = 0
+        self.in_log_bytes = 0
+        """The bytes that are appended but not yet applied."""
         self._in_flight = 0
         """Appended proposals that wait to be applied."""
         self._duplicates: dict[Index, list[tuple[Done, object]]] = {}
@@ -186,7 +187,7 @@ class Proposals:
         """Whether the next entry is due, rather than waiting for a sync or for more proposals."""
         if not self.is_pending or self._blocked_by > applied:
             return False
-        if self._in_log_bytes > IN_LOG_BYTES_MAX:
+        if self.in_log_bytes > IN_LOG_BYTES_MAX:
             return False
         waiting = len(self._pending)
         if self._coalesced is not None:
@@ -303,7 +304,7 @@ class Proposals:
         found = as_candidate(position, commands, coalesced, waiters)
         entry = _Entry(position.index, position.term, coalesced, waiters, count, size, found)
         self._in_log.append(entry)
-        self._in_log_bytes += size
+        self.in_log_bytes += size
         self._in_flight += count
         self.early.entered(position)
 
@@ -325,7 +326,7 @@ class Proposals:
         is_ours = True
         if self._in_log and self._in_log[0].at == entry.index:
             _, term, coalesced, waiters, count, size, _ = self._in_log.popleft()
-            self._in_log_bytes -= size
+            self.in_log_bytes -= size
             self._in_flight -= count
             is_ours = term == entry.term
             if is_ours:
@@ -354,7 +355,7 @@ class Proposals:
         coalesced, self._coalesced = self._coalesced, None
         taken_coalesced, self._taken_coalesced = self._taken_coalesced, None
         in_log, self._in_log = self._in_log, deque()
-        self._in_log_bytes = self._in_flight = self._taken_unapplied = 0
+        self.in_log_bytes = self._in_flight = self._taken_unapplied = 0
         self.early.fail()
         duplicates, self._duplicates = self._duplicates, {}
         self.pending_bytes = 0

@@ -82,6 +82,9 @@ class RequestMemory:
     def refusal(self) -> Busy:
         """Count a request that did not fit, and return its error."""
         self.refused += 1
+        return self.shortage()
+
+    def shortage(self) -> Busy:
         return Busy(
             f"the buffer memory of node {self._node} is full: requests may take "
             f"{self.limit / MIB:.3g} MiB; send more slowly, or raise --buffer-memory",

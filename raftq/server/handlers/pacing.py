@@ -94,7 +94,11 @@ class PublishPacer:
         """
         flow = self._flows.get(publish.queue) or self._flows.setdefault(publish.queue, _Flow())
         if flow.waiting and flow.waiting_bytes >= IN_LOG_BYTES_MAX * len(flow.partitions):
-            raise Busy("too many writes are waiting for the disk; slow down", retry_after=0.02)
+            raise Busy(
+                "this queue's share of its leader's disk and links is full: "
+                f"{flow.waiting_bytes // MIB} MiB of sends wait for their turn; slow down",
+                retry_after=0.02,
+            )
         flow.partitions[publish.partition] += 1
         flow.waiting.append(publish)
         flow.waiting_bytes += publish.size

@@ -11,9 +11,9 @@ from typing import Final
 
 from raftq import batch
 from raftq.batch.conditions import Condition
-from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound
+from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound
 from raftq.host import APPLIED, SYNCED, TAKEN, LogPosition
-from raftq.ids import GroupId, Micros, Offset, QueueId
+from raftq.ids import NEVER, GroupId, Micros, Offset, QueueId
 from raftq.limits import DELAY_MICROS_MAX, SECOND
 from raftq.machine import Buffer
 from raftq.queue.machine import QueueMachine
@@ -23,6 +23,7 @@ from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.server.context import NodeContext
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.neighbours import NeighbourWatch, PartitionUse
+from raftq.server.handlers.overload.admission import WriteAdmission
 from raftq.server.handlers.pacing import (
     SPACED_BYTES_MIN,
     SPACING_MICROS_MAX,
@@ -51,8 +52,14 @@ class PublishHandler:
     """Handles PUBLISH."""
 
     def __init__(
-        self, context: NodeContext, router: Router, stats: NodeStats, coalescer: PublishCoalescer
+        self,
+        context: NodeContext,
+        router: Router,
+        stats: NodeStats,
+        coalescer: PublishCoalescer,
+        admission: WriteAdmission,
     ) -> None:
+        self._admission = admission
         self._context = context
         self._router = router
         self._stats = stats
@@ -74,6 +81,10 @@ class PublishHandler:
         publish = requests.decode_publish(request.body)
         header = batch.read_header(publish.batch)
         group_id = group_of(self._context, header)
+        if self._router.leading(group_id) is None and self._admission.holds_back(
+            request, group_id, sender=header.producer, timeout_ms=publish.timeout_ms
+        ):
+            return
         group = self._router.lead_partition(request, group_id, header.queue, header.partition)
         if group is None:
             return
@@ -108,14 +119,27 @@ class PublishHandler:
             self._pacer.finished(*paced)
             respond(reply, position)
 
-        def propose() -> None:
-            left = Micros(arrived + publish.timeout_ms * 1_000 - self._context.now())
-            timeout = left if publish.timeout_ms else None
+        deadline = arrived + publish.timeout_ms * 1_000 if publish.timeout_ms else NEVER
+
+        def propose(refusal: Busy | None) -> None:
+            if refusal is not None:
+                done(refusal, None)
+                return
+            timeout = None
+            if publish.timeout_ms:
+                # An entry that is appended in the last moments would get its response too late.
+                left = deadline - self._context.now()
+                timeout = Micros(left - min(group.window.commit_micros, left // 2))
             group.propose(stamp, body, done, timeout=timeout, when=_WAITS_FOR[acks])
+
+        def start() -> None:
+            self._admission.submit(
+                group, propose, sender=header.producer, size=len(body), deadline=deadline
+            )
 
         spacing = self._spacing(header, request.user_id) if request.user_id else 0
         self._pacer.submit(
-            PacedPublish(*paced, arrived, publish.timeout_ms * 1_000, spacing, propose)
+            PacedPublish(*paced, arrived, publish.timeout_ms * 1_000, spacing, start)
         )
 
     def _spacing(self, header: batch.Header, user_id: int) -> int:

@@ -8,7 +8,7 @@ from functools import partial
 
 from raftq.batch import Header, read_header
 from raftq.batch.conditions import Condition, encode_conditions
-from raftq.errors import Conflict, CrossGroupTransaction
+from raftq.errors import Busy, Conflict, CrossGroupTransaction
 from raftq.host import Group, LogPosition
 from raftq.host.proposals.predicted import Preparing
 from raftq.ids import GroupId
@@ -17,6 +17,7 @@ from raftq.queue.commands import By
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.replies import Committed
 from raftq.server.context import NodeContext, machine_of
+from raftq.server.handlers.overload.admission import WriteAdmission
 from raftq.server.handlers.publish import command_of, group_of
 from raftq.server.handlers.relay.commits import RelayedCommit, separated, was_aborted
 from raftq.server.handlers.relay.sending import Relay, attached
@@ -35,8 +36,15 @@ class TransactionHandler:
     """Handles COMMIT. A transaction without publishes frees space, so it may use the disk's reserve."""
 
     def __init__(
-        self, context: NodeContext, router: Router, calls: Calls, stats: NodeStats, relay: Relay
+        self,
+        context: NodeContext,
+        router: Router,
+        calls: Calls,
+        stats: NodeStats,
+        relay: Relay,
+        admission: WriteAdmission,
     ) -> None:
+        self._admission = admission
         self._relay = relay
         self._proposed: dict[tuple[GroupId, int, int], int] = {}
         """The number of attempts in flight, by group, session and command number."""
@@ -56,7 +64,10 @@ class TransactionHandler:
             group_of(self._context, part)
         group = self._router.leading(group_id)
         if group is None:
-            self._router.forward(request, group_id)
+            if not (
+                headers and self._admission.holds_back(request, group_id, sender=decoded.session)
+            ):
+                self._router.forward(request, group_id)
             return
         homes, machine = self._context.metadata.homes, machine_of(group)
         has_moved = bool(homes) and (
@@ -137,7 +148,20 @@ class TransactionHandler:
         self._proposed[key] = self._proposed.get(key, 0) + 1
         conditions = encode_conditions(decoded.conditions)
         waiter = Preparing(done, partial(_prepare, request), is_urgent=not items)
-        group.propose(commit, conditions, waiter, rest=publishes, reserve=not publishes)
+
+        def propose(refusal: Busy | None) -> None:
+            if refusal is None:
+                group.propose(commit, conditions, waiter, rest=publishes, reserve=not publishes)
+            else:
+                done(refusal, None)
+
+        if publishes:
+            size = len(request.body)
+            self._admission.submit(
+                group, propose, sender=decoded.session, size=size, is_transaction=True
+            )
+        else:
+            propose(None)
 
     def _check_group(self, group: Group, header: Header | Condition) -> None:
         """Raises: CrossGroupTransaction. Admission refuses partitions that are moving."""

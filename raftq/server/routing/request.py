@@ -129,6 +129,17 @@ class Request:
 
         self.answer(FrameKind.ERROR, errors.encode_error(as_wire_error(error), named))
 
+    def before_answer(self, callback: Callable[[int], None]) -> None:
+        """Call `callback` with the kind of the response, just before that is sent."""
+        answer = self._answer
+        assert answer is not None, "the request has no response yet"
+
+        def observed(kind: int, parts: tuple[Buffer, ...]) -> None:
+            callback(kind)
+            answer(kind, parts)
+
+        self._answer = observed
+
     def replace_error(self, replace: Callable[[errors.WireError], errors.WireError]) -> None:
         """If the response is an error, send `replace(error)` instead."""
         answer = self._answer

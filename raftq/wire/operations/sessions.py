@@ -3,7 +3,7 @@
 from typing import Annotated, NotRequired, TypedDict
 
 from raftq.ids import Offset, Partition, ProducerId, QueueId, SessionId
-from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
+from raftq.limits import MAX_FRAME_BYTES, MAX_LEASES, ROOM_WAIT_MICROS_MAX, VISIBILITY_MICROS_MAX
 from raftq.wire import leases
 from raftq.wire.operations.declaration import (
     U32,
@@ -76,6 +76,23 @@ OPEN_PRODUCER = Operation("open_producer", OpenProducer, ProducerState, "send", 
 `opened` is false and nothing changes. `last_sequence` is -1 if nothing was published. Batches up to
 the producer time `evicted_time` may be stored and forgotten. A retry with the same random `opener`
 gets the same response."""
+
+
+class WaitForRoom(TypedDict):
+    queue: QueueNumber
+    partition: PartitionNumber
+    sender: int
+    size: Annotated[int, Field(low=1, high=MAX_FRAME_BYTES)]
+    timeout: Annotated[int, Field(high=ROOM_WAIT_MICROS_MAX)]
+
+
+RoomGrant = TypedDict("RoomGrant", {"granted": bool, "full": str | None, "needed": int})
+WAIT_FOR_ROOM = Operation("wait_for_room", WaitForRoom, RoomGrant, "send")
+"""Waits in line, for at most `timeout` microseconds, until the leader, and a node that forwards to it, have
+[room](#overload) for a
+PUBLISH or COMMIT of `size` bytes. `sender` is the id of its producer or session. If `granted`, that
+sender's next write within 1 s is admitted at once. `full` names what was full, and is null if the
+call did not wait. A write with less than `needed` microseconds left is not worth sending."""
 
 
 class OfLeases(GroupRequest):

@@ -1,0 +1,60 @@
+"""A leader's estimate of how many bytes its group should have in progress.
+
+An entry in the log cannot be taken back, so its sender's timeout has an unknown outcome, and every later
+ack waits behind it. The *commit window* is therefore only what the group commits within a target time.
+Writes beyond it wait outside the log (`raftq.server.handlers.overload`), where they can still be refused.
+
+Rules:
+
+1. Each committed entry gives a rate: the bytes up to its end, over the time that its commit took.
+2. The target is at least a multiple of the commit time without a queue. Otherwise a slow disk or a
+   distant follower would shrink the window, although a smaller one makes no commit faster.
+3. A timely commit of a few bytes says little about the capacity. It takes the window no lower than its
+   first size, so that a burst after a quiet time starts at once.
+"""
+
+from typing import Final, NamedTuple
+
+from raftq.ids import Micros
+from raftq.limits import IN_LOG_BYTES_MAX, KIB, MIB
+
+WINDOW_BYTES_MIN: Final = 256 * KIB
+WINDOW_BYTES_FIRST: Final = 4 * MIB
+"""What one producer has in flight by default."""
+
+_TARGET_MICROS_MIN: Final = 400_000
+_TARGET_COMMITS: Final = 3
+"""An entry may wait for the sync in progress and then for its own. The third lets the window grow."""
+
+
+class Appended(NamedTuple):
+    """When an entry was appended, and the bytes that were in the log but not applied."""
+
+    at: Micros
+    bytes_before: int
+    bytes_after: int
+
+
+class CommitWindow:
+    """The commit window of one group."""
+
+    __slots__ = ("_target_micros", "commit_micros", "size")
+
+    def __init__(self) -> None:
+        self.size = WINDOW_BYTES_FIRST
+        self.commit_micros = 0
+        """How long the commit of a write that fits in the window is expected to take."""
+        self._target_micros = _TARGET_MICROS_MIN
+
+    def committed(self, entry: Appended, micros: int) -> None:
+        """The entry was applied `micros` after it was appended."""
+        if entry.bytes_before < WINDOW_BYTES_MIN:
+            self._target_micros = max(_TARGET_COMMITS * micros, _TARGET_MICROS_MIN)
+        size = entry.bytes_after * self._target_micros // (micros + 1)
+        is_timely = micros <= self._target_micros
+        least = min(self.size, WINDOW_BYTES_FIRST) if is_timely else WINDOW_BYTES_MIN
+        self.size = min(max(size, least), IN_LOG_BYTES_MAX)
+        # Commit times vary, so the estimate rises at once and falls slowly. The smaller window will
+        # prevent a much later commit from recurring.
+        micros = min(micros, self._target_micros * 3 // 2)
+        self.commit_micros = max(micros, (7 * self.commit_micros + micros) // 8)

@@ -1,0 +1,249 @@
+"""A node's waiting rooms, and the handler of `wait_for_room`.
+
+A destination has a waiting room only while writes wait for it or it has open promises, so an unloaded
+write pays for one comparison with the commit window.
+"""
+
+from asyncio import Handle
+from collections.abc import Callable
+from typing import Final
+
+from raftq.errors import Busy, QueueNotFound
+from raftq.host import Group
+from raftq.ids import NEVER, GroupId, Partition
+from raftq.machine import Buffer
+from raftq.server.context import NodeContext
+from raftq.server.handlers.overload.forwarded import ForwardedWrites
+from raftq.server.handlers.overload.waiting_room import (
+    Destination,
+    Waiter,
+    WaitingRoom,
+    has_room,
+    needed_micros,
+)
+from raftq.server.routing.dispatcher import serves
+from raftq.server.routing.eager import Signal
+from raftq.server.routing.request import Request
+from raftq.server.routing.router import Router
+from raftq.server.routing.server_call import ServerCall
+from raftq.wire import cbor, errors, requests
+from raftq.wire import operations as ops
+from raftq.wire.frames import FrameKind
+
+_RECHECK_SECONDS: Final = 0.02
+"""Commits move the lines. A timer notices timeouts, lapsed promises and freed memory."""
+
+
+class WriteAdmission:
+    """Decides when a write is proposed or forwarded. A `sender` is the id of a producer or session."""
+
+    def __init__(self, context: NodeContext, router: Router) -> None:
+        self._context = context
+        self._router = router
+        self._rooms: dict[Destination, WaitingRoom] = {}
+        self._forwarded: dict[GroupId, ForwardedWrites] = {}
+        self._advancing: dict[Destination, None] = {}
+        self._timer: Handle | None = None
+        context.events.applied.listen(self._advance_soon)
+        context.events.deposed.listen(self._deposed)
+        context.events.closed.listen(self._stop)
+
+    def submit(
+        self,
+        group: Group,
+        end: Callable[[Busy | None], None],
+        *,
+        sender: int,
+        size: int,
+        deadline: int = NEVER,
+        is_transaction: bool = False,
+    ) -> None:
+        """Call `end` with None when the write may be proposed, or with its refusal."""
+        is_open = group not in self._rooms and has_room(group, size)
+        if is_open or not group.leading:  # Without the leadership, the proposal is redirected.
+            end(None)
+            return
+        waiter = Waiter(
+            sender=sender,
+            size=size,
+            has_body=True,
+            deadline=deadline,
+            end=end,
+            is_transaction=is_transaction,
+        )
+        self._room_of(group).enter(waiter)
+
+    def holds_back(
+        self, request: Request, group: GroupId, *, sender: int, timeout_ms: int = 0
+    ) -> bool:
+        """Whether a write for another node must wait. If so, it is refused, or starts over in its turn."""
+        is_known = group in self._forwarded or self._context.metadata.nodes_of(group)
+        if not (request.is_for_own_client and is_known):
+            return False
+        forwarded = self._forwarded_to(group)
+        if request in forwarded.requests:
+            return False
+        if forwarded not in self._rooms and has_room(forwarded, len(request.body)):
+            forwarded.add(request)
+            return False
+        arrived = self._context.now()
+
+        def end(refusal: Busy | None) -> None:
+            if refusal is not None:
+                request.fail(refusal)
+                return
+            waited_ms = (self._context.now() - arrived) // 1_000
+            if timeout_ms and waited_ms:
+                _set_timeout(request, max(timeout_ms - waited_ms, 1))
+            forwarded.add(request)
+            self._router.handle(request)
+
+        waiter = Waiter(
+            sender=sender,
+            size=len(request.body),
+            has_body=True,
+            deadline=arrived + timeout_ms * 1_000 if timeout_ms else NEVER,
+            end=end,
+            is_transaction=request.kind == FrameKind.COMMIT,
+        )
+        self._room_of(forwarded).enter(waiter)
+        return True
+
+    # --- Calls for room -------------------------------------------------------------------------
+
+    @serves(ops.WAIT_FOR_ROOM)
+    async def wait_for_room(self, call: ServerCall, fields: ops.WaitForRoom) -> ops.RoomGrant:
+        number = self._context.metadata.group_of(fields["queue"], Partition(fields["partition"]))
+        if number is None:
+            raise QueueNotFound(
+                f"partition {fields['partition']} of queue {fields['queue']} was not found"
+            )
+        if call.request.is_for_own_client and self._router.leading(number) is None:
+            return await self._wait_here_and_at_leader(call.request, number, fields)
+        group = call.lead(number)
+        room = await self._wait(call.request, group, fields)
+        if group.stopped or not group.leading:
+            raise group.redirect()
+        return room
+
+    async def _wait(
+        self, request: Request, destination: Destination, fields: ops.WaitForRoom
+    ) -> ops.RoomGrant:
+        ended = Signal[Busy | None](loop=self._context.loop)
+        waiter = Waiter(
+            sender=fields["sender"],
+            size=fields["size"],
+            has_body=False,
+            deadline=self._context.now() + fields["timeout"],
+            end=ended.set,
+        )
+
+        def abandon() -> None:
+            waiter.leave_at = 0
+
+        room = self._room_of(destination)
+        room.enter(waiter)
+        waited_for = None if ended.done() else room.shortage(waiter)
+        request.on_cancel = abandon
+        refusal = await ended
+        request.on_cancel = None
+        shortage = refusal or waited_for
+        return {
+            "granted": refusal is None,
+            "full": None if shortage is None else str(shortage),
+            "needed": needed_micros(destination),
+        }
+
+    async def _wait_here_and_at_leader(
+        self, request: Request, group: GroupId, fields: ops.WaitForRoom
+    ) -> ops.RoomGrant:
+        """This node comes first, so that no promise of the leader lapses while its body waits here."""
+        forwarded = self._forwarded_to(group)
+        deadline = self._context.now() + fields["timeout"]
+        here = await self._wait(request, forwarded, fields)
+        if not here["granted"]:
+            return here
+        onward = ops.WAIT_FOR_ROOM(**fields)
+        onward["timeout"] = max(deadline - self._context.now(), 0)
+        response = Signal[ops.RoomGrant | errors.WireError](loop=self._context.loop)
+
+        def answered(kind: int, parts: tuple[Buffer, ...]) -> None:
+            body = b"".join(parts)
+            if kind == FrameKind.ERROR:
+                response.set(errors.decode_error(body))
+            else:
+                response.set(ops.WAIT_FOR_ROOM.decode_reply(body))
+
+        self._router.forward(request.attempt(cbor.encode(onward), answered), group)
+        there = await response
+        if isinstance(there, Exception):
+            raise there
+        if not there["granted"] and forwarded in self._rooms:
+            self._rooms[forwarded].end_promise(fields["sender"])
+        return {
+            "granted": there["granted"],
+            "full": there["full"] or here["full"],
+            "needed": max(there["needed"], here["needed"]),
+        }
+
+    def _memory_shortage(self, size: int) -> Busy | None:
+        memory = self._context.buffers.requests
+        promised = sum(room.promised_bytes for room in self._rooms.values())
+        # An empty memory takes one request of any size, but not any number of them.
+        is_modest = not promised or promised + size <= memory.limit // 2
+        return None if is_modest and memory.has_room(promised + size) else memory.shortage()
+
+    # --- The rooms ------------------------------------------------------------------------------
+
+    def _forwarded_to(self, group: GroupId) -> ForwardedWrites:
+        if group not in self._forwarded:
+            context = self._context
+            self._forwarded[group] = ForwardedWrites(
+                context.config.name, group, context.now, self._advance_soon
+            )
+        return self._forwarded[group]
+
+    def _room_of(self, destination: Destination) -> WaitingRoom:
+        if destination not in self._rooms:
+            room = WaitingRoom(destination, self._context.now, self._memory_shortage)
+            self._rooms[destination] = room
+        if self._timer is None:
+            self._timer = self._context.loop.call_later(_RECHECK_SECONDS, self._recheck)
+        return self._rooms[destination]
+
+    def _advance_soon(self, destination: Destination) -> None:
+        if destination in self._rooms and destination not in self._advancing:
+            self._advancing[destination] = None
+            self._context.loop.call_soon(self._advance, destination)
+
+    def _advance(self, destination: Destination) -> None:
+        self._advancing.pop(destination, None)
+        if isinstance(destination, Group) and destination.stopped:
+            self._deposed(destination)
+        elif (room := self._rooms.get(destination)) is not None:
+            room.advance()
+            if room.is_empty:
+                self._rooms.pop(destination, None)
+
+    def _recheck(self) -> None:
+        self._timer = None
+        if self._rooms:
+            self._timer = self._context.loop.call_later(_RECHECK_SECONDS, self._recheck)
+        for destination in list(self._rooms):
+            self._advance(destination)
+
+    def _deposed(self, group: Group) -> None:
+        """The waiters go on, and are redirected to the new leader."""
+        if (room := self._rooms.pop(group, None)) is not None:
+            room.let_all_through()
+
+    def _stop(self) -> None:
+        """Drop the waiters without a response; their connections are closing."""
+        self._rooms.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+def _set_timeout(request: Request, timeout_ms: int) -> None:
+    publish = requests.decode_publish(request.body)._replace(timeout_ms=timeout_ms)
+    request.body = memoryview(b"".join(requests.encode_publish(publish)))

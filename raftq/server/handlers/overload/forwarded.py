@@ -1,0 +1,57 @@
+"""The writes that this node has forwarded to one group's leader, and that have no response yet.
+
+They have a commit window of their own. If the link is slower than the group, the leader always has room,
+and without this window the writes would time out while they wait in the link.
+"""
+
+from collections.abc import Callable
+
+from raftq.errors import Busy
+from raftq.host import Appended, CommitWindow
+from raftq.ids import GroupId, Micros
+from raftq.server.routing.request import Request
+from raftq.wire.frames import FrameKind
+
+
+class ForwardedWrites:
+    """A `Destination`. `on_response` is called whenever the backlog has shrunk."""
+
+    pending_bytes = 0
+
+    def __init__(
+        self,
+        node: str,
+        group: GroupId,
+        now: Callable[[], Micros],
+        on_response: Callable[["ForwardedWrites"], None],
+    ) -> None:
+        self.window = CommitWindow()
+        self.backlog_bytes = 0
+        self.requests: set[Request] = set()
+        self._node = node
+        self._group = group
+        self._now = now
+        self._on_response = on_response
+
+    def overloaded(self) -> Busy:
+        return Busy(
+            f"the link from node {self._node} to the leader of group {self._group} is full, or that "
+            "leader is; slow down, or let clients reach the leader directly",
+            retry_after=0.02,
+        )
+
+    def add(self, request: Request) -> None:
+        """Count the request until its response."""
+        size = len(request.body)
+        sent = Appended(self._now(), self.backlog_bytes, self.backlog_bytes + size)
+        self.backlog_bytes += size
+        self.requests.add(request)
+
+        def answered(kind: int) -> None:
+            self.backlog_bytes -= size
+            self.requests.remove(request)
+            if kind != FrameKind.ERROR:
+                self.window.committed(sent, self._now() - sent.at)
+            self._on_response(self)
+
+        request.before_answer(answered)
