@@ -145,4 +145,5 @@ nav:
       - 0037 The archive's chain: decisions/0037-archive-chain.md
       - 0038 The buffer budget: decisions/0038-buffer-budget.md
       - 0039 Overload: decisions/0039-overload.md
+      - 0040 The Django outbox: decisions/0040-django-outbox.md
       - Differences from the Raft paper: decisions/raft-divergence.md

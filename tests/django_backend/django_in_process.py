@@ -15,11 +15,11 @@ from raftq.contrib.django.management.commands import raftq_worker
 from raftq.embedded.testing import ControlledCluster
 
 settings.configure(
-    INSTALLED_APPS=["raftq.contrib.django"],
+    INSTALLED_APPS=["raftq.contrib.django", "raftq.contrib.django.outbox"],
     TASKS={"default": {"BACKEND": BACKEND}},
     DATABASES={
         name: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
-        for name in ("default", "second")
+        for name in ("default", "second", "orders")
     },
     LOGGING_CONFIG=None,
     TIME_ZONE="Asia/Tokyo",
@@ -64,9 +64,10 @@ def configured(cluster, prefix):
 
 
 @contextmanager
-def working(*arguments):
+def working(*arguments, default_backoff=False):
     parser = raftq_worker.Command().create_parser("manage.py", "raftq_worker")
-    flags = vars(parser.parse_args(["--backoff=10ms", *arguments]))
+    backoff = [] if default_backoff else ["--backoff=10ms"]
+    flags = vars(parser.parse_args([*backoff, *arguments]))
     with ExitStack() as stack, ThreadPoolExecutor(1) as pool:
         worker = raftq_worker._prepare(flags, stack)
         running = pool.submit(worker.run)

@@ -21,11 +21,12 @@ class Shop:
         self._database = database
         self.configure(**options)
 
-    def configure(self, **options):
+    def configure(self, queues_allowed=("default",), **options):
+        backend = {"BACKEND": BACKEND, "QUEUES": queues_allowed, "OPTIONS": options}
         self.env = {
             "DJANGO_SETTINGS_MODULE": "shop.settings",
             "SHOP_DATABASES": json.dumps({"default": self._database}),
-            "SHOP_TASKS": json.dumps({"default": {"BACKEND": BACKEND, "OPTIONS": options}}),
+            "SHOP_TASKS": json.dumps({"default": backend}),
         }
 
     def manage(self, *arguments, status=0):

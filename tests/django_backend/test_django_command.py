@@ -104,6 +104,8 @@ def test_the_guide(tmp_path, raftq_cluster):
         with (tmp_path / name).open("a") as file:
             file.write(code)
     env = {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONUNBUFFERED": "1"}
+    migrate = [sys.executable, "-m", "django", "migrate", "--verbosity=0"]
+    subprocess.run(migrate, cwd=tmp_path, env=os.environ | env, check=True)
     view = "import django; django.setup()\n" + (tmp_path / "in a view").read_text()
     subprocess.run([sys.executable, "-c", view], cwd=tmp_path, env=os.environ | env, check=True)
     output = tmp_path / "output"

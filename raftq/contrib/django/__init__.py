@@ -6,6 +6,7 @@ task_options  a task's key, dedup id, attempts, backoff and time limit
 checks        finds settings that are wrong, or that a queue does not follow
 enqueueing    validates a call, and sends it
 transactions  holds a task back until the commit
+outbox        the app that makes a task a row of the caller's transaction
 queues        the client of a process, which creates queues on first use
 messages      a task as a message, and its priority as a level
 declared      finds the task that a message names, and imports nothing else

@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any
 
@@ -11,10 +12,21 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
 from raftq.contrib.django import declared, transactions
-from raftq.contrib.django.api import BaseTaskBackend, InvalidTask, signals, task_backends
+from raftq.contrib.django.api import (
+    BaseTaskBackend,
+    InvalidTask,
+    TaskResultDoesNotExist,
+    signals,
+    task_backends,
+)
 from raftq.contrib.django.checks import check_results, check_tasks
 from raftq.contrib.django.enqueueing import OutgoingTask, new_result
 from raftq.contrib.django.options import Options
+from raftq.contrib.django.outbox.checks import check_outbox
+from raftq.contrib.django.outbox.records import record_of_row
+from raftq.contrib.django.outbox.relay import RELAY_SEND_SECONDS, Relay
+from raftq.contrib.django.outbox.rows import OutboxRows
+from raftq.contrib.django.outbox.sending import SEND_SECONDS, Outbox
 from raftq.contrib.django.queues import TaskQueues, shared_queues
 from raftq.contrib.django.results import ResultStore
 from raftq.contrib.django.schedules import read_schedules
@@ -52,6 +64,26 @@ class RaftqBackend(BaseTaskBackend):
     def results(self) -> ResultStore:
         return ResultStore(self.alias, self.settings)
 
+    @cached_property
+    def _outbox_rows(self) -> OutboxRows:
+        assert self.settings.outbox is not None
+        return OutboxRows(self.alias, self.settings.outbox)
+
+    @property
+    def _sending_cluster(self) -> TaskQueues:
+        """With an outbox, a caller does not wait out an outage, because the workers take over."""
+        if self.settings.outbox is None:
+            return self.cluster
+        return shared_queues(self.alias, self.options, timeout_max=SEND_SECONDS)
+
+    def _outbox(self) -> Outbox:
+        return Outbox(self._outbox_rows, self._sending_cluster, self._announce)
+
+    def outbox_relay(self) -> Relay:
+        """For a worker of a backend with an outbox. Raises: ImproperlyConfigured."""
+        cluster = shared_queues(self.alias, self.options, timeout_max=RELAY_SEND_SECONDS)
+        return Relay(self._outbox_rows, cluster, self.results)
+
     def validate_task(self, task: Any) -> None:
         super().validate_task(task)
         if task.name == "<lambda>":
@@ -64,18 +96,23 @@ class RaftqBackend(BaseTaskBackend):
         declared.remember(task)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return once the cluster has stored the task, unless it waits for a commit.
+        """Return once the task is in the cluster or the outbox, unless it waits for a commit.
 
-        Raises: InvalidTask, RaftqError.
+        Raises: InvalidTask, RaftqError, or an error of the outbox's database.
         """
         outgoing = self._prepare(task, args, kwargs)
-        if not self._defer(outgoing):
+        if self.settings.outbox is not None:
+            self._outbox().enqueue(outgoing)
+        elif not self._defer(outgoing):
             self._send(outgoing)
         return outgoing.result
 
     async def aenqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Unlike Django's default, it does not hold up the thread that runs synchronous code."""
         outgoing, on_commit = self._prepare(task, args, kwargs), self.settings.enqueue_on_commit
+        if self.settings.outbox is not None:
+            await self._outbox().aenqueue(outgoing)
+            return outgoing.result
         # Transactions belong to that thread. Only to warn, it is asked if it waits for this code.
         asks = on_commit or (on_commit is None and getattr(AsyncToSync.executors, "current", None))
         if asks and await sync_to_async(self._defer)(outgoing):
@@ -97,7 +134,7 @@ class RaftqBackend(BaseTaskBackend):
     def _prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutgoingTask:
         self.validate_task(task)
         result = new_result(self.alias, task, args, kwargs)
-        return OutgoingTask(result, self.settings.of(task), self.cluster, self.results)
+        return OutgoingTask(result, self.settings.of(task), self._sending_cluster, self.results)
 
     def _defer(self, outgoing: OutgoingTask) -> bool:
         """Return whether a commit will send the task."""
@@ -113,8 +150,11 @@ class RaftqBackend(BaseTaskBackend):
 
     def _send(self, outgoing: OutgoingTask) -> None:
         outgoing.send()
+        self._announce(outgoing.result)
+
+    def _announce(self, result: Any) -> None:
         # The task is stored, so a receiver's error must not look like a failure to enqueue.
-        signals.task_enqueued.send_robust(type(self), task_result=outgoing.result)
+        signals.task_enqueued.send_robust(type(self), task_result=result)
 
     def get_result(self, result_id: str) -> Any:
         """Raises: TaskResultDoesNotExist, or the cache's error."""
@@ -122,6 +162,13 @@ class RaftqBackend(BaseTaskBackend):
             raise NotImplementedError(
                 f'results are not stored; name a cache in TASKS[{self.alias!r}]["OPTIONS"]["results"]'
             )
+        if self.settings.outbox is None:
+            return self.results.get(result_id)
+        with suppress(TaskResultDoesNotExist):
+            return self.results.get(result_id)
+        if (row := self._outbox_rows.find(result_id)) is not None:
+            return self.results.result_of(record_of_row(row), row.task_id)
+        # A relay may have stored the record and deleted the row between the two reads.
         return self.results.get(result_id)
 
     def check(self, **_options: Any) -> Iterator[Any]:
@@ -150,6 +197,7 @@ class RaftqBackend(BaseTaskBackend):
             yield checks.Error(str(error), obj=where, id="raftq.E003")
         yield from check_tasks(options, where)
         yield from check_results(options, where)
+        yield from check_outbox(self.alias, options, where)
         for other in raftq_backends():
             if other.alias < self.alias and (shared := sorted(ours & other.queues_at(options.url))):
                 yield checks.Warning(

@@ -27,12 +27,12 @@ class OutgoingTask:
         self.result, self._cluster, self._results = result, cluster, results
         task, args, kwargs = result.task, result.args, result.kwargs
         try:
-            self._key = render(options.key, "key", task, args, kwargs)
-            check_extras([self._key], None)
+            self.key = render(options.key, "key", task, args, kwargs)
+            check_extras([self.key], None)
             dedup_id = render(options.dedup_id, "dedup_id", task, args, kwargs)
         except InvalidArgument as error:
             raise InvalidTask(f"{task.module_path}: {error}") from error
-        self._call = Call(
+        self.call = Call(
             task=task.module_path,
             args=args,
             kwargs=kwargs,
@@ -42,26 +42,27 @@ class OutgoingTask:
             dedup_id=_scoped(dedup_id, task) if dedup_id else None,
             options=options.for_worker() or None,
         )
-        self._body = encode(self._call)
-        self._record = results.prepare(result, self._call)
+        self.body = encode(self.call)
+        self._record = results.prepare(result, self.call)
 
     def check(self) -> None:
         """Refuse now what `send` would refuse after the commit. Raises: RaftqError."""
         now_us = int(to_seconds(self.result.enqueued_at) * SECOND_US)
-        read_options({"deliver_at": self._call.run_after}, now_us)
-        self._cluster.check_size(self.result.task.queue_name, self._body)
+        read_options({"deliver_at": self.call.run_after}, now_us)
+        self._cluster.check_size(self.result.task.queue_name, self.body)
 
-    def send(self) -> None:
+    def send(self, *, is_repeatable: bool = False) -> None:
         """Return once the cluster has stored the task. Raises: RaftqError."""
-        call, record, self._record = self._call, self._record, None
+        call, record, self._record = self.call, self._record, None
         try:
-            receipt = self._cluster.send(self.result.task.queue_name, call, self._body, self._key)
+            receipt = self._cluster.send(
+                self.result.task.queue_name, call, self.body, self.key, is_repeatable=is_repeatable
+            )
         except RaftqError as error:
             error.add_note(f"while enqueueing the task {call.task}, id {call.id}")
             raise
         if record is not None:
-            record.original = call.shared_id(receipt.offset) if receipt.duplicate else None
-            self._results.add(record)
+            self._results.add_sent(record, call, receipt)
 
 
 def new_result(alias: str, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -77,6 +77,7 @@ class Options:
     schedules: dict[str, Recurring] = field(default_factory=dict)
     tasks: dict[str, dict[str, Any]] = field(default_factory=dict)
     enqueue_on_commit: bool | None = None
+    outbox: str | None = None
     unknown_task_timeout: float = 3_600.0
     results: str | None = None
     results_ttl: float = 86_400.0
@@ -108,6 +109,8 @@ class Options:
         skipped = FEDERATED_QUEUE_OPTIONS if options.federation else ()
         for each in (options.queue_options, *options.queues.values()):
             read_queue_options({name: each[name] for name in each if name not in skipped})
+        if options.outbox is not None:
+            _check_outbox(options)
         if not options.results_ttl:
             raise InvalidArgument("results_ttl is above 0 seconds")
         for path, each in options.tasks.items():
@@ -158,6 +161,20 @@ class Options:
         given = self.given_for(queue_name)
         levels = 1 if _rules_out_priorities(given) else _PRIORITIES
         return {"priorities": levels, "dedup_window": window, **given}
+
+
+def _check_outbox(options: Options) -> None:
+    """The outbox can send a task twice, so each queue must drop the second."""
+    if options.enqueue_on_commit is False:
+        raise InvalidArgument('an outbox sends tasks at the commit; remove "enqueue_on_commit"')
+    for given in (options.queue_options, *options.queues.values()):
+        window = given.get("dedup_window", _DEDUP_SECONDS_MIN)
+        if not window or not duration_us(window, "dedup_window"):
+            raise InvalidArgument('an outbox needs a dedup_window on every queue, such as "2h"')
+        if given.get("prefer") == "availability":
+            raise InvalidArgument(
+                'an outbox needs "prefer": "order", because another cluster would store a task again'
+            )
 
 
 def _check_schedule_names(schedules: object) -> None:

@@ -23,7 +23,7 @@ from raftq.contrib.django.options import Options
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.federation.blocking import FederatedClient
 from raftq.limits import DEFAULT_MESSAGE_BYTES
-from raftq.parsing import parse_size
+from raftq.parsing import parse_duration, parse_size
 from raftq.queue_options import OPTIONS
 
 log: Final = logging.getLogger("raftq.django")
@@ -38,23 +38,46 @@ _LEVELS_SECONDS: Final = 10.0
 class TaskQueues:
     """Its methods take Django's queue names. It connects on first use, and again after a fork."""
 
-    def __init__(self, alias: str, options: Options) -> None:
+    def __init__(self, alias: str, options: Options, *, timeout_max: float | None = None) -> None:
         self._alias, self._options = alias, options
         self._queues: dict[str, QueueSummary] = {}
         self._keyed: set[str] | None = None
         self._read_at: dict[str, float] = {}
+        arguments = dict(options.client)
+        if timeout_max is not None:
+            timeout = parse_duration(arguments.get("timeout", timeout_max), "timeout")
+            arguments["timeout"] = min(timeout, timeout_max)
         self.client: Client | FederatedClient
         if options.federation:
             members: Any = options.cluster_options
-            self.client = FederatedClient(options.url, cluster_options=members, **options.client)
+            self.client = FederatedClient(options.url, cluster_options=members, **arguments)
         else:
-            self.client = Client(options.url, **options.client)
+            self.client = Client(options.url, **arguments)
 
-    def send(self, queue_name: str, call: Call, body: bytes, key: bytes | None) -> Receipt:
-        """Return once the cluster has stored the task. Raises: RaftqError."""
+    def send(
+        self,
+        queue_name: str,
+        call: Call,
+        body: bytes,
+        key: bytes | None,
+        *,
+        is_repeatable: bool = False,
+    ) -> Receipt:
+        """Return once the cluster has stored the task.
+
+        A repeatable send always has a dedup id, so that sending the task again does not repeat it.
+
+        Raises: RaftqError.
+        """
         queue = self._options.queue(queue_name)
 
+        dedup_id = call.dedup_id
+        if is_repeatable and dedup_id is None:
+            dedup_id = call.id
+
         def send() -> Receipt:
+            if is_repeatable:
+                self.check_deduplicates(queue_name)
             # Duplicates need one key, because it selects the partition.
             own = (call.dedup_id or call.id or "").encode()
             return self.client.send(
@@ -63,7 +86,7 @@ class TaskQueues:
                 key=key or (own if self.needs_own_keys(queue_name) else None),
                 priority=level_of(call.priority, self.levels(queue_name)),
                 deliver_at=call.run_after,
-                dedup_id=call.dedup_id,
+                dedup_id=dedup_id,
             )
 
         try:
@@ -75,6 +98,20 @@ class TaskQueues:
             receipt = send()
         self._refresh(queue_name)
         return receipt
+
+    def check_deduplicates(self, queue_name: str) -> None:
+        """Raises: InvalidArgument if the queue would deliver a task that the outbox sends twice."""
+        queue = self.summary(queue_name)
+        if not queue.config.get("dedup_window_us"):
+            raise InvalidArgument(
+                f"the outbox needs a dedup_window on the queue {queue.name!r}; "
+                f"run `raftq queue update {queue.name} --dedup-window 2h`"
+            )
+        if getattr(queue, "prefer", None) == "availability":
+            raise InvalidArgument(
+                f"the outbox cannot use the queue {queue.name!r}, which prefers availability, "
+                'because another cluster would store a task again; use one with "prefer": "order"'
+            )
 
     def _refresh(self, queue_name: str) -> None:
         if time.monotonic() - self._read_at.get(queue_name, -math.inf) >= _LEVELS_SECONDS:
@@ -167,20 +204,28 @@ def keyed_queues(alias: str, options: Options) -> set[str]:
     return found
 
 
-_shared: dict[str, tuple[object, TaskQueues]] = {}
+_shared: dict[tuple[str, float | None], tuple[object, TaskQueues]] = {}
 
 
-def shared_queues(alias: str, given: Mapping[str, Any]) -> TaskQueues:
+def shared_queues(
+    alias: str, given: Mapping[str, Any], *, timeout_max: float | None = None
+) -> TaskQueues:
     """Django makes a backend for each thread and request, so the client is kept here.
 
     It is replaced when a test changes the settings or `RAFTQ_URL`, and closes once it is unused.
+    Each `timeout_max`, in seconds, has a client of its own.
 
     Raises: InvalidArgument.
     """
     source = given, os.environ.get("RAFTQ_URL")
-    known = _shared.get(alias)
+    name = alias, timeout_max
+
+    def create() -> TaskQueues:
+        return TaskQueues(alias, Options.read(given), timeout_max=timeout_max)
+
+    known = _shared.get(name)
     if known is None:
-        known = _shared.setdefault(alias, (source, TaskQueues(alias, Options.read(given))))
+        known = _shared.setdefault(name, (source, create()))
     if known[0] != source:
-        known = _shared[alias] = source, TaskQueues(alias, Options.read(given))
+        known = _shared[name] = source, create()
     return known[1]

@@ -24,6 +24,7 @@ from django.core.cache.backends.db import DatabaseCache
 from django.db import DatabaseError
 
 from raftq.backoff import Backoff
+from raftq.client.producing.receipts import Receipt
 from raftq.contrib.django.api import TaskResultDoesNotExist, base, normalize_json
 from raftq.contrib.django.cache_writer import writer_of
 from raftq.contrib.django.declared import UnknownTask, find_task
@@ -77,8 +78,13 @@ class ResultStore:
         record = _unwritten[self._key(result.id)] = record_of(result, call)
         return record
 
-    def add(self, record: Record) -> None:
+    @property
+    def is_enabled(self) -> bool:
+        return bool(self._cache)
+
+    def add_sent(self, record: Record, call: Call, receipt: Receipt) -> None:
         """Store the record of a task that has been sent."""
+        record.original = call.shared_id(receipt.offset) if receipt.duplicate else None
         writer = writer_of(self._cache)
         done = writer.submit(lambda: self._write(f"{record.id}:enqueued", record))
         writer.wait(done, _WAIT_SECONDS)
@@ -110,6 +116,10 @@ class ResultStore:
             raise TaskResultDoesNotExist(result_id)
         if record.original:
             record = self._read(record.original) or record
+        return self.result_of(record, name)
+
+    def result_of(self, record: Record, name: str) -> Any:
+        """Raises: TaskResultDoesNotExist."""
         try:
             return _result_of(record, name, self._alias)
         except UnknownTask as error:

@@ -8,3 +8,5 @@ INSTALLED_APPS = ["raftq.contrib.django", "shop"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = json.loads(os.environ["SHOP_DATABASES"])
 TASKS = json.loads(os.environ["SHOP_TASKS"])
+if "outbox" in TASKS["default"]["OPTIONS"]:
+    INSTALLED_APPS.append("raftq.contrib.django.outbox")

@@ -167,6 +167,10 @@ def _prepare(flags: dict[str, Any], stack: ExitStack) -> Worker:
     for task, schedule in recurring:
         schedule.priority = level_of(int(task.priority), cluster.levels(task.queue_name))
         schedule.has_key_per_tick = cluster.needs_own_keys(task.queue_name)
+    if options.outbox is not None:
+        for name in names:
+            cluster.check_deduplicates(name)
+        stack.enter_context(backend.outbox_relay().running())
     return worker
 
 

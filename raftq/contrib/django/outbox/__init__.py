@@ -1,0 +1,18 @@
+"""The app behind `OPTIONS["outbox"]`, which stores a task exactly if its transaction commits.
+
+`enqueue` inserts the task as a row of the caller's transaction. The same process sends it after the
+commit, and deletes the row. The workers *relay* the rows that are left over.
+
+Rules:
+1. Only a committed row is sent, and it is deleted only after the cluster has stored its task.
+2. Each send has a dedup id. A row can therefore be sent twice, after a crash or by two processes at
+   once, and no row is locked.
+3. Nothing raises after the commit, because the caller would take a task that will run for lost.
+
+models   the table
+rows     its queries
+sending  what `enqueue` does, and the send of one row
+records  the result of a task that is still a row
+relay    the workers' thread that sends leftover rows
+checks   system checks of the settings
+"""

@@ -1,0 +1,30 @@
+"""The outbox's table."""
+
+from django.db import models
+
+
+class OutboxTask(models.Model):
+    """A task that the cluster is not known to have stored.
+
+    `relay_at` is by the database's clock, so that a site whose clock is ahead delays no task.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    task_id = models.CharField(max_length=64, unique=True)
+    task_path = models.TextField()
+    backend = models.TextField()
+    queue_name = models.CharField(max_length=80)
+    key = models.BinaryField(null=True)
+    body = models.BinaryField()
+    created_at = models.DateTimeField()
+    relay_at = models.DateTimeField()
+    refusals = models.IntegerField(default=0)
+    error = models.TextField(default="")
+
+    class Meta:
+        """Operators query the table by this name."""
+
+        db_table = "raftq_outbox"
+
+    def __str__(self) -> str:
+        return f"{self.task_path}, id {self.task_id}"

@@ -1,0 +1,23 @@
+"""The result of a task that is in the outbox."""
+
+from typing import Any
+
+from raftq.contrib.django.api import base
+from raftq.contrib.django.messages import decode, to_seconds
+from raftq.contrib.django.results import Record
+
+
+def record_of_row(row: Any) -> Record:
+    """It does not import the task, which a relaying worker may not have."""
+    call = decode(bytes(row.body))
+    return Record(
+        id=row.task_id,
+        task=call.task,
+        queue_name=row.queue_name,
+        priority=call.priority,
+        run_after=call.run_after,
+        args=call.args,
+        kwargs=call.kwargs,
+        status=str(base.TaskResultStatus.READY),
+        enqueued_at=to_seconds(row.created_at),
+    )

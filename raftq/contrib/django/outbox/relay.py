@@ -1,0 +1,153 @@
+"""A worker's thread that sends the rows that are left in the outbox.
+
+Every worker relays all rows of its backend, each queue's oldest first. An outage pauses a queue and
+leaves its rows in order. A row that the cluster refuses is postponed, so that it blocks no other.
+"""
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from django import db
+
+from raftq.backoff import Backoff
+from raftq.contrib.django.messages import decode
+from raftq.contrib.django.outbox.records import record_of_row
+from raftq.contrib.django.outbox.rows import OutboxRows
+from raftq.contrib.django.outbox.sending import RELAY_AFTER_SECONDS, Outages
+from raftq.contrib.django.queues import TaskQueues
+from raftq.contrib.django.results import ResultStore
+from raftq.errors import QueueFull, RaftqError
+
+log: Final = logging.getLogger("raftq.django")
+
+RELAY_SEND_SECONDS: Final = 5.0
+"""The timeout of a send, and so the longest that one unavailable queue holds up the others."""
+
+_POLL_SECONDS: Final = 2.0
+_DATABASE_RETRY_SECONDS: Final = Backoff(first=0.5, limit=15.0)
+_REFUSAL_SECONDS: Final = Backoff(first=5.0, limit=300.0)
+_REPORT_SECONDS: Final = 60.0
+_STOP_SECONDS: Final = 0.5
+_BATCH_ROWS: Final = 50
+
+
+class Relay:
+    """Relays the rows of one backend."""
+
+    def __init__(self, rows: OutboxRows, cluster: TaskQueues, results: ResultStore) -> None:
+        self._rows = rows
+        self._cluster = cluster
+        self._results = results
+        self._outages = Outages()
+        self._stopping = threading.Event()
+        self._reported_at = -math.inf
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """A stop hardly waits for a send, because its row stays for another worker."""
+        thread = threading.Thread(target=self._run, name="raftq-outbox", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            self._stopping.set()
+            thread.join(_STOP_SECONDS)
+
+    def _run(self) -> None:
+        pause = 0.0
+        retry_pause = 0.0
+        while not self._stopping.wait(pause):
+            try:
+                with self._connected():
+                    self._report_backlog()
+                    has_more = self.relay_due_rows()
+            except Exception as error:
+                log.warning("cannot relay the outbox, and will try again: %s", str(error))
+                retry_pause = _DATABASE_RETRY_SECONDS.after(retry_pause)
+                pause = retry_pause
+            else:
+                retry_pause = 0.0
+                pause = 0.0 if has_more else _POLL_SECONDS
+        db.connections.close_all()
+
+    @contextmanager
+    def _connected(self) -> Iterator[None]:
+        """Treat a round like a request, and test a kept connection before its first query."""
+        connection = self._rows.connection
+        try:
+            connection.health_check_enabled = True
+            # With "AUTOCOMMIT": False, nothing would commit the deletions.
+            connection.set_autocommit(True)
+            yield
+            db.close_old_connections()
+        except Exception:
+            # A connection can pass the test and still be useless, as to a demoted primary.
+            with suppress(db.Error):
+                connection.close()
+            raise
+
+    def relay_due_rows(self) -> bool:
+        """Send a batch for each queue, and return whether more rows may be due."""
+        has_more = False
+        for queue_name in self._rows.due_queues():
+            if self._outages.is_paused(queue_name):
+                continue
+            batch = self._rows.due(queue_name, limit=_BATCH_ROWS)
+            is_finished = all(self._relay(row) for row in batch)
+            if is_finished and len(batch) == _BATCH_ROWS:
+                has_more = True
+        return has_more
+
+    def _relay(self, row: Any) -> bool:
+        """Return whether to go on with the next row of its queue."""
+        if self._stopping.is_set():
+            return False
+        try:
+            with self._outages.watching(row.queue_name):
+                self._send(row)
+        except Exception as error:
+            is_temporary = isinstance(error, RaftqError) and error.retriable
+            # A queue can be full for only some tasks, such as the deferred ones.
+            if is_temporary and not isinstance(error, QueueFull):
+                log.warning("cannot relay to the queue %r yet: %s", row.queue_name, str(error))
+                self._rows.note_error(row.task_id, error)
+            else:
+                self._refuse(row, error)
+            return not is_temporary
+        # If the row is gone, another worker is ahead. Following it would send every row twice.
+        return self._rows.delete(row.task_id)
+
+    def _send(self, row: Any) -> None:
+        body = bytes(row.body)
+        key = None if row.key is None else bytes(row.key)
+        call = decode(body)
+        receipt = self._cluster.send(row.queue_name, call, body, key, is_repeatable=True)
+        if self._results.is_enabled:
+            self._results.add_sent(record_of_row(row), call, receipt)
+
+    def _refuse(self, row: Any, error: Exception) -> None:
+        pause = _REFUSAL_SECONDS.pause(row.refusals)
+        log.error(
+            "the task %s, id %s, was refused, and stays in the outbox: %s",
+            row.task_path,
+            row.task_id,
+            str(error),
+        )
+        self._rows.refuse(row.task_id, error, relay_after_seconds=pause)
+
+    def _report_backlog(self) -> None:
+        if time.monotonic() - self._reported_at < _REPORT_SECONDS:
+            return
+        backlog = self._rows.backlog()
+        self._reported_at = time.monotonic()
+        if backlog.oldest_seconds > RELAY_AFTER_SECONDS:
+            log.warning(
+                "the outbox holds %d tasks, and the oldest has waited %d s",
+                backlog.rows,
+                backlog.oldest_seconds,
+            )

@@ -1,0 +1,142 @@
+"""The queries of the outbox's table.
+
+They name their database, because a router could choose a replica or another transaction. They send
+no model signals, because a receiver that enqueues a task for every change would never end.
+"""
+
+import os
+from datetime import timedelta
+from functools import cache, partial
+from typing import Any, Final, NamedTuple
+
+from django import db
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.db.models import Count, F, Min
+from django.db.models.functions import Now
+from django.utils import timezone
+
+from raftq.contrib.django.enqueueing import OutgoingTask
+
+APP: Final = "raftq.contrib.django.outbox"
+
+_ERROR_CHARACTERS_MAX: Final = 1_000
+
+
+class Backlog(NamedTuple):
+    """The rows of one backend."""
+
+    rows: int
+    oldest_seconds: float
+
+
+class OutboxRows:
+    """The rows of one backend, through the calling thread's connection.
+
+    Raises: ImproperlyConfigured. The methods raise the database's errors.
+    """
+
+    def __init__(self, backend: str, database: str) -> None:
+        named = f"TASKS[{backend!r}]['OPTIONS']['outbox']"
+        if not apps.is_installed(APP):
+            raise ImproperlyConfigured(f"{named} needs {APP!r} in INSTALLED_APPS")
+        if database not in db.connections:
+            raise ImproperlyConfigured(f"{named} is {database!r}, which DATABASES does not have")
+        self.model = apps.get_model("raftq_outbox", "OutboxTask")
+        self._backend = backend
+        self._database = database
+        _reconnect_after_forks(database)
+
+    @property
+    def connection(self) -> Any:
+        return db.connections[self._database]
+
+    def _all(self) -> Any:
+        return self.model.objects.using(self._database).filter(backend=self._backend)
+
+    def insert(self, outgoing: OutgoingTask, *, relay_after_seconds: float) -> None:
+        row = self.model(
+            task_id=outgoing.call.id,
+            task_path=outgoing.call.task,
+            backend=self._backend,
+            queue_name=outgoing.result.task.queue_name,
+            key=outgoing.key,
+            body=outgoing.body,
+            created_at=outgoing.result.enqueued_at,
+            relay_at=Now() + timedelta(seconds=relay_after_seconds),
+        )
+        self._all().bulk_create([row])
+
+    def exists(self, task_id: str) -> bool:
+        return bool(self._all().filter(task_id=task_id).exists())
+
+    def find(self, task_id: object) -> Any:
+        """The id may come from a URL, and a database raises for some characters, such as NUL."""
+        if not str(task_id).isalnum():
+            return None
+        return self._all().filter(task_id=task_id).first()
+
+    def delete(self, task_id: str) -> bool:
+        """Return False if another process has deleted the row."""
+        with self.connection.cursor() as cursor:
+            cursor.execute("DELETE FROM raftq_outbox WHERE task_id = %s", [task_id])
+            return bool(cursor.rowcount)
+
+    def leave_to_relay(self, task_id: str, error: Exception) -> None:
+        self._all().filter(task_id=task_id).update(relay_at=Now(), error=_storable(error))
+
+    def note_error(self, task_id: str, error: Exception) -> None:
+        self._all().filter(task_id=task_id).update(error=_storable(error))
+
+    def refuse(self, task_id: str, error: Exception, *, relay_after_seconds: float) -> None:
+        self._all().filter(task_id=task_id).update(
+            relay_at=Now() + timedelta(seconds=relay_after_seconds),
+            refusals=F("refusals") + 1,
+            error=_storable(error),
+        )
+
+    def due_queues(self) -> list[str]:
+        due = self._all().filter(relay_at__lte=Now())
+        return sorted(due.values_list("queue_name", flat=True).distinct())
+
+    def due(self, queue_name: str, *, limit: int) -> list[Any]:
+        """The rows that have been due longest. No position is kept: rows commit in any order."""
+        due = self._all().filter(queue_name=queue_name, relay_at__lte=Now())
+        return list(due.order_by("relay_at", "id")[:limit])
+
+    def backlog(self) -> Backlog:
+        totals = self._all().aggregate(rows=Count("id"), oldest=Min("created_at"))
+        if not totals["rows"]:
+            return Backlog(rows=0, oldest_seconds=0.0)
+        age = timezone.now() - totals["oldest"]
+        return Backlog(rows=totals["rows"], oldest_seconds=age.total_seconds())
+
+
+_inherited: Final[list[object]] = []
+"""Freeing an inherited connection could end the parent's session, so these are kept."""
+
+
+@cache
+def _reconnect_after_forks(database: str) -> None:
+    """An `enqueue` at import opens a connection, which a preloading server's workers would share.
+
+    They would then commit each other's transactions.
+    """
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=partial(_drop_inherited_connection, database))
+
+
+def _drop_inherited_connection(database: str) -> None:
+    for connection in db.connections.all(initialized_only=True):
+        if connection.alias != database or connection.connection is None:
+            continue
+        is_in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
+        if connection.autocommit and not is_in_memory:
+            _inherited.append(connection.connection)
+            connection.connection = None
+
+
+def _storable(error: Exception) -> str:
+    """Databases refuse NUL and lone surrogates, and the row would then never be postponed."""
+    text = f"{type(error).__name__}: {error}"[:_ERROR_CHARACTERS_MAX]
+    return text.encode("unicode_escape").decode()

@@ -1,0 +1,160 @@
+"""Puts a task into the outbox, and sends it once its row has committed."""
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from asgiref.sync import sync_to_async
+
+from raftq.backoff import Backoff
+from raftq.contrib.django import transactions
+from raftq.contrib.django.enqueueing import OutgoingTask
+from raftq.contrib.django.outbox.rows import OutboxRows
+from raftq.contrib.django.queues import TaskQueues
+from raftq.errors import RaftqError
+
+log: Final = logging.getLogger("raftq.django")
+
+SEND_SECONDS: Final = 2.0
+"""How long the process that has committed a task tries to send it."""
+
+RELAY_AFTER_SECONDS: Final = 30.0
+"""How long the workers leave a new row to that process."""
+
+_PAUSE_SECONDS: Final = Backoff(first=1.0, limit=10.0)
+
+
+class _Outage(NamedTuple):
+    problem: str
+    pause_seconds: float
+    until: float
+
+
+class QueueUnavailable(Exception):
+    """A send was not tried, because an earlier one to its queue has just failed."""
+
+
+class Outages:
+    """A circuit breaker for each queue.
+
+    Without it, every task would wait for its own timeout, and a request with many tasks would
+    outlast the web server's limit.
+    """
+
+    def __init__(self) -> None:
+        self._by_queue: dict[str, _Outage] = {}
+
+    def is_paused(self, queue_name: str) -> bool:
+        outage = self._by_queue.get(queue_name)
+        return outage is not None and time.monotonic() < outage.until
+
+    @contextmanager
+    def watching(self, queue_name: str) -> Iterator[None]:
+        """Wrap a send. Raises: QueueUnavailable while the queue is paused."""
+        last = self._by_queue.get(queue_name)
+        if last is not None and self.is_paused(queue_name):
+            raise QueueUnavailable(last.problem)
+        try:
+            yield
+        except RaftqError as error:
+            if error.retriable:
+                pause = _PAUSE_SECONDS.after(last.pause_seconds if last else 0.0)
+                self._by_queue[queue_name] = _Outage(
+                    problem=str(error), pause_seconds=pause, until=time.monotonic() + pause
+                )
+            raise
+        self._by_queue.pop(queue_name, None)
+
+
+_outages: Final = WeakKeyDictionary[TaskQueues, Outages]()
+"""Django makes a backend for each thread and request, so these are kept with the shared client."""
+
+
+class Outbox:
+    """The outbox as `enqueue` uses it. `announce` sends `task_enqueued` for a result."""
+
+    def __init__(
+        self, rows: OutboxRows, cluster: TaskQueues, announce: Callable[[Any], object]
+    ) -> None:
+        self._rows = rows
+        self._announce = announce
+        self._outages = _outages.setdefault(cluster, Outages())
+
+    def enqueue(self, outgoing: OutgoingTask) -> None:
+        """Raises: RaftqError if the task is not valid, or the database's error."""
+        if self._add(outgoing):
+            self._settle(outgoing, self._send(outgoing))
+
+    async def aenqueue(self, outgoing: OutgoingTask) -> None:
+        """The queries need the thread that owns the transactions. The send must not hold it up."""
+        if await sync_to_async(self._add)(outgoing):
+            failure = await sync_to_async(self._send, thread_sensitive=False)(outgoing)
+            await sync_to_async(self._settle)(outgoing, failure)
+
+    def _add(self, outgoing: OutgoingTask) -> bool:
+        """Return whether the row has committed, so that the caller must send it now."""
+        outgoing.check()
+        connection = self._rows.connection
+        if not transactions.reports_commits(connection):
+            self._rows.insert(outgoing, relay_after_seconds=0)
+            return False
+        open_connections = transactions.open_transactions()
+        if open_connections and not connection.in_atomic_block:
+            # The row would commit at once, and outlive a rollback of the other database.
+            enqueue = partial(self.enqueue, outgoing)
+            transactions.after_commit(open_connections, outgoing.result, enqueue)
+            return False
+        self._rows.insert(outgoing, relay_after_seconds=RELAY_AFTER_SECONDS)
+        if not open_connections:
+            return True
+        send = partial(self._send_if_committed, outgoing)
+        transactions.after_commit(open_connections, outgoing.result, send, is_in_outbox=True)
+        return False
+
+    def _send_if_committed(self, outgoing: OutgoingTask) -> None:
+        """Django also runs the callbacks of work that was undone, so only the row proves a commit.
+
+        That happens after `savepoint_rollback`, and when PostgreSQL turns the commit of a failed
+        transaction into a rollback.
+        """
+        try:
+            is_committed = self._rows.exists(outgoing.result.id)
+        except Exception as error:
+            _warn_of_leftover(outgoing, error)
+            return
+        if is_committed:
+            self._settle(outgoing, self._send(outgoing))
+
+    def _send(self, outgoing: OutgoingTask) -> Exception | None:
+        """Return why it failed. It does not use the outbox's database."""
+        try:
+            with self._outages.watching(outgoing.result.task.queue_name):
+                outgoing.send(is_repeatable=True)
+        except Exception as error:
+            return error
+        return None
+
+    def _settle(self, outgoing: OutgoingTask, failure: Exception | None) -> None:
+        try:
+            if failure is None:
+                self._rows.delete(outgoing.result.id)
+            else:
+                self._rows.leave_to_relay(outgoing.result.id, failure)
+        except Exception as error:
+            failure = failure or error
+        if failure is not None:
+            _warn_of_leftover(outgoing, failure)
+        self._announce(outgoing.result)
+
+
+def _warn_of_leftover(outgoing: OutgoingTask, error: Exception) -> None:
+    log.warning(
+        "the task %s, id %s, stays in the outbox for a worker to relay: %s",
+        outgoing.call.task,
+        outgoing.call.id,
+        str(error),
+    )

@@ -1,0 +1,443 @@
+"""The outbox on SQLite, what is logged without it, and the settings that the guide begins with."""
+
+import asyncio
+import json
+import re
+import socket
+import time
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+
+import django_in_process as here
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django import db
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+from django.db import transaction
+from django.db.models.functions import Now
+from django.db.models.signals import post_delete, post_save
+from django.test import override_settings
+from django_in_process import called, calls, receiving, working
+from waiting import until
+
+import raftq
+from raftq.contrib.django import declared
+from raftq.contrib.django.api import TaskResultDoesNotExist, base, signals
+from raftq.contrib.django.outbox import relay, sending
+from raftq.contrib.django.outbox.models import OutboxTask
+from raftq.contrib.django.outbox.rows import OutboxRows
+
+cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
+
+DATABASE = "orders"
+rows = OutboxTask.objects.using(DATABASE)
+mail_server = {"is_up": False}
+
+
+@base.task
+def pack(order):
+    calls.put(order)
+
+
+@base.task
+def send_mail():
+    if not mail_server["is_up"]:
+        raise ConnectionRefusedError
+
+
+@pytest.fixture(scope="module", autouse=True)
+def database(tmp_path_factory):
+    """A file, because the relay's thread would not see a database in memory."""
+    db.connections.settings[DATABASE]["NAME"] = tmp_path_factory.mktemp("outbox") / "db"
+    call_command("migrate", database=DATABASE, verbosity=0)
+    yield
+    db.connections[DATABASE].close()
+
+
+@pytest.fixture(autouse=True)
+def isolated(monkeypatch):
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    monkeypatch.setattr(relay, "_POLL_SECONDS", 0.05)
+    # On a loaded machine, creating a queue can take longer than the real limit.
+    monkeypatch.setattr("raftq.contrib.django.backend.SEND_SECONDS", 30.0)
+    yield
+    rows.all().delete()
+
+
+@pytest.fixture
+def with_outbox(configured):
+    return lambda **options: configured(outbox=DATABASE, **options)
+
+
+@pytest.fixture
+def stored(client, prefix):
+    """Take the orders that a queue delivers."""
+
+    def stored(queue_name="default"):
+        orders = []
+        with suppress(raftq.QueueNotFound):
+            while messages := client.receive(prefix + queue_name, max_messages=100, wait=0):
+                for message in messages:
+                    orders += json.loads(message.body)["args"]
+                    message.ack()
+        return orders
+
+    return stored
+
+
+@contextmanager
+def failing(owner, name, error):
+    def fail(*_, **__):
+        raise error
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, name, fail)
+        yield
+
+
+def outage():
+    return failing(raftq.Client, "send", raftq.Timeout("down"))
+
+
+def relay_once():
+    return pack.get_backend().outbox_relay().relay_due_rows()
+
+
+def fail():
+    raise ZeroDivisionError
+
+
+@pytest.mark.parametrize(
+    "enqueue", [pack.enqueue, async_to_sync(pack.aenqueue)], ids=["sync", "async"]
+)
+def test_a_task_is_a_row_until_the_commit_has_sent_it(with_outbox, stored, enqueue):
+    announced = []
+
+    def announce(task_result, **_):
+        announced.append(task_result.id)
+
+    with with_outbox(), receiving(signals.task_enqueued, announce):
+        first = enqueue("at once")
+        with transaction.atomic(DATABASE):
+            second = enqueue("kept")
+            with transaction.atomic(DATABASE):
+                enqueue("nested block")
+                transaction.set_rollback(True, DATABASE)
+            savepoint = transaction.savepoint(DATABASE)
+            enqueue("manual savepoint")
+            transaction.savepoint_rollback(savepoint, DATABASE)
+            assert [row.task_id for row in rows.all()] == [second.id]
+            assert stored() == ["at once"]
+        with transaction.atomic(DATABASE):
+            enqueue("rolled back")
+            transaction.set_rollback(True, DATABASE)
+    assert stored() == ["kept"]
+    assert announced == [first.id, second.id]
+    assert not rows.exists()
+
+
+@pytest.mark.parametrize("undone", [None, DATABASE, "second"])
+def test_the_outboxs_database_decides(with_outbox, stored, undone):
+    with with_outbox():
+        with transaction.atomic("second"):
+            with transaction.atomic(DATABASE):
+                pack.enqueue(1)
+                transaction.set_rollback(undone == DATABASE, DATABASE)
+            assert not stored()
+            transaction.set_rollback(undone == "second", "second")
+        assert rows.update(relay_at=Now()) == (undone == "second")
+        relay_once()
+    assert stored() == ([] if undone == DATABASE else [1])
+
+
+def test_a_transaction_of_only_another_database_is_awaited(with_outbox, stored):
+    with with_outbox():
+        for is_undone in (True, False):
+            with outage(), transaction.atomic("second"):
+                pack.enqueue(is_undone)
+                assert not rows.exists()
+                transaction.set_rollback(is_undone, "second")
+        relay_once()
+    assert stored() == [False]
+
+
+def test_with_autocommit_off_the_workers_send_what_was_committed(with_outbox):
+    with with_outbox(), working():
+        transaction.set_autocommit(False, DATABASE)
+        try:
+            pack.enqueue("rolled back")
+            transaction.rollback(DATABASE)
+            pack.enqueue("bare")
+            with transaction.atomic(DATABASE):
+                pack.enqueue("in a block")
+            transaction.commit(DATABASE)
+            assert {called(), called()} == {"bare", "in a block"}
+        finally:
+            transaction.set_autocommit(True, DATABASE)
+
+
+def test_another_callbacks_error_does_not_delay_a_task(with_outbox, stored, caplog):
+    with with_outbox(), suppress(ZeroDivisionError), transaction.atomic(DATABASE):
+        transaction.on_commit(fail, DATABASE)
+        pack.enqueue(1)
+    assert stored() == [1]
+    assert "cannot enqueue" not in caplog.text
+
+
+def test_an_outage_costs_a_request_one_short_wait_and_keeps_the_order(
+    with_outbox, stored, monkeypatch, caplog
+):
+    monkeypatch.setattr("raftq.contrib.django.backend.SEND_SECONDS", sending.SEND_SECONDS)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"raftq://127.0.0.1:{silent.getsockname()[1]}"
+        with with_outbox(url=url):
+            began = time.monotonic()
+            with transaction.atomic(DATABASE):
+                results = [pack.enqueue(order) for order in range(30)]
+            results += [pack.enqueue(order) for order in range(30, 60)]
+            assert time.monotonic() - began < 25
+    assert all(f"{result.id}, stays in the outbox" in caplog.text for result in results)
+    with with_outbox():
+        assert relay_once()
+        assert not relay_once()
+    assert stored() == list(range(60))
+    assert not rows.exists()
+
+
+def test_an_async_send_does_not_hold_up_synchronous_code(with_outbox, monkeypatch):
+    def send(*_, **__):
+        calls.put("sending")
+        until(lambda: has_run)
+        raise raftq.Timeout("down")
+
+    async def view():
+        enqueueing = asyncio.create_task(pack.aenqueue(1))
+        await asyncio.to_thread(called)
+        await sync_to_async(has_run.append)(True)
+        await enqueueing
+
+    has_run = []
+    monkeypatch.setattr(raftq.Client, "send", send)
+    with with_outbox():
+        async_to_sync(view)()
+    assert rows.get().error == "Timeout: down"
+
+
+@pytest.mark.parametrize("options", [{}, {"dedup_id": "{order}"}, {"key": "{order}"}])
+def test_a_row_that_is_sent_twice_is_delivered_once(with_outbox, stored, options):
+    tasks = {pack.module_path: options}
+    with with_outbox(tasks=tasks, queue_options={"partitions": 4, "ordering": "key"}):
+        with failing(OutboxRows, "delete", db.OperationalError("gone")):
+            for order in (1, 2, 3, 3):
+                pack.enqueue(order)
+        relay_once()
+        assert rows.count() == 4, "a new row is left to its own process"
+        rows.update(relay_at=Now())
+        relay_once()
+    assert sorted(stored()) == ([1, 2, 3] if "dedup_id" in options else [1, 2, 3, 3])
+    assert not rows.exists()
+
+
+def test_a_relayed_task_keeps_its_time_and_key(with_outbox, cluster, client, prefix):
+    with with_outbox(tasks={pack.module_path: {"key": b"\0\xff"}}):
+        with outage():
+            pack.using(run_after=cluster.now() + timedelta(hours=1)).enqueue(1)
+        relay_once()
+    assert client.describe_queue(f"{prefix}default").delayed == 1
+    cluster.advance("61m")
+    [message] = client.receive(f"{prefix}default", wait=30)
+    assert message.key == b"\0\xff"
+
+
+def test_a_result_is_ready_while_its_task_is_in_the_outbox(with_outbox):
+    with with_outbox(results="default"):
+        with outage():
+            result = pack.enqueue(1)
+        assert pack.get_result(result.id).args == [1]
+        for unknown in ("0" * 32, "\0", "\ud800"):
+            with pytest.raises(TaskResultDoesNotExist):
+                pack.get_result(unknown)
+        relay_once()
+        assert not rows.exists()
+        assert pack.get_result(result.id).status == "READY"
+        with working():
+            assert called() == 1
+            until(lambda: pack.get_result(result.id).status == "SUCCESSFUL")
+
+
+def test_a_refused_row_keeps_its_error_and_blocks_no_other(with_outbox, client, prefix, stored):
+    client.create_queue(f"{prefix}default", dedup_window="1h", max_message_bytes="1 KiB")
+    large = "x" * 2_000
+    with with_outbox():
+        with outage():
+            for order in (large, "damaged", "small"):
+                pack.enqueue(order)
+        rows.filter(id=rows.order_by("id")[1].id).update(body=b"\0")
+        relay_once()
+        relay_once()
+        assert stored() == ["small"]
+        left = [(row.error.split(":")[0], row.refusals) for row in rows.order_by("id")]
+        assert left == [("MessageTooLarge", 1), ("MalformedTask", 1)]
+        client.update_queue(f"{prefix}default", max_message_bytes="4 KiB")
+        rows.update(relay_at=Now())
+        until(lambda: rows.update(relay_at=Now()) == 1 or relay_once())
+    assert stored() == [large]
+
+
+def test_a_full_queue_blocks_no_other(with_outbox, stored, monkeypatch):
+    send = raftq.Client.send
+
+    def send_to_mail_only(self, queue, body, **options):
+        if not queue.endswith("mail"):
+            raise raftq.QueueFull("full")
+        return send(self, queue, body, **options)
+
+    with with_outbox():
+        with outage():
+            pack.enqueue(1)
+            pack.using(queue_name="mail").enqueue(2)
+        monkeypatch.setattr(raftq.Client, "send", send_to_mail_only)
+        relay_once()
+    assert stored("mail") == [2]
+    assert (rows.get().error, rows.get().refusals) == ("QueueFull: full", 1)
+
+
+def test_a_relay_leaves_other_backends_rows_alone(with_outbox, stored):
+    with with_outbox():
+        with outage():
+            pack.using(backend="other").enqueue(1)
+        relay_once()
+    assert not stored()
+    assert rows.count() == 1
+
+
+def test_a_worker_relays_after_its_database_has_failed(with_outbox, caplog):
+    with with_outbox():
+        with outage():
+            pack.enqueue(1)
+        rows.update(created_at=rows.get().created_at - timedelta(hours=1))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(OutboxRows, "due_queues", lambda _: fail())
+            with working():
+                until(lambda: "cannot relay the outbox" in caplog.text)
+                patch.undo()
+                assert called() == 1
+    assert re.search(r"holds 1 tasks, and the oldest has waited 36\d\d s", caplog.text)
+
+
+def test_a_queue_without_a_dedup_window_is_refused(with_outbox, client, prefix, stored):
+    client.create_queue(f"{prefix}default")
+    with with_outbox():
+        with pytest.raises(raftq.InvalidArgument, match="--dedup-window"), working():
+            pass
+        pack.enqueue(1)
+        assert "--dedup-window" in rows.get().error
+        client.update_queue(f"{prefix}default", dedup_window="2h")
+        relay_once()
+    assert stored() == [1]
+
+
+def test_a_bad_call_is_refused_before_it_is_a_row(with_outbox):
+    options = {"max_message_bytes": "1 KiB"}
+    with with_outbox(queue_options=options), pytest.raises(raftq.MessageTooLarge):
+        pack.enqueue("x" * 2_000)
+    assert not rows.exists()
+
+
+def test_rows_send_no_model_signals(with_outbox, stored):
+    with with_outbox(), receiving(post_save, calls_back), receiving(post_delete, calls_back):
+        pack.enqueue(1)
+    assert stored() == [1]
+
+
+def calls_back(**_):
+    calls.put("signal")
+
+
+def test_the_migration_matches_the_model():
+    call_command("makemigrations", "raftq_outbox", check=True, dry_run=True, verbosity=0)
+
+
+class NoTables:
+    def allow_migrate(self, *_, **__):
+        return False
+
+
+@pytest.mark.parametrize(
+    ("options", "settings", "code", "text"),
+    [
+        ({"outbox": True}, {}, "E001", "outbox"),
+        ({"enqueue_on_commit": False}, {}, "E001", "enqueue_on_commit"),
+        ({"queue_options": {"dedup_window": None}}, {}, "E001", "dedup_window"),
+        ({"queues": {"mail": {"dedup_window": "0s"}}}, {}, "E001", "dedup_window"),
+        ({"federation": True, "queue_options": {"prefer": "availability"}}, {}, "E001", "prefer"),
+        ({"outbox": "missing"}, {}, "E010", "DATABASES"),
+        ({}, {"INSTALLED_APPS": ["raftq.contrib.django"]}, "E010", "INSTALLED_APPS"),
+        ({}, {"DATABASE_ROUTERS": [NoTables()]}, "W010", "router"),
+        ({"queue_options": {"dedup_window": "20s"}}, {}, "W011", "twice"),
+    ],
+)
+def test_system_checks_report_bad_settings(configured, options, settings, code, text):
+    with configured(**{"outbox": DATABASE} | options), override_settings(**settings):
+        [problem] = pack.get_backend().check()
+        assert problem.id == f"raftq.{code}"
+        assert text in problem.msg
+        if problem.level == checks.ERROR:
+            with pytest.raises(ImproperlyConfigured, match=text):
+                pack.enqueue(1)
+
+
+def test_without_an_outbox_a_task_behind_a_raising_callback_is_logged(configured, stored, caplog):
+    with configured(enqueue_on_commit=True), suppress(ZeroDivisionError), transaction.atomic():
+        pack.enqueue("sent")
+        transaction.on_commit(fail)
+        lost = [pack.enqueue("lost"), pack.enqueue("lost too")]
+        with transaction.atomic():
+            pack.enqueue("rolled back")
+            transaction.set_rollback(True)
+    assert stored() == ["sent"]
+    assert re.findall(r"pack, id (\w+), after .*ZeroDivisionError", caplog.text) == [
+        result.id for result in lost
+    ]
+
+
+def test_without_an_outbox_an_exit_during_the_send_is_logged(configured, caplog):
+    with (
+        configured(enqueue_on_commit=True),
+        failing(raftq.Client, "send", SystemExit(1)),
+        suppress(SystemExit),
+        transaction.atomic(),
+    ):
+        lost = [pack.enqueue(1), pack.enqueue(2)]
+    assert re.findall(r"id (\w+), after .*SystemExit", caplog.text) == [each.id for each in lost]
+
+
+def test_the_guides_retries_outlast_an_hours_outage(configured, cluster, client, prefix):
+    page = (Path(__file__).parents[2] / "docs/guide/django.md").read_text()
+    example = {}
+    exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], example)
+    options = example["TASKS"]["default"]["OPTIONS"]
+    assert options["outbox"] == "default"
+
+    def at_rest():
+        queue = client.describe_queue(f"{prefix}default")
+        return queue if queue.ready == queue.in_flight == 0 else None
+
+    mail_server["is_up"] = False
+    with (
+        configured(outbox=DATABASE, queue_options=options["queue_options"]),
+        working(default_backoff=True) as worker,
+    ):
+        for _ in range(10):
+            send_mail.enqueue()
+        # Each step can delay an attempt by five minutes, so nine more steps make up for that.
+        for _ in range(12 + 9):
+            assert until(at_rest, every=0.01).dead == 0
+            cluster.advance("5m")
+        assert until(at_rest).delayed == 10
+        mail_server["is_up"] = True
+        cluster.advance("3h")
+        until(lambda: worker.stats.succeeded == 10)
