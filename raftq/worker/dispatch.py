@@ -17,7 +17,14 @@ from raftq.client.ports import SECOND_US
 from raftq.federation.polled import PolledParts
 from raftq.tasks import cancel_all
 from raftq.worker.health import QueueJobs, WorkerHealth
-from raftq.worker.jobs import JobOptions, ProcessDied, SupervisedHandler, options_of, report_lost
+from raftq.worker.jobs import (
+    JobOptions,
+    ProcessDied,
+    SupervisedHandler,
+    options_of,
+    report_lost,
+    runs_alone,
+)
 from raftq.worker.logs import escape, log
 from raftq.worker.recurring import ScheduleSender
 from raftq.worker.shutdown import ShutdownDeadline
@@ -178,6 +185,7 @@ class JobDispatcher:
             isolates=not runner.is_isolated,
             fetches_ahead=policy.fetches_ahead,
             admits=self._isolation.admits if self._isolation else lambda _: True,
+            runs_alone=partial(runs_alone, policy.supervised),
         )
         for consumer in consumers:
             consumer.join(self._scheduler, self._schedule)

@@ -5,6 +5,7 @@ from abc import ABC, abstractmethod
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq.client.consuming.scheduler import must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.env.threads import run_on_thread
 from raftq.worker.logs import log
@@ -56,6 +57,17 @@ def options_of(handler: SupervisedHandler | None, message: BaseMessage) -> JobOp
         except Exception:
             log.exception("cannot read the options of %r, so it gets the worker's", message)
     return JobOptions()
+
+
+def runs_alone(handler: SupervisedHandler | None, message: BaseMessage) -> bool:
+    """Whether the message is a suspect that must not share its process with other jobs.
+
+    A crash counts against every suspect that has started, so a neighbor's crash would make a dead
+    letter of one on its last attempt. The cluster prevents that only for the queue's own limit.
+    """
+    if not message.source.suspicion:
+        return False
+    return must_run_alone(message) or options_of(handler, message).is_last_attempt
 
 
 async def report_lost(handler: SupervisedHandler, message: BaseMessage, error: Exception) -> None:

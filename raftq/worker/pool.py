@@ -99,7 +99,10 @@ class ProcessPool:
         size: int,
         grace_seconds: float,
         new_process: Callable[[], ChildProcess] | None = None,
+        *,
+        runs_alone: Callable[[BaseMessage], bool] = must_run_alone,
     ) -> None:
+        self._is_isolated_suspect = runs_alone
         self._new_process = new_process
         self._grace_seconds = grace_seconds
         self._setup = setup
@@ -171,7 +174,7 @@ class ProcessPool:
         return (min(slots, most - child.finished_calls) if most else slots) - len(child.calls)
 
     def _runs_alone(self, message: BaseMessage) -> bool:
-        return must_run_alone(message) or _identity(message) in self._culprits
+        return self._is_isolated_suspect(message) or _identity(message) in self._culprits
 
     def admits(self, message: BaseMessage) -> bool:
         return self._may_isolate or not self._runs_alone(message)

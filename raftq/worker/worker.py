@@ -44,7 +44,7 @@ from raftq.worker.handlers import (
 )
 from raftq.worker.health import WorkerHealth
 from raftq.worker.hooks import Hook, Hooks, Middleware
-from raftq.worker.jobs import SupervisedHandler
+from raftq.worker.jobs import SupervisedHandler, runs_alone
 from raftq.worker.loading import check_handler, is_async
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals
 from raftq.worker.pool import ProcessPool
@@ -275,7 +275,12 @@ class Worker:
             runner = HandlerRunner(self._handler, self._concurrency, self._hooks, self._submit)
         else:
             setup = setup_for(self._handler, self._concurrency, self._hooks, self._limits)
-            runner = ProcessPool(setup, self._processes, self._deadline.grace_seconds)
+            runner = ProcessPool(
+                setup,
+                self._processes,
+                self._deadline.grace_seconds,
+                runs_alone=partial(runs_alone, self._policy.supervised),
+            )
         bridge = Bridge()
         loop = bridge.call(asyncio.get_running_loop)
         done = asyncio.wrap_future(

@@ -29,6 +29,9 @@ def hung(): time.sleep(600)
 @base.task(delivery_limit=1)
 def fatal(): os.kill(os.getpid(), 9)
 
+@base.task(delivery_limit=1)
+def healthy(): time.sleep(0.5)
+
 def outcomes(*ids):
     results = map(hung.get_backend().get_result, ids)
     return [[each.status, *(e.exception_class.__name__ for e in each.errors)] for each in results]
@@ -90,3 +93,16 @@ def test_the_next_worker_ends_a_task_that_kills_workers(site, tmp_path, raftq_cl
         until(lambda: raftq_client.describe_queue("default").dead)
         stop(worker)
     assert site(f"outcomes(*{ids})") == [["FAILED", "ProcessDied"]]
+
+
+def test_the_neighbors_of_a_crash_keep_their_only_attempt(site, tmp_path, raftq_client):
+    ids = site("[each.enqueue().id for each in (healthy, healthy, fatal)]")
+    command = "django", "raftq_worker", "--concurrency=3"
+    for _ in range(2):
+        with running(*command, env=ENV, cwd=tmp_path) as worker:
+            assert worker.wait(60) == -9
+    with running(*command, env=ENV, cwd=tmp_path) as worker:
+        until(lambda: raftq_client.describe_queue("default").depth == 0)
+        stop(worker)
+    assert [b"fatal" in each.body for each in raftq_client.dead_letters("default")] == [True]
+    assert site(f"outcomes(*{ids[:2]})") == [["SUCCESSFUL"]] * 2

@@ -114,6 +114,7 @@ class Scheduler:
         isolates: bool = True,
         fetches_ahead: bool = True,
         admits: Callable[[BaseMessage], bool] = lambda _: True,
+        runs_alone: Callable[[BaseMessage], bool] = must_run_alone,
     ) -> None:
         self.feeds: list[Feed[Any]] = []
         self.isolation_us: int | None = None
@@ -121,6 +122,7 @@ class Scheduler:
         self._now = now
         self._isolates = isolates
         self._admits = admits
+        self._runs_alone = runs_alone
         self.fetches_ahead = fetches_ahead
         self._queues = defaultdict[str, _Queue](_Queue)
         self._running: dict[BaseMessage, _Handler] = {}
@@ -142,7 +144,7 @@ class Scheduler:
         start = self._choose(free) if free > 0 else None
         if suspect := self._waiting_suspect():
             start = suspect if self._may_start(suspect.feed) else None
-        elif self._isolates and start and must_run_alone(start.message):
+        elif self._isolates and start and self._runs_alone(start.message):
             self._suspect = start
         return None if free <= 0 or self._is_held() else start
 
@@ -193,7 +195,7 @@ class Scheduler:
 
     def passed_on(self, message: BaseMessage) -> None:
         """The message from `next` has gone to the application."""
-        self._suspect, self._is_alone = None, self._isolates and must_run_alone(message)
+        self._suspect, self._is_alone = None, self._isolates and self._runs_alone(message)
 
     def started(self, feed: Feed[Any], message: BaseMessage) -> None:
         """The message from `next` has its slot and its key."""
