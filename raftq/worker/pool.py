@@ -9,6 +9,8 @@ The worker keeps each message until its handler has ended, so a dead process los
 4. If that process does not respond, any of its handlers may be blocking the rest, so rule 2 applies.
 5. A message that has killed a process runs alone when it is redelivered, as does an isolated suspect.
    Such messages leave one process to the others, if there are several.
+6. A process over `max_memory` finishes its handlers beside its replacement, but only while that at
+   most doubles the number of processes. Otherwise each long job could keep one such process alive.
 """
 
 import asyncio
@@ -82,6 +84,7 @@ class _Child:
     """Its latest message runs alone."""
     is_retiring: bool = False
     """It gets no more messages, and its end is no surprise."""
+    is_over_memory: bool = False
     is_killed: bool = False
     """By the worker, so its death says nothing about a message that is not overdue."""
     is_responsive: bool = False
@@ -120,6 +123,7 @@ class ProcessPool:
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
         self._all_ready = asyncio.Event()
+        self._child_ended = asyncio.Event()
         self._watchdog: ProcessWatchdog | None = None
 
     async def open(self, wake: Callable[[], None], fail: Callable[[Exception], None]) -> None:
@@ -338,6 +342,7 @@ class ProcessPool:
         child.process.kill()
 
     def _recycle(self, child: _Child, memory: int) -> None:
+        child.is_over_memory |= self._setup.limits.is_over_memory(memory)
         reason = self._setup.limits.reached(child.finished_calls + len(child.calls), memory)
         if reason and not child.is_retiring and not self._is_stopping:
             log.info("replacing handler process %d: %s", child.process.pid, reason)
@@ -367,6 +372,7 @@ class ProcessPool:
         status = await child.process.run(self._setup, partial(self._receive, child))
         ending = describe_exit(status)
         self._children.remove(child)
+        self._child_ended.set()
         if child.ready_at is None:
             child.start_error = child.start_error or f"it {ending}"
         elif not child.is_retiring:
@@ -417,6 +423,7 @@ class ProcessPool:
         delay, failed_starts = 0.0, 0
         while not self._is_stopping:
             await asyncio.sleep(delay)
+            await self._wait_for_memory()
             longer = _RESTART_SECONDS.after(delay)
             try:
                 child = _Child(new_process())
@@ -439,6 +446,25 @@ class ProcessPool:
                 self._fail(InvalidArgument(problem))
             else:
                 log.error("%s; retrying in %g s", problem, delay)
+
+    async def _wait_for_memory(self) -> None:
+        """Wait until rule 6 allows another process."""
+        busy = [child for child in self._children if child.is_over_memory and child.calls]
+        if self._is_full() and len(busy) > self._size:
+            log.warning(
+                "%d handler processes are over max_memory and still have jobs; "
+                "the next one starts when one of them has ended",
+                len(busy),
+            )
+        while self._is_full():
+            self._child_ended.clear()
+            await self._child_ended.wait()
+
+    def _is_full(self) -> bool:
+        counted = [
+            child for child in self._children if child.is_over_memory or not child.is_retiring
+        ]
+        return len(counted) >= 2 * self._size
 
     def _restart_delay(self, child: _Child, ready_at: float, longer: float) -> float:
         is_healthy = child.finished_calls or self._loop.time() - ready_at >= _HEALTHY_SECONDS

@@ -37,11 +37,14 @@ class ProcessLimits(NamedTuple):
             )
         return cls(tasks, size)
 
+    def is_over_memory(self, memory: int) -> bool:
+        return self.memory is not None and memory > self.memory
+
     def reached(self, tasks: int, memory: int) -> str | None:
         """Why a process with these figures is replaced, if it is."""
         if self.tasks and tasks >= self.tasks:
             return f"it has reached max_tasks ({tasks})"
-        if self.memory and memory > self.memory:
+        if self.is_over_memory(memory):
             return f"it uses {memory // _MIB} MiB, more than max_memory"
         return None
 

@@ -1,12 +1,14 @@
 """The process pool, with processes that only record what they are sent."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from raftq.worker import channel
 from raftq.worker.dispatch import NOT_STARTED, Job
+from raftq.worker.jobs import JobOptions, runs_alone
 from raftq.worker.pool import ProcessPool
 from raftq.worker.recycling import ProcessLimits
 
@@ -90,6 +92,64 @@ def test_a_long_job_does_not_delay_the_replacement_at_max_tasks(monkeypatch):
             assert not old.ended.is_set()
             old.receive(channel.Done(number, None))
         assert old.ended.is_set()
+        await pool.close(0)
+
+    asyncio.run(scenario())
+
+
+async def settle():
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_processes_over_max_memory_do_not_pile_up_behind_long_jobs(size, monkeypatch, caplog):
+    monkeypatch.setattr(channel.MessageCopy, "of", lambda message: message)
+    processes = []
+
+    def new_process():
+        processes.append(Process())
+        return processes[-1]
+
+    async def scenario():
+        setup = channel.Setup(b"", 2, {}, False, False, limits=ProcessLimits(memory=100))
+        pool = ProcessPool(setup, size, 0, new_process)
+        await pool.open(lambda: None, pytest.fail)
+        for _ in range(2):
+            for _ in range(pool.free):
+                pool.start(job())
+            for process in processes[-size:]:
+                process.receive(channel.Done(process.jobs.pop(), None, memory=101))
+            await settle()
+        assert (len(processes), pool.free) == (2 * size, 0)
+        assert not any(process.ended.is_set() for process in processes)
+        assert "over max_memory" in caplog.text
+        last = processes[-1]
+        last.receive(channel.Done(last.jobs.pop(), None, memory=101))
+        await settle()
+        assert (len(processes), pool.free) == (2 * size + 1, 2)
+        await pool.close(0)
+
+    asyncio.run(scenario())
+
+
+def test_a_suspect_on_its_last_attempt_gets_a_process_to_itself(monkeypatch):
+    monkeypatch.setattr(channel.MessageCopy, "of", lambda message: message)
+    handler = SimpleNamespace(job_options=lambda _: JobOptions(is_last_attempt=True))
+
+    async def scenario():
+        process = Process()
+        setup = channel.Setup(b"", 3, {}, False, False)
+        pool = ProcessPool(setup, 1, 0, lambda: process, runs_alone=partial(runs_alone, handler))
+        await pool.open(lambda: None, pytest.fail)
+        suspect = job()
+        suspect.message.source.suspicion = 1
+        for each in (job(), job(), suspect, job()):
+            pool.start(each)
+        for running in (2, 1, 1):
+            assert len(process.jobs) == running
+            for _ in range(running):
+                process.receive(channel.Done(process.jobs.pop(0), None))
         await pool.close(0)
 
     asyncio.run(scenario())
