@@ -13,7 +13,7 @@ import raftq
 from raftq.embedded import Cluster, Node
 from raftq.embedded.address import parse_address
 from raftq.env import loop
-from raftq.env.tls import MODES, certificates
+from raftq.env.tls import MODES, certificates, stream
 from raftq.env.tls.contexts import covers
 from raftq.ids import ClusterId
 from raftq.wire import handshake
@@ -70,6 +70,35 @@ def test_messages_of_all_sizes_survive_a_failover(certs, tmp_path, run):
             assert [each.body async for each in client.reader("q", follow=False)] == bodies
 
     run(main())
+
+
+def test_a_connection_keeps_no_large_tls_buffers(certs, monkeypatch):
+    """OpenSSL never shrinks a memory BIO, so its largest content is what an idle connection costs."""
+    sizes = []
+
+    class MeasuredBio:
+        def __init__(self, bio):
+            self.bio = bio
+
+        def __getattr__(self, name):
+            sizes.append(self.bio.pending)
+            return getattr(self.bio, name)
+
+    def handshake_and_measure(self, handshake=stream._Stream._handshake):
+        handshake(self)
+        self._incoming, self._outgoing = MeasuredBio(self._incoming), MeasuredBio(self._outgoing)
+
+    async def main():
+        async with lone_node(certs) as node:
+            url, body = f"raftqs://{node.client_address}", os.urandom(1_000_000)
+            async with raftq.AsyncClient(url, tls_ca=certs / "ca.pem") as client:
+                await client.create_queue("q")
+                await client.send("q", body)
+                assert [each.body for each in await client.receive("q")] == [body]
+
+    monkeypatch.setattr(stream._Stream, "_handshake", handshake_and_measure)
+    asyncio.run(main())
+    assert 16_384 < max(sizes) < 20_000
 
 
 def test_every_way_to_name_the_ca(certs, monkeypatch):

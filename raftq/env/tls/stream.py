@@ -20,6 +20,12 @@ from raftq.env import Buffer, Listener, NameCache, Network, ProtocolFactory, Tra
 from raftq.errors import TlsError
 
 _CHUNK_BYTES: Final = 256 * 1024
+_RECORD_BYTES: Final = 16 * 1024
+_BIO_BYTES: Final = _RECORD_BYTES + 1024
+"""Room for one encrypted record. A BIO keeps its largest size for as long as its connection lives, so
+bytes pass through it a record at a time.
+"""
+_NO_BYTES: Final = memoryview(b"")
 MAX_HANDSHAKE_BYTES: Final = 64 * 1024
 """What a caller may send before its handshake is complete, its certificates included."""
 HANDSHAKES_PER_PASS: Final = 4
@@ -115,6 +121,8 @@ class _Stream(asyncio.BufferedProtocol):
         self._handshake_bytes = 0
         self._dialled = dialled
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._unfed = _NO_BYTES
+        """The part of the shared buffer that has not entered `_incoming` yet."""
         self._tls: ssl.SSLObject | None = None
         self._held = b""
         self._is_established = False
@@ -134,8 +142,15 @@ class _Stream(asyncio.BufferedProtocol):
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
+        if self._is_established:
+            self._unfed = self._buffer[:nbytes]
+            try:
+                self._receive()
+            finally:
+                self._feed(nbytes)  # If reading was paused, the rest must leave the shared buffer.
+            return
         self._incoming.write(self._buffer[:nbytes])
-        if self._is_established or self._dialled is not None:
+        if self._dialled is not None:
             self._receive()
             return
         is_first = not self._handshake_bytes
@@ -218,8 +233,15 @@ class _Stream(asyncio.BufferedProtocol):
         self._incoming.write(received)
         return received.startswith(_CLIENT_HELLOS)
 
+    def _feed(self, count: int) -> None:
+        if self._unfed and count > 0:
+            self._incoming.write(self._unfed[:count])
+            self._unfed = self._unfed[count:]
+
     def _has_input(self) -> bool:
-        return bool(self._incoming.pending or (self._tls is not None and self._tls.pending()))
+        if self._unfed or self._incoming.pending:
+            return True
+        return self._tls is not None and self._tls.pending() > 0
 
     def _deliver(self) -> None:
         while self._has_input() and not self._is_paused and not self._tcp.is_closing():
@@ -240,6 +262,7 @@ class _Stream(asyncio.BufferedProtocol):
                 self.close()  # The other side sent close_notify.
 
     def _read_into(self, target: memoryview) -> int:
+        self._feed(_BIO_BYTES - self._incoming.pending)
         if self._tls is not None:
             # With a buffer, read returns the number of bytes.
             return cast("int", self._tls.read(len(target), cast("bytearray", target)))
@@ -266,11 +289,16 @@ class _Stream(asyncio.BufferedProtocol):
             self._tcp.write(data)
         else:
             rest = memoryview(data)
-            while rest:
-                rest = rest[self._tls.write(rest[:_CHUNK_BYTES]) :]
-                # A BIO keeps its largest size, so it is emptied before it grows.
-                if not rest or self._outgoing.pending >= _CHUNK_BYTES:
-                    self._flush()
+            while rest and not self._tcp.is_closing():
+                self._tcp.write(self._encrypt(self._tls, rest[:_CHUNK_BYTES]))
+                rest = rest[_CHUNK_BYTES:]
+
+    def _encrypt(self, tls: ssl.SSLObject, data: memoryview) -> bytes:
+        records = []
+        while data:
+            data = data[tls.write(data[:_RECORD_BYTES]) :]
+            records.append(self._outgoing.read())
+        return b"".join(records)
 
     def writelines(self, list_of_data: Sequence[Buffer]) -> None:
         self.write(b"".join(list_of_data))
