@@ -477,7 +477,7 @@ class ClientConnection(BufferedProtocol):
         if self._held_bytes > _HELD_BYTES_MAX:
             self.fail(frame.stream, frame.kind, Busy("too many requests await a permission check"))
             return
-        if len(frame.body) > SMALL_REQUEST_BYTES:
+        if not is_exempt(frame.kind, len(frame.body)):
             try:
                 self._request_memory.take(len(frame.body))
             except Busy as error:
@@ -490,7 +490,7 @@ class ClientConnection(BufferedProtocol):
     def _resume(self, frame: Frame, confirmed: bool) -> None:
         is_cancelled = self._held.pop(frame.stream)
         self._held_bytes -= len(frame.body)
-        if len(frame.body) > SMALL_REQUEST_BYTES:
+        if not is_exempt(frame.kind, len(frame.body)):
             self._request_memory.free(len(frame.body))
         if self._transport is None or self._transport.is_closing():
             return

@@ -178,7 +178,8 @@ class ClientEnd:
 
     def cancel(self, stream: int) -> list[Buffer]:
         """The CANCEL frame for a waiting request; empty if it was already answered."""
-        if self.streams.get(stream) not in CANCELLABLE:
+        kind = self.streams.get(stream)
+        if kind not in CANCELLABLE and kind != _K.CONTROL:
             return []
         return encode_frame(_K.CANCEL, stream)
 

@@ -9,6 +9,9 @@ from raftq import batch
 from raftq.errors import Busy, InvalidArgument
 from raftq.limits import KIB, MIB, SECOND
 from raftq.server import read_buffer_memory
+from raftq.server.admin import group_operations
+from raftq.server.dead_letters.read import dead_letter_reply
+from raftq.sim.environment.line import Line
 from raftq.wire import cbor, reading, requests
 from raftq.wire.connection import GOODBYE
 from raftq.wire.frames import FrameKind
@@ -350,6 +353,111 @@ def test_library_consumers_drain_a_backlog_once_and_in_order_under_a_shortage():
             assert {message.delivery_count for message in messages} == {1}
 
     with World("n1", buffer_bytes=1 * MIB) as world:
+        world.carry_out(scenario)
+
+
+def with_full_memory(scene, scenario, *, through):
+    """Run `scenario(client, fill_memory)`. The client can reach only the node `through`."""
+    world = scene.world
+    responses = scene.buffers(through).responses
+
+    def fill_memory(is_full):
+        growth = responses.limit if is_full else -responses.limit
+        responses.local_bytes += growth
+        responses.changed()
+
+    for name in set(world.names) - {through}:
+        world.fabric.partition(["client"], [name])
+    world.carry_out(lambda client: scenario(client, fill_memory))
+
+
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_acks_pass_a_receive_of_their_session_that_waits_for_memory(three, through):
+    async def scenario(client, fill_memory):
+        await client.send_many("images", [b"small"] * 101)
+        held = await client.receive("images", max_messages=100)
+        fill_memory(True)
+        waiting = asyncio.ensure_future(client.receive("images"))
+        await asyncio.sleep(0.1)
+        async with asyncio.timeout(2):
+            for message in held:
+                await client.ack([message])
+        assert len(held) == 100
+        assert not waiting.done()
+        fill_memory(False)
+        assert [(each.offset, each.delivery_count) for each in await waiting] == [(100, 1)]
+
+    with_full_memory(three, scenario, through=getattr(three, through))
+
+
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_a_lease_whose_caller_has_given_up_leaves_the_line(three, through):
+    async def scenario(client, fill_memory):
+        await client.send("images", b"small")
+        fill_memory(True)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.lease("images"), 1)
+        await asyncio.sleep(0.1)
+        fill_memory(False)
+        await asyncio.sleep(0.1)
+        assert [each.message.delivery_count for each in await client.lease("images")] == [1]
+
+    with_full_memory(three, scenario, through=getattr(three, through))
+
+
+def test_a_forwarded_ack_passes_the_large_sends_of_its_own_client():
+    with World(groups=1) as world:
+        scene = Scene(world)
+        client, session = scene.consumer(scene.follower)
+        client.publish(scene.queue, [b"small"])
+        held = client.receive(session, scene.queue)
+        world.fabric.lines[scene.follower, scene.leader] = Line(
+            delay_micros=100, bytes_per_second=10 * MIB, buffer_bytes=64 * KIB
+        )
+        sends = [client.ask_publish(scene.queue, [body]) for body in scene.bodies]
+        assert client.settle(session, scene.queue, held) == ()
+        assert not all(sends)
+
+
+def test_acks_of_many_leases_are_served_while_sends_fill_the_memory(one):
+    async def scenario(client):
+        await client.send_many("images", [b"small"] * 400)
+        leased = await client.lease("images", max_messages=400)
+        one.buffers().requests.take(HALF)
+        assert await client.ack_leases("images", [each.handle for each in leased]) == ["ok"] * 400
+
+    one.world.carry_out(scenario, timeout=2)
+
+
+def test_a_forwarded_read_reserves_no_more_than_a_link_carries_at_once():
+    with World(groups=1) as world:
+        scene = Scene(world, messages=1)
+        scene.fill()
+        heard, used = scene.ask_read(world.connect(scene.follower)), []
+        scene.until(lambda: used.append(scene.buffers(scene.follower).responses.used) or heard)
+        assert 0 < max(used) <= MIB
+
+
+def test_a_page_of_dead_letters_is_not_read_from_every_partition(monkeypatch):
+    read_from = set()
+
+    def noted(group, queue, partition, letter):
+        read_from.add(partition)
+        return dead_letter_reply(group, queue, partition, letter)
+
+    async def scenario(client):
+        await client.nack(await client.receive("jobs", max_messages=40))
+        assert len(await client.dead_letters("jobs", limit=1)) == 1
+        assert len(read_from) <= 8
+        letters = await client.dead_letters("jobs", limit=40)
+        assert [each.partition for each in letters] == list(range(40))
+
+    monkeypatch.setattr(group_operations, "dead_letter_reply", noted)
+    with World("n1", groups=1) as world:
+        admin = world.connect()
+        queue = admin.create("jobs", partitions=40, delivery_limit=1)
+        for partition in range(40):
+            admin.publish(queue, [b"bad"], partition=partition)
         world.carry_out(scenario)
 
 

@@ -5,5 +5,6 @@
 - `routing`, `leaders`, `queue_info`: `Router` and its cached metadata. `discovery`: when it is polled.
 - `session`: numbered commands. `retry`: deadlines and backoff. `paging`: paged responses.
 - `crowding`: holds large writes back while a group is overloaded.
+- `displacing`: lets acks pass a receive that waits for a node's memory.
 - `misuse`: errors for a closed, forked or wrong-loop client.
 """

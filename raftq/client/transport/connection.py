@@ -239,8 +239,11 @@ class Connection(asyncio.BufferedProtocol):
         seconds: float,
         *,
         is_patient: bool = False,
+        is_cancellable: bool = False,
     ) -> Frame:
         """Send one request and wait for its reply, for at most `seconds` (rule 5).
+
+        If the wait ends first, a receive or read is cancelled, and so is a request that `is_cancellable`.
 
         Raises: Timeout (unknown), ConnectionFailed, NotLeader, Moved, or the error that came back.
         """
@@ -254,15 +257,18 @@ class Connection(asyncio.BufferedProtocol):
                 raise  # The node's own Timeout, which is a TimeoutError as well.
             raise Timeout(f"{self.node} at {self.address} did not respond in time") from error
         finally:
-            if stream in self._callbacks:
+            if stream in self._callbacks and (is_cancellable or kind in CANCELLABLE):
                 self.cancel(stream)
 
     async def control(
         self, values: ops.Call[ops.Reply], seconds: float, *, is_patient: bool = False
     ) -> ops.Reply:
         """One CONTROL operation; raises as `request` does."""
+        # A lease may wait for the node's memory, and would then hide messages that nobody gets.
+        is_lease = values["do"] == ops.LEASE.name
+        body = cbor.encode(values)
         frame = await self.request(
-            FrameKind.CONTROL, [cbor.encode(values)], seconds, is_patient=is_patient
+            FrameKind.CONTROL, [body], seconds, is_patient=is_patient, is_cancellable=is_lease
         )
         return cast("ops.Reply", cbor.decode(frame.body, max_bytes=MAX_ANSWER_BYTES))
 

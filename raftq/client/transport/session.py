@@ -26,24 +26,28 @@ Rules:
 8. While a receive's response is held up on a slow link, its deliveries are extended (`in_transit.py`).
 9. The group does not store a conflict, so a delayed attempt could still succeed. If there may be one,
    the session attaches again, which fences it, and asks once more.
+10. A receive that holds up an ack gives up its number, and starts again (`displacing.py`).
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.connection import Attempt, Connection
 from raftq.client.transport.credit import Credit, Credits
 from raftq.client.transport.crowding import Write
+from raftq.client.transport.displacing import Displaced, SentReceives
 from raftq.client.transport.in_transit import InTransit
 from raftq.client.transport.response import PromptResponse
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
 from raftq.env import Buffer
 from raftq.errors import (
+    Busy,
     Conflict,
     ConnectionFailed,
     ProtocolError,
@@ -119,6 +123,7 @@ class GroupSession:
         self._abandoned: list[int] = []
         self._in_transit: dict[int, InTransit] = {}
         """The receives among them."""
+        self._sent_receives = SentReceives(lambda: self._number)
         self._room: list[asyncio.Future[None]] = []
         self._highest = 0
         self._seen: dict[int, None] = {}
@@ -181,6 +186,8 @@ class GroupSession:
         while True:
             try:
                 reply = await self.command(make, self._delivered, deadline, late, credit)
+            except Displaced:
+                await asyncio.sleep(0)  # The commands that waited take their numbers first.
             except SessionExpired as error:
                 # The group has requeued the old session's messages. Retry with a new session.
                 await deadline.after(ConnectionFailed(str(error)))
@@ -267,7 +274,7 @@ class GroupSession:
         `late` is the queue and subscription of a receive, for requeueing a late delivery.
         `write` describes the messages of a transaction, which may have to wait for room.
 
-        Raises: SessionExpired (the session is replaced), Moved (only a receive), RaftqError.
+        Raises: SessionExpired (the session is replaced), Moved or Displaced (only a receive), RaftqError.
         """
         number = 0
         session = SessionId(0)
@@ -285,7 +292,7 @@ class GroupSession:
                     else:
                         connection = await self._attached(deadline)
                     if not number:
-                        number, session = await self._reserve(), self.id
+                        number, session = await self._reserve(is_receive=late is not None), self.id
                         if credit is not None:
                             credit.number = number
                         continue  # The connection may have broken while waiting for a number.
@@ -390,7 +397,7 @@ class GroupSession:
             if credit is not None and wait:
                 return await self._stand(attempt, connection, stream, deadline, credit)
             if kind == FrameKind.RECEIVE:
-                connection.expect_promptly(stream)
+                return await self._await_delivery(attempt, connection, stream, number)
             return await attempt.response()
         except TimeoutError as error:
             if isinstance(error, RaftqError):
@@ -409,6 +416,25 @@ class GroupSession:
                 hurry.cancel()
             if uncounted := attempt.uncounted():
                 deadline.postpone(int(uncounted * SECOND_US))
+
+    async def _await_delivery(
+        self, attempt: Attempt, connection: Connection, stream: int, number: int
+    ) -> Frame:
+        """Await the response to a receive that does not wait for messages. Raises: Displaced."""
+        connection.expect_promptly(stream)
+        sent = self._sent_receives
+        sent.add(number, partial(connection.cancel, stream))
+        try:
+            frame = await attempt.response()
+            if sent.was_displaced(number) and not requests.decode_delivered(frame.body).deliveries:
+                raise Displaced
+        except Busy as error:
+            if sent.was_displaced(number) and error.outcome == "not_applied":
+                raise Displaced from None
+            raise
+        finally:
+            sent.remove(number)
+        return frame
 
     async def _stand(
         self,
@@ -530,16 +556,20 @@ class GroupSession:
         first = next(iter(self._outstanding), None)
         return first in self._abandoned and self._number + 1 - (first or 0) >= SESSION_REPLIES
 
-    async def _reserve(self) -> int:
+    def _is_window_full(self) -> bool:
+        first = next(iter(self._outstanding), None)
+        return first is not None and self._number + 1 - first >= SESSION_REPLIES
+
+    async def _reserve(self, *, is_receive: bool) -> int:
         """Return the next number, or 0 if the session must attach again first."""
-        while self._outstanding and (
-            self._number + 1 - next(iter(self._outstanding)) >= SESSION_REPLIES
-        ):
-            future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._room.append(future)
-            await future
-            if self._is_stuck():
-                return 0
+        if self._is_window_full():
+            with nullcontext() if is_receive else self._sent_receives.blocking_ack():
+                while self._is_window_full():
+                    future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+                    self._room.append(future)
+                    await future
+                    if self._is_stuck():
+                        return 0
         self._number += 1
         self._outstanding[self._number] = self._highest
         self.credits.numbered(self._number)

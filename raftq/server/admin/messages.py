@@ -19,6 +19,10 @@ from raftq.wire import control
 from raftq.wire import operations as ops
 from raftq.wire.errors import NotLeader
 
+_LETTER_PAGES_FIRST = 8
+_LETTER_PAGES_MAX = 64
+"""The partitions that are asked for dead letters at once. The number doubles while they have few."""
+
 
 @serves(ops.PURGE_QUEUE)
 async def _purge_queue(call: ServerCall, fields: ops.PurgeQueue) -> ops.Purged:
@@ -146,7 +150,7 @@ async def _dead_letters(call: ServerCall, fields: ops.ListLetters) -> ops.Letter
     letters: list[ops.Letter] = []
     more: list[list[int]] = []
     size = 0
-    for part, reply in zip(parts, await call.cluster.gather(parts), strict=True):
+    for part, reply in zip(parts, await _letter_pages(call, parts), strict=True):
         seen = part["after"]
         # Once a partition has more pages, later partitions wait, to keep the order.
         for letter in () if more else reply["letters"]:
@@ -161,6 +165,27 @@ async def _dead_letters(call: ServerCall, fields: ops.ListLetters) -> ops.Letter
             if rest is not None:
                 more.append([part["partition"], rest])
     return {"letters": letters, "more": more}
+
+
+async def _letter_pages(
+    call: ServerCall, parts: list[ops.Call[ops.LetterPage]]
+) -> list[ops.LetterPage]:
+    """The first page of each partition, or an empty one once the earlier ones overflow a response.
+
+    Asking all partitions at once could take hundreds of megabytes, for a response of half of one.
+    """
+    pages: list[ops.LetterPage] = []
+    letters = size = 0
+    while len(pages) < len(parts):
+        at_once = min(max(len(pages), _LETTER_PAGES_FIRST), _LETTER_PAGES_MAX)
+        found = await call.cluster.gather(parts[len(pages) : len(pages) + at_once])
+        pages += found
+        letters += sum(len(page["letters"]) for page in found)
+        size += sum(len(letter["batch"]) for page in found for letter in page["letters"])
+        has_overflowed = letters > parts[0]["limit"] or (letters > 1 and size > DEAD_PAGE_BYTES)
+        if has_overflowed or any(page["next"] is not None for page in found):
+            break
+    return pages + [{"letters": [], "next": None} for _ in parts[len(pages) :]]
 
 
 def _checked_reason(reason: str | None) -> str:

@@ -26,13 +26,16 @@ SMALL_REQUEST_BYTES: Final = 16 * KIB
 STALL_MICROS: Final = 3 * SECOND
 """An upload has stalled once nothing has arrived for this long."""
 
-_SETTLE_BYTES_MAX: Final = 512 * KIB
-"""More than any valid ack, nack or extension."""
+_EXEMPT_BYTES_MAX: Final[dict[int, int]] = {
+    FrameKind.SETTLE: 512 * KIB,
+    FrameKind.CONTROL: 64 * KIB,
+}
+"""More than any valid ack, nack or extension. Those of leases are CONTROL requests."""
 
 
 def is_exempt(kind: int, size: int) -> bool:
     """Whether a request is read whatever memory is in use: it is small, or it settles messages."""
-    return size <= (_SETTLE_BYTES_MAX if kind == FrameKind.SETTLE else SMALL_REQUEST_BYTES)
+    return size <= _EXEMPT_BYTES_MAX.get(kind, SMALL_REQUEST_BYTES)
 
 
 class RequestMemory:

@@ -141,6 +141,8 @@ class ReceiveDispatcher:
         share = max(min(waiter.receive.max_messages, waiter.waiters.unclaimed()), 0)
         if self._choose(waiter, share):
             self._schedule()
+        elif waiter.request.is_cancelled:  # No second cancellation would take it out of the line.
+            self._stop_waiting(waiter)
 
     def _park(self, waiter: Waiter, *, in_front: bool = False) -> None:
         if waiter.deadline <= self._context.now() or waiter.request.is_cancelled:

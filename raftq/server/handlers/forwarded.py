@@ -15,10 +15,10 @@ from collections.abc import Callable
 from functools import partial
 
 from raftq.ids import GroupId
-from raftq.limits import MAX_RECEIVE_BYTES
 from raftq.machine import Buffer
 from raftq.queue.structures.message_bytes import SMALL_BATCH_BYTES
 from raftq.server.buffers.requests import SMALL_REQUEST_BYTES
+from raftq.server.buffers.responses import LINK_SHARE
 from raftq.server.context import NodeContext
 from raftq.server.handlers.dispatch import NOTHING
 from raftq.server.routing.request import Request
@@ -124,7 +124,7 @@ def forward_read(router: Router, request: Request, read: reading.Read, group: Gr
     if read.wait_us:
         request.free_memory()
     else:
-        expected = max(min(read.max_bytes, MAX_RECEIVE_BYTES), SMALL_BATCH_BYTES)
+        expected = max(min(read.max_bytes, LINK_SHARE.response_bytes_max), SMALL_BATCH_BYTES)
         if not (reserved := router.reserve(request, remote_need(expected))):
             return
 

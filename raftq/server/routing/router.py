@@ -285,7 +285,12 @@ class Router:
 
 
 def _lane_of(request: Request) -> Hashable:
-    """One caller's requests keep their order on a link. Of this node's own, only publishes need to."""
+    """One caller's requests keep their order on a link, except that its acks pass its other requests.
+
+    Of this node's own requests, only publishes need to keep their order.
+    """
+    if request.kind == FrameKind.SETTLE:
+        return FrameKind.SETTLE, request.recipient
     if request.recipient is None and request.kind == FrameKind.PUBLISH:
         return FrameKind.PUBLISH, "own"
     return request.recipient

@@ -23,6 +23,8 @@ class Subrequest:
             self.request.recipient = parent.recipient
             # Otherwise this request could wait for memory that its own parent holds.
             parent.free_memory()
+            if kind in {FrameKind.RECEIVE, FrameKind.CONTROL}:  # These may wait for memory.
+                parent.on_cancel = self.request.cancel
 
     def _answered(self, kind: int, parts: tuple[Buffer, ...]) -> None:
         if not self.response.done():

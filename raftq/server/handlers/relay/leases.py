@@ -40,7 +40,7 @@ class RelayedLeases:
         async def attempt() -> ops.Leased | None:
             nonlocal is_served
             queue = self._relay.queue(fields["queue"])
-            if _is_outdated(fields, queue):
+            if _is_outdated(fields, queue) or self._call.request.is_cancelled:
                 return None
             targets, problem = self._groups(fields, queue)
             here, homes = self._group.group, self._relay.homes(queue)

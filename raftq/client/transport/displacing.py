@@ -1,0 +1,65 @@
+"""Keeps a receive that waits for a node's memory from holding up the acks of its session.
+
+A session's numbers may be at most SESSION_REPLIES apart, so one unanswered receive eventually blocks
+every later command. An ack that is blocked for `GRACE_SECONDS` therefore *displaces* the oldest receives:
+the node is asked to respond to them now, and those that got nothing start again with new numbers.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from raftq.client.transport.credit import AGE_MAX
+
+GRACE_SECONDS: Final = 0.05
+"""A busy session fills its window often, and only briefly. Its receives are left alone."""
+
+
+class Displaced(Exception):
+    """The receive has ended without messages to make room for an ack, and must start again."""
+
+
+class SentReceives:
+    """The receives of one session that await their responses. Credit has its own limit on age."""
+
+    def __init__(self, last_number: Callable[[], int]) -> None:
+        self._last_number = last_number
+        self._cancels: dict[int, Callable[[], None]] = {}
+        """By number, for those that have not been displaced."""
+        self._blocked_acks = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, number: int, cancel: Callable[[], None]) -> None:
+        self._cancels[number] = cancel
+
+    def remove(self, number: int) -> None:
+        self._cancels.pop(number, None)
+
+    def was_displaced(self, number: int) -> bool:
+        """Ask between `add` and `remove`."""
+        return number not in self._cancels
+
+    @contextmanager
+    def blocking_ack(self) -> Iterator[None]:
+        """Displace receives for as long as the caller waits for a number."""
+        self._blocked_acks += 1
+        if self._timer is None:
+            self._displace_later()
+        try:
+            yield
+        finally:
+            self._blocked_acks -= 1
+            if not self._blocked_acks and self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+
+    def _displace_later(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(GRACE_SECONDS, self._displace)
+
+    def _displace(self) -> None:
+        self._displace_later()
+        newest = self._last_number() - AGE_MAX
+        for number in [each for each in self._cancels if each <= newest]:
+            cancel = self._cancels.pop(number)
+            cancel()
