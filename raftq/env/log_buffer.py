@@ -56,7 +56,7 @@ def is_writable(descriptor: int, seconds: float | None = 0) -> bool:
 
 
 class LogBuffer:
-    """Writes to one descriptor, for any thread. No method raises or blocks without a limit."""
+    """Writes to one descriptor, for any thread. No method raises or, before `bypass`, hangs."""
 
     def __init__(self, descriptor: int, report_gap: Callable[[int], bytes]) -> None:
         """`report_gap` gets a count of dropped lines, and returns what to write in their place."""
@@ -65,10 +65,7 @@ class LogBuffer:
         # On a file, a write that must not wait can end in the middle of a line.
         is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
         self._can_write_directly = bool(_NO_WAIT_FLAG) and not is_file
-        self.reset()
-
-    def reset(self) -> None:
-        """Start empty. A forked child must, since the backlog, lock and thread are its parent's."""
+        self._is_bypassed = False
         self.dropped_lines = 0
         self._unreported_lines = 0
         self._lock = RealRLock()
@@ -87,7 +84,14 @@ class LogBuffer:
         self._thread: RealThread | None = None
         self._wakeup = _new_lock()
 
+    def bypass(self) -> None:
+        """Make `write` block from now on, and leave the backlog, the lock and the thread alone."""
+        self._is_bypassed = True
+
     def write(self, output: bytes) -> None:
+        if self._is_bypassed:
+            self._write_blocking(output)
+            return
         if sys.is_finalizing():
             # The interpreter has ended the other threads, perhaps while one held the lock.
             self._lock = RealRLock()
@@ -114,7 +118,8 @@ class LogBuffer:
                 return
             newline = self._backlog.find(b"\n", excess - 1)
             end = newline + 1 if newline >= 0 else excess
-            # `print` may write its newline apart from the text, and that text is not lost.
+            # `print` may write its newline apart from the text. If the text has left already, the
+            # newline at the start of the backlog does not count as a dropped line.
             begin = 1 if self._is_mid_line and not self._unreported_lines else 0
             lines = self._backlog.count(b"\n", begin, end)
             if newline < 0:

@@ -43,7 +43,7 @@ def buffer_output(*, stdout: bool = True, as_json: bool = False) -> None:
             _buffer_stream(name, as_json=as_json)
     if _buffers and not had_buffers:
         atexit.register(drain_output)
-        os.register_at_fork(after_in_child=_reset_buffers)
+        os.register_at_fork(after_in_child=_bypass_buffers)
 
 
 def dropped_lines() -> int:
@@ -142,6 +142,11 @@ def _report_gap(name: str, lines: int, *, as_json: bool) -> bytes:
     return b""
 
 
-def _reset_buffers() -> None:
+def _bypass_buffers() -> None:
+    """A fork waits for the collector, like any other program that a handler starts.
+
+    It usually ends in `os._exit`, as those of `multiprocessing` do, which would lose a backlog uncounted.
+    """
     for buffer in _buffers.values():
-        buffer.reset()
+        buffer.bypass()
+    _buffers.clear()

@@ -14,7 +14,6 @@ from raftq.client import tracing
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.message import BaseMessage, Message, Nack, Settler
 from raftq.env.process import never_finalize
-from raftq.env.service_output import exit_at_once
 from raftq.env.threads import is_patched
 from raftq.parsing import Duration
 from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
@@ -274,7 +273,7 @@ def _exit_fork(error: BaseException | None) -> None:
     if isinstance(code, BaseException):
         log.error("a forked child of the handler failed", exc_info=code)
     flush_output()
-    exit_at_once(code if isinstance(code, int) else int(code is not None))
+    os._exit(code if isinstance(code, int) else int(code is not None))
 
 
 def _span(message: BaseMessage) -> AbstractContextManager[object]:

@@ -193,6 +193,22 @@ sys.stderr.write("end\\n")
     assert sorted(words) == ["backlog", *(f"child-{number}" for number in range(5)), "end"]
 
 
+def test_a_fork_that_skips_exit_handlers_loses_nothing_to_a_slow_collector(collector):
+    program = """
+import multiprocessing
+fork = multiprocessing.get_context("fork").Process(target=flood, args=(sys.stderr, 200))
+fork.start()
+fork.join(0.5)
+print()
+fork.join()
+sys.stderr.write("end\\n")
+"""
+    with service(program, stderr=collector.writer) as process:
+        process.stdout.readline()
+        lines = collector.read_until("end").splitlines()
+    assert lines == [*(f"{number:0999}" for number in range(200)), "end"]
+
+
 def test_a_closed_pipe_drops_lines_without_a_report_for_each():
     reader, writer = os.pipe()
     os.close(reader)
