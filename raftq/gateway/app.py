@@ -41,7 +41,7 @@ def create_app(settings: Settings, shared_directory: Path | None = None) -> Star
     async def lifespan(_app: Starlette) -> AsyncIterator[dict[str, Any]]:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(clients.close)
-            stack.callback(usage.flush)
+            stack.push_async_callback(usage.close)
             stack.push_async_callback(sqs.close)
             await stack.enter_async_context(dashboard.running())
             if shared_directory is not None:

@@ -9,8 +9,12 @@ from pathlib import Path
 from typing import Final
 
 from raftq.observability.logs import logger
+from raftq.tasks import cancel_all
 
 FLUSH_SECONDS: Final = 10.0
+_PATIENCE_SECONDS: Final = 2.0
+"""How long a flush waits for a pipe. Even a healthy one is full after a few hundred records."""
+_RETRY_SECONDS: Final = 0.01
 _SUBJECT: Final = ("user", "queue", "operation", "code")
 
 _log = logger("raftq.gateway")
@@ -22,7 +26,7 @@ class UsageLog:
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._totals = defaultdict[tuple[str | None, ...], Counter[str]](Counter)
-        self._timer: asyncio.TimerHandle | None = None
+        self._flushing: asyncio.Task[None] | None = None
 
     def record(
         self, subject: tuple[str | None, ...], messages: int, bytes_in: int, bytes_out: int
@@ -31,31 +35,51 @@ class UsageLog:
             return
         totals = self._totals[subject]
         totals.update(requests=1, messages=messages, bytes_in=bytes_in, bytes_out=bytes_out)
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(FLUSH_SECONDS, self.flush)
+        if self._flushing is None:
+            self._flushing = asyncio.create_task(self._flush_until_empty())
 
-    def flush(self) -> None:
-        """Write the totals. If that fails, they are kept for the next write."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+    async def close(self) -> None:
+        """Write the last totals."""
+        if self._flushing is not None:
+            await cancel_all([self._flushing])
+        await self._flush()
+
+    async def _flush_until_empty(self) -> None:
+        while self._totals:
+            await asyncio.sleep(FLUSH_SECONDS)
+            await self._flush()
+        self._flushing = None
+
+    async def _flush(self) -> None:
+        """Write the totals. Those that cannot be written are kept for the next time."""
         if self._path is None or not self._totals:
             return
         try:
-            with open(self._path, "ab", buffering=0, opener=_open_without_blocking) as file:
-                self._write_totals(file.fileno())
+            with open(self._path, "ab", buffering=0, opener=_open_without_blocking) as file:  # noqa: ASYNC230
+                async with asyncio.timeout(_PATIENCE_SECONDS):
+                    while not self._write_totals(file.fileno()):  # noqa: ASYNC110
+                        await asyncio.sleep(_RETRY_SECONDS)
+        except TimeoutError:
+            _log.warning("cannot write usage records", error="the pipe stays full")
         except OSError as error:
             _log.warning("cannot write usage records", error=str(error))
 
-    def _write_totals(self, descriptor: int) -> None:
-        """Each record is one write, so that a pipe that fills up takes it whole or not at all."""
+    def _write_totals(self, descriptor: int) -> bool:
+        """Return False if the descriptor is a pipe that has filled up. Raises: OSError.
+
+        Each record is one write, so that such a pipe takes it whole or not at all.
+        """
         now = datetime.now(UTC).isoformat(timespec="seconds")
         for subject, totals in list(self._totals.items()):
             record = {"time": now, **dict(zip(_SUBJECT, subject, strict=True)), **totals}
             unwritten = f"{json.dumps(record)}\n".encode()
-            while unwritten:
-                unwritten = unwritten[os.write(descriptor, unwritten) :]
+            try:
+                while unwritten:
+                    unwritten = unwritten[os.write(descriptor, unwritten) :]
+            except BlockingIOError:
+                return False
             del self._totals[subject]
+        return True
 
 
 def _open_without_blocking(path: str, flags: int) -> int:

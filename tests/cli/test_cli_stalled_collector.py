@@ -8,6 +8,7 @@ import re
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -103,19 +104,47 @@ def test_a_gateway_starts_serves_and_stops(node):
         until(lambda: dropped_lines(listen) == 0)
 
 
-def test_usage_records_wait_for_a_full_pipe(tmp_path):
-    path = tmp_path / "usage"
-    os.mkfifo(path)
-    usage = UsageLog(path)
+@pytest.fixture
+def usage_pipe(tmp_path):
+    os.mkfifo(tmp_path / "usage")
+    with (tmp_path / "usage").open("r+b", buffering=0) as pipe:
+        yield pipe
 
-    async def request():
-        usage.record(("user", "jobs", "SendMessage", "OK"), 1, 10, 10)
-        usage.flush()
 
-    with path.open("r+b", buffering=0) as pipe:
-        fill(pipe.fileno())
-        asyncio.run(request())
-        asyncio.run(request())
-        pipe.read(2**24)
-        usage.flush()
-        assert json.loads(pipe.read(4096))["requests"] == 2
+def record_usage(usage, queue):
+    usage.record(("user", queue, "SendMessage", "OK"), 1, 10, 10)
+
+
+def test_usage_records_wait_for_a_full_pipe(usage_pipe, monkeypatch):
+    monkeypatch.setattr("raftq.gateway.usage.FLUSH_SECONDS", 0.01)
+    monkeypatch.setattr("raftq.gateway.usage._PATIENCE_SECONDS", 0)
+
+    async def scenario():
+        usage = UsageLog(Path(usage_pipe.name))
+        for _ in range(2):
+            record_usage(usage, "jobs")
+            await asyncio.sleep(0.05)
+        usage_pipe.read(2**24)
+        # No further request is needed.
+        assert json.loads(await asyncio.to_thread(usage_pipe.read, 4096))["requests"] == 2
+        await usage.close()
+
+    fill(usage_pipe.fileno())
+    asyncio.run(scenario())
+
+
+def test_an_exit_writes_more_usage_records_than_a_healthy_pipe_holds(usage_pipe):
+    received = bytearray()
+
+    async def scenario():
+        usage = UsageLog(Path(usage_pipe.name))
+        for number in range(1000):
+            record_usage(usage, f"jobs-{number}")
+        loop = asyncio.get_running_loop()
+        loop.add_reader(usage_pipe, lambda: received.extend(usage_pipe.read(2**24)))
+        await usage.close()
+
+    asyncio.run(scenario())
+    os.set_blocking(usage_pipe.fileno(), False)
+    received += usage_pipe.read(2**24) or b""
+    assert len(received.splitlines()) == 1000
