@@ -272,7 +272,7 @@ class Rounds:
 
     def _warn_of_nodes_without_lease(self) -> None:
         for address, problem in self._lease.problems.items():
-            # An administrator's act needs a restart, so an earlier, passing problem must not hide it.
+            # Only a restart takes back an ended log lease, so warn of that even after another warning.
             is_newly_ended = address in self._lease.ended_on and address not in self._ended_on
             if address not in self._nodes_without_lease or is_newly_ended:
                 self._warn(describe_refusal(address, problem))

@@ -13,6 +13,8 @@ Rules:
 4. A log lease that an administrator has ended leaves a *tombstone*, which is stored. Taking and renewing
    are the same request, so the holder would otherwise have it back within seconds. The tombstone goes
    when the holder ends the log lease too, or has stopped asking for it.
+5. A query of a Spark table cannot end its log lease. At a limit, the user's most idle query therefore makes
+   way for a new reader. Finished queries would otherwise leave the running ones without a log lease.
 """
 
 from asyncio import AbstractEventLoop, TimerHandle
@@ -44,6 +46,8 @@ ARCHIVERS_PER_USER: Final = 4
 """This many archivers of a user get a log lease whatever the other limits say."""
 TOMBSTONE_MICROS_MIN: Final = 600 * SECOND
 """A holder that is cut off for longer than its short log lease lasts must still find the tombstone."""
+IDLE_QUERY_MICROS: Final = 30 * SECOND
+"""A Spark query that has read nothing for this long has probably ended."""
 _CHECK_SECONDS: Final = 0.5
 
 _ENDED: Final = "an administrator ended this log lease; start the command again to take a new one"
@@ -154,7 +158,10 @@ class LogLeases:
                 hold_others=bool(fields.get("hold_others")),
             )
             if (refusal := self._refusal_by_limits(key, lease, user)) is not None:
-                return {"refused": refusal}
+                idle_key = self._most_idle_query(key.user_id)
+                if idle_key is None or key in self._leases:
+                    return {"refused": refusal}
+                del self._leases[idle_key]
             if (former := self._leases.get(key)) is not None:
                 lease.began_at = former.began_at
                 lease.snapshots = former.snapshots
@@ -165,8 +172,8 @@ class LogLeases:
 
     def _refusal_by_limits(self, key: LogLeaseKey, lease: LogLease, user: User) -> str | None:
         former = self._leases.get(key)
-        # A change of kind counts as a new log lease. Otherwise a user could take any number of them
-        # as an archiver's, and rename each to make room for the next.
+        # A renewal is always granted, unless it turns an archiver's log lease into another or back.
+        # Otherwise a user could take any number as an archiver's, and rename each to make room for the next.
         if former is not None and former.is_archivers == lease.is_archivers:
             return None
         others = {other: held for other, held in self._leases.items() if other != key}
@@ -187,6 +194,18 @@ class LogLeases:
         if len(others) >= limit:
             return f"the node has {len(others)} leases already"
         return None
+
+    def _most_idle_query(self, user_id: int) -> LogLeaseKey | None:
+        """The log lease of the user's Spark query that has most probably ended, if any has."""
+        idle_since = self._now() - IDLE_QUERY_MICROS
+        used_at = {
+            key: lease.used_at
+            for key, lease in self._leases.items()
+            if key.user_id == user_id
+            and lease.holder == ops.SPARK_HOLDER
+            and lease.used_at <= idle_since
+        }
+        return min(used_at, key=used_at.__getitem__, default=None)
 
     def use(self, key: LogLeaseKey) -> bool:
         """Renew a log lease. Returns whether it exists."""

@@ -92,6 +92,23 @@ def test_one_auditor_gets_a_quarter_and_can_still_renew_and_archive(world):
 
 @pytest.mark.usefixtures("small_limits")
 @one_node
+def test_a_user_at_the_limit_trades_the_most_idle_spark_query_for_a_new_reader(world):
+    world.add_user("other", audit="*")
+    tool = world.login("tool")
+    assert take(world.login("other"), holder="spark") is None
+    assert take(tool, 1, holder="audit") is None
+    assert take_all(tool, holder="spark") == 5, "queries that may be running keep theirs"
+    world.run(log_leases.IDLE_QUERY_MICROS / SECOND + 1)
+    tool = world.login("tool")
+    tool.control(do="log_files", lease=1_000)
+    assert [take(tool, number) for number in (2, 3, 4, 5)] == [None] * 4
+    assert "has 6 log leases" in take(tool, 6)
+    leases = world.nodes["n1"].context.log_leases.leases
+    assert sorted(key.number for key in leases) == [1, 2, 3, 4, 5, 7, 1_000]
+
+
+@pytest.mark.usefixtures("small_limits")
+@one_node
 def test_a_full_node_has_room_for_an_administrator_and_for_archivers(world):
     counts = []
     for name in "abcde":

@@ -186,7 +186,9 @@ def remote_nodes(connection: Connection) -> list[NodeFiles]:
             if isinstance(reply, dict) and (name := reply["node"]) not in nodes:
                 directory = NodeDirectory(shared, name, reply["incarnation"], address)
                 if thread.run(
-                    _set_log_lease(client, address, lease, "spark", _IDLE_LOG_LEASE_SECONDS)
+                    _set_log_lease(
+                        client, address, lease, ops.SPARK_HOLDER, _IDLE_LOG_LEASE_SECONDS
+                    )
                 ):
                     directory.lease = lease
                 nodes[name] = read_node(name, directory, running=True)

@@ -84,6 +84,7 @@ class SetLease(TypedDict):
 
 
 ARCHIVER_HOLDER: Final = "archive"
+SPARK_HOLDER: Final = "spark"
 
 
 class LeaseReply(TypedDict):
