@@ -30,10 +30,18 @@ def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, r
         {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")},
         url=raftq_cluster.url,
         queue_options={"delivery_limit": 1},
-        tasks={"shop.unruly.hangs": {"max_handling_time": 0.5}},
+        tasks={
+            "shop.unruly.hangs": {"max_handling_time": 0.5},
+            "shop.unruly.lingers": {"soft_time_limit": 0.2},
+        },
     )
     (tmp_path / "mailing.py").write_text(SETTINGS)
-    failures = {"raises": "ValueError", "dies": "ProcessDied", "hangs": "TimeoutError"}
+    failures = {
+        "raises": "ValueError",
+        "lingers": "TimeoutError",
+        "dies": "ProcessDied",
+        "hangs": "TimeoutError",
+    }
     if not flags:
         del failures["dies"]
     settings = "--settings=mailing", f"--pythonpath={tmp_path}"
@@ -50,6 +58,8 @@ def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, r
         worker.terminate()
         assert worker.wait(60) == 1
     log = shop.log.read_text()
+    assert "cleaned up\n" in log
+    assert ("cannot enforce the max_handling_time" in log) == (not flags)
     assert re.findall(r"finished (\w+) \['?(\w*)", log) == [
         ("uses_loop", ""),
         ("uses_signals", ""),

@@ -21,6 +21,7 @@ from django.apps import apps
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.message import BaseMessage
 from raftq.contrib.django.api import base, task_backends
+from raftq.contrib.django.arguments import misfit_before_call, misfit_behind
 from raftq.contrib.django.attempts import (
     Attempt,
     has_no_attempt_left,
@@ -29,12 +30,13 @@ from raftq.contrib.django.attempts import (
 )
 from raftq.contrib.django.declared import UnknownTask, import_tasks
 from raftq.contrib.django.logs import prepare_logging
-from raftq.contrib.django.messages import MalformedTask, decode
+from raftq.contrib.django.messages import Call, MalformedTask, decode
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
+from raftq.contrib.django.time_limits import call_within
 from raftq.worker.flags import parse_function
 from raftq.worker.hooks import check_hook
 from raftq.worker.jobs import JobOptions, Postponed, SupervisedHandler
-from raftq.worker.logs import log
+from raftq.worker.logs import escape, log
 
 
 class TaskHandler(SupervisedHandler):
@@ -73,29 +75,39 @@ class TaskHandler(SupervisedHandler):
         try:
             attempt = Attempt(self.backend, call, message, self._worker_id, time_limit)
         except UnknownTask as error:
-            delay = unknown_task_delay(call, message, self.backend.settings.unknown_task_timeout)
-            if delay is None:
-                raise
-            _warn_of_unknown(str(error), time.monotonic() // 60)
-            message.nack(delay=delay, count=False, reason=f"UnknownTask: {error}")
-            raise Postponed from error
+            self._wait_for_newer_worker(call, message, str(error))
+            raise
+        if problem := misfit_before_call(attempt.result.task, call):
+            self._wait_for_newer_worker(call, message, problem)
         self._attempts[message] = attempt
         try:
-            self._run(attempt)
+            self._run(attempt, call, message)
         finally:
             del self._attempts[message]
 
-    def _run(self, attempt: Attempt) -> None:
+    def _wait_for_newer_worker(self, call: Call, message: BlockingMessage, problem: str) -> None:
+        """Requeue the call and raise `Postponed`, unless it has waited long enough and must fail."""
+        delay = unknown_task_delay(call, message, self.backend.settings.unknown_task_timeout)
+        if delay is not None:
+            _warn_of_unknown(problem, time.monotonic() // 60)
+            message.nack(delay=delay, count=False, reason=f"UnknownTask: {problem}")
+            raise Postponed
+
+    def _run(self, attempt: Attempt, call: Call, message: BlockingMessage) -> None:
         result, process = attempt.result, os.getpid()
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
+        soft_limit = self.backend.settings.of_call(call).soft_time_limit
         use_shared_loop()
         attempt.start()
         try:
-            value = _completed(result.task.call(*context, *result.args, **result.kwargs))
+            returned = call_within(soft_limit, result.task, *context, *result.args, **result.kwargs)
+            value = _completed(returned)
         except BaseException as error:
             if is_abandoned(error):
                 raise Postponed from error
             if os.getpid() == process:  # Otherwise the task's own fork is exiting.
+                if problem := misfit_behind(error, result.task, call):
+                    self._wait_for_newer_worker(call, message, problem)
                 attempt.fail(error)
             raise
         if os.getpid() == process:
@@ -128,7 +140,7 @@ class TaskHandler(SupervisedHandler):
 
 @lru_cache(256)
 def _warn_of_unknown(problem: str, _minute: float) -> None:
-    log.warning("a task waits for another worker. UnknownTask: %s", problem)
+    log.warning("a task waits for another worker. UnknownTask: %s", escape(problem))
 
 
 def _completed(value: object) -> object:

@@ -1,5 +1,6 @@
 """The options of one task, from `@task(...)` or from `OPTIONS["tasks"]`."""
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -27,6 +28,7 @@ class TaskOptions:
     delivery_limit: int | None = None
     backoff: float | None = None
     max_handling_time: float | None = None
+    soft_time_limit: float | None = None
 
     @classmethod
     def read(cls, given: Mapping[str, Any]) -> Self:
@@ -37,13 +39,19 @@ class TaskOptions:
             if name in _TEMPLATES:
                 _fields(value, name)
             elif name != "delivery_limit":
-                values[name] = (
-                    duration_us(value, name, high_us=OPTIONS[name].values.high) / SECOND_US
-                )
+                bounded_like = "max_handling_time" if name == "soft_time_limit" else name
+                high_us = OPTIONS[bounded_like].values.high
+                values[name] = duration_us(value, name, high_us=high_us) / SECOND_US
             elif type(value) is not int or not 1 <= value <= MAX_DELIVERY_LIMIT:
                 raise InvalidArgument(f"{name} is 1 to {MAX_DELIVERY_LIMIT}, not {shown(value)}")
         if values.get("max_handling_time") == 0:
             raise InvalidArgument("max_handling_time is above 0 seconds, or None for the worker's")
+        if values.get("soft_time_limit") == 0:
+            raise InvalidArgument("soft_time_limit is above 0 seconds, or None for no limit")
+        if values.get("soft_time_limit", 0) >= values.get("max_handling_time", math.inf):
+            raise InvalidArgument(
+                "soft_time_limit is below max_handling_time, so that the task has time to clean up"
+            )
         return cls(**values)
 
     def for_worker(self) -> dict[str, Any]:

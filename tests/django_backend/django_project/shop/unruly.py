@@ -55,3 +55,11 @@ def dies():
 @base.task
 def hangs():
     time.sleep(600)
+
+
+@base.task
+def lingers():
+    try:
+        time.sleep(600)
+    finally:
+        os.write(1, b"cleaned up\n")

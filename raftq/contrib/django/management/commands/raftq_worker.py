@@ -26,9 +26,11 @@ from raftq.contrib.django.queues import TaskQueues
 from raftq.contrib.django.reloading import WorkerReloader, follow_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler, database_connections
 from raftq.contrib.django.schedules import read_schedules
+from raftq.contrib.django.time_limits import require_main_thread, tasks_on, time_limit_problems
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams
+from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.parsing import parse_duration
 from raftq.platforms import is_posix, require_posix
@@ -36,6 +38,7 @@ from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
 from raftq.worker.logs import log
+from raftq.worker.soft_limits import can_interrupt_here
 
 _DURATION: Final = {"metavar": "DURATION"}
 
@@ -111,7 +114,7 @@ class Command(BaseCommand):
         try:
             require_posix("a raftq worker")
             with _exiting_on_signals():
-                worker = _prepare(flags, stack)
+                worker = _prepare(flags, stack, owns_process=self._called_from_command_line)
             db.connections.close_all()  # Tasks open connections of their own.
             report = partial(self._report, worker.stats, as_json=flags["json"])
             worker.run_as_command(report, must_return=not self._called_from_command_line)
@@ -128,7 +131,7 @@ class Command(BaseCommand):
         self.stdout.write(json.dumps(counts) if as_json else text)
 
 
-def _prepare(flags: dict[str, Any], stack: ExitStack) -> Worker:
+def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = False) -> Worker:
     """Refuse what is wrong, and only then create the queues."""
     handler = TaskHandler(_alias(flags["backend"]), _given(flags, _OPTION_FLAGS))
     backend: RaftqBackend = handler.backend
@@ -151,6 +154,9 @@ def _prepare(flags: dict[str, Any], stack: ExitStack) -> Worker:
         **arguments,
         **options.client,
     )
+    has_processes = flags["processes"] is not None
+    if not _runs_tasks_on_main_thread(flags, owns_process=owns_process):
+        require_main_thread(tasks_on(names, backend.alias, options), options)
     stack.enter_context(worker.serving_admin())  # Creating the queues waits through an outage.
     cluster = backend.cluster
     used = list(dict.fromkeys([*names, *(each.task.queue_name for each in recurring)]))
@@ -162,6 +168,11 @@ def _prepare(flags: dict[str, Any], stack: ExitStack) -> Worker:
         handler.time_limits[queue.name] = time_limit or queues_limit
         for problem in queue_problems(backend.alias, options, name, queue):
             log.warning("the queue %r %s", queue.name, problem)
+    for name in names:
+        tasks = tasks_on([name], backend.alias, options)
+        default = handler.time_limits[options.queue(name)]
+        for problem in time_limit_problems(tasks, options, default, has_processes=has_processes):
+            log.warning("this worker %s", problem)
     for problem in cache_problems(options.results):
         log.warning("the cache %r %s", options.results, problem)
     for task, schedule in recurring:
@@ -172,6 +183,12 @@ def _prepare(flags: dict[str, Any], stack: ExitStack) -> Worker:
             cluster.check_deduplicates(name)
         stack.enter_context(backend.outbox_relay().running())
     return worker
+
+
+def _runs_tasks_on_main_thread(flags: dict[str, Any], *, owns_process: bool) -> bool:
+    if flags["concurrency"] != 1 or is_patched():
+        return False
+    return flags["processes"] is not None or (owns_process and can_interrupt_here())
 
 
 def _given(flags: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
