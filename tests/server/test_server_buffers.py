@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from relay_world import Caller
 from server_world import World, bodies_of, read_bodies
 
 from raftq import batch
@@ -403,6 +404,24 @@ def test_a_lease_whose_caller_has_given_up_leaves_the_line(three, through):
         assert [each.message.delivery_count for each in await client.lease("images")] == [1]
 
     with_full_memory(three, scenario, through=getattr(three, through))
+
+
+def test_a_cancelled_receive_leaves_the_line_of_the_group_that_its_partition_moved_to():
+    with World() as world:
+        caller = Caller(world.connect(), "q")
+        caller.move(caller.other)
+        caller.publish(b"moved")
+        responses = world.nodes[world.leader(caller.other)].context.buffers.responses
+        client = world.connect(world.leader(caller.home))
+        session = client.open_session(caller.home)
+        responses.local_bytes += responses.limit
+        heard = client.ask_receive(session, caller.queue)
+        world.until(lambda: responses.waiting)
+        client.transport.writelines(client.wire.cancel(heard.stream))
+        assert client.delivered(heard, seconds=0.5).deliveries == ()
+        responses.local_bytes -= responses.limit
+        responses.changed()
+        assert bodies_of(client.receive(session, caller.queue)) == [b"moved"]
 
 
 def test_a_forwarded_ack_passes_the_large_sends_of_its_own_client():
