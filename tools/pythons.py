@@ -44,6 +44,7 @@ TESTS = (
     "tests/security/test_tls.py",
     "tests/django_backend/test_django_backend.py",  # Django 6 needs Python 3.12.
     "tests/django_backend/test_django_command.py",
+    "tests/django_backend/test_django_outbox.py",
 )
 TYPE_CHECK = "tests/client/test_client_types.py"
 """Runs mypy, whose result does not depend on the interpreter."""

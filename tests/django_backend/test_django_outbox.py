@@ -126,7 +126,7 @@ def test_a_task_is_a_row_until_the_commit_has_sent_it(with_outbox, stored, enque
             with transaction.atomic(DATABASE):
                 enqueue("nested block")
                 transaction.set_rollback(True, DATABASE)
-            savepoint = transaction.savepoint(DATABASE)
+            savepoint = db.connections[DATABASE].savepoint()
             enqueue("manual savepoint")
             transaction.savepoint_rollback(savepoint, DATABASE)
             assert [row.task_id for row in rows.all()] == [second.id]
