@@ -280,6 +280,26 @@ class KeyBacklog:
 
 
 @dataclass(frozen=True, slots=True)
+class MessageStatus:
+    """What has become of a message in one subscription; see `AsyncClient.message_status`.
+
+    Attributes:
+        state: "delayed", "ready", "in_flight", "acked", "dead", "discarded" or "unknown".
+        reason: Why it is dead or discarded, such as "rejected", "expired" or "cancelled".
+        error: The last error that a consumer gave for it, while the queue holds the message.
+        delivery_count: Its deliveries so far, including prefetches. It is 0 once the queue no longer
+            holds the message.
+        until: When its delay or its delivery ends, in seconds since 1970; otherwise None.
+    """
+
+    state: str
+    reason: str = ""
+    error: str = ""
+    delivery_count: int = 0
+    until: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Redriven:
     """How many dead letters `redrive` made ready (or would, in a dry run), in total and by reason."""
 

@@ -1,12 +1,13 @@
 """The flags for fairness and delivery limits, and `raftq queue pause`, `resume` and `keys`."""
 
 import dataclasses
+from dataclasses import asdict
 from unittest import mock
 
 import cli_fakes
 import pytest
 
-from raftq import KeyBacklog
+from raftq import KeyBacklog, MessageStatus
 
 
 @pytest.mark.parametrize("command", ["create", "update"])
@@ -59,3 +60,16 @@ def test_keys_are_printed_without_control_characters(client, objects, run):
     assert "[red]" in text
     assert "(no key)" in text
     assert "\x1b" not in text
+
+
+def test_the_status_of_messages(client, objects, run):
+    found = [MessageStatus("dead", "rejected", "[red]no", 2), MessageStatus("unknown")]
+    client.message_status = mock.AsyncMock(return_value=found)
+    first, second = objects("queue", "status", "orders", "0/17", "2/5")
+    assert first == {"partition": 0, "offset": 17, **asdict(found[0])}
+    assert (second["offset"], second["state"]) == (5, "unknown")
+    client.message_status.assert_awaited_once_with(
+        "orders", [(0, 17), (2, 5)], subscription="default"
+    )
+    assert "[red]no" in run("queue", "status", "orders", "0/17", "2/5").stdout
+    assert run("queue", "status", "orders", "17").exit_code == 2

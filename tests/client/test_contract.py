@@ -39,7 +39,7 @@ INTERNAL = {
 ASYNC_ONLY = {"open"}
 ONE_CLUSTER_ONLY = {
     *("transaction", "reader", "cursors", "drop_cursor", "cancel", "why", "queue_stats"),
-    *("cluster", "replace_node", "largest_keys", "partition_of"),
+    *("cluster", "replace_node", "largest_keys", "partition_of", "message_status"),
     *(name for name in vars(UserAdministration) if not name.startswith("_")),
 }
 FEDERATION_ONLY = {"add_cluster", "drain_cluster", "remove_cluster", "move_queue", "cancel_move"}

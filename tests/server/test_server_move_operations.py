@@ -73,6 +73,10 @@ async def message_states(client, name, _):
     return [each[:4] for each in (await call(client, request))["ranges"]]
 
 
+async def message_status(client, name, delayed):
+    return [each.state for each in await client.message_status(name, list(delayed))]
+
+
 async def unsettled(client, name, _):
     return await call(client, ops.UNSETTLED(name=name, partition=0, start=0))
 
@@ -93,6 +97,7 @@ OPERATIONS = {
     "read": read,
     "open-producer": open_producer,
     "message-states": message_states,
+    "message-status": message_status,
     "unsettled": unsettled,
     "find-original": lambda client, name, _: call(
         client, ops.FIND_ORIGINAL(name=name, partition=0, dedup_hash=bytes(16))

@@ -19,7 +19,16 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import iso, print_json, print_result, print_text
 from raftq.cli.framework.tables import print_table
-from raftq.cli.queues import deletion, deliveries, depths, moves, past, standby, subscriptions
+from raftq.cli.queues import (
+    deletion,
+    deliveries,
+    depths,
+    message_status,
+    moves,
+    past,
+    standby,
+    subscriptions,
+)
 from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
 from raftq.client.client import AsyncClient
 from raftq.client.results import Outlook, QueueDescription, QueueSummary
@@ -408,5 +417,6 @@ def _show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
 # Registered last, so that the help lists them last.
 app.command()(subscriptions.subscribe)
 app.command()(subscriptions.unsubscribe)
+app.command()(message_status.status)
 app.command()(subscriptions.cancel)
 app.command()(subscriptions.cursors)

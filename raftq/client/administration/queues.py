@@ -15,6 +15,7 @@ from raftq.client.administration.existing import (
     differences,
     log_differences,
 )
+from raftq.client.administration.message_status import StatusLookup
 from raftq.client.administration.stats import (
     QueueStats,
     queue_stats_of,
@@ -39,6 +40,7 @@ from raftq.client.results import (
     DEFAULT_SUBSCRIPTION,
     DeadLetter,
     KeyBacklog,
+    MessageStatus,
     Outlook,
     PartitionDescription,
     QueueDescription,
@@ -376,6 +378,36 @@ class Administration:
                 raise
             return []  # The node is too old to have a fair queue.
         return [KeyBacklog(row["key"], row["hash"], row["ready"], row["in_flight"]) for row in rows]
+
+    async def message_status(
+        self,
+        name: str,
+        receipts: Receipt | Iterable[Receipt | Place],
+        *,
+        subscription: str = DEFAULT_SUBSCRIPTION,
+        queue_id: int | None = None,
+    ) -> list[MessageStatus]:
+        """Return the status of each message, in the order given. It needs the send permission.
+
+        Each status reflects everything that was confirmed before the call. It is "unknown" once raftq
+        has forgotten the outcome, and for a receipt of an earlier queue with this name.
+
+        Args:
+            name: The name of the queue.
+            receipts: Receipts of the sends, or (partition, offset) pairs.
+            subscription: The name of the subscription.
+            queue_id: The queue's `id` at the time of the sends. Without it, a pair means the message
+                at that position of the present queue.
+
+        Raises:
+            InvalidArgument: The subscription does not exist, or a receipt has no offset.
+            QueueNotFound: The queue does not exist.
+            UnsupportedVersion: A node is older than raftq 0.6.
+        """
+        check_queue_name(name)
+        check_subscription(subscription)
+        lookup = StatusLookup(self._router, self._seconds, name, subscription, queue_id)
+        return await lookup.run([receipts] if isinstance(receipts, Receipt) else receipts)
 
     async def purge_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard a subscription's ready and delayed messages. Returns how many.

@@ -155,6 +155,7 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
     queue_stats = blocking(AsyncClient.queue_stats)
     why = blocking(AsyncClient.why)
     largest_keys = blocking(AsyncClient.largest_keys)
+    message_status = blocking(AsyncClient.message_status)
     purge_queue = blocking(AsyncClient.purge_queue)
     subscribe = blocking(AsyncClient.subscribe)
     unsubscribe = blocking(AsyncClient.unsubscribe)

@@ -1,6 +1,6 @@
 """Read-only queries of one partition's applied state."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from heapq import nsmallest
 from typing import Final, NamedTuple
 
@@ -11,9 +11,10 @@ from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.ordering.fair import FairQueue, KeyStats
 from raftq.queue.ordering.per_key import BlockedMessages, PerKeyQueue
 from raftq.queue.state.dead_letters import DeadLetter
+from raftq.queue.state.in_flight import InFlight
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import SETTLED, Subscription
-from raftq.queue.structures.spans import Attempt
+from raftq.queue.structures.spans import Attempt, Span
 
 READY: Final = "ready"
 DELAYED: Final = "delayed"
@@ -236,12 +237,37 @@ def standings(
     }
 
 
+def standings_at(
+    partition: Partition, subscription: Subscription, offsets: Iterable[int]
+) -> dict[int, Standing]:
+    """The state of those of the messages that the subscription covers, by offset.
+
+    Deliveries have no index by offset, so all the messages share one scan of them.
+    """
+    covered = range(subscription.start, partition.next_offset)
+    wanted = sorted({offset for offset in offsets if offset in covered})
+    holders = subscription.in_flight.holding(wanted)
+    return {
+        offset: next(
+            _standings(partition, subscription, offset, offset + 1, holders.get(offset, ()))
+        )
+        for offset in wanted
+    }
+
+
 def _standings(
-    partition: Partition, subscription: Subscription, start: int, stop: int
+    partition: Partition,
+    subscription: Subscription,
+    start: int,
+    stop: int,
+    in_flight: Iterable[tuple[int, InFlight, Span]] | None = None,
 ) -> Iterator[Standing]:
+    """`in_flight` has the spans in flight among these messages, if the caller has looked them up."""
+    if in_flight is None:
+        in_flight = subscription.in_flight.overlapping(start, stop)
     recorded = [
         each._replace(start=max(start, each.start), stop=min(stop, each.stop))
-        for each in _recorded_standings(partition, subscription, start, stop)
+        for each in _recorded_standings(partition, subscription, start, stop, in_flight)
         if each.start < stop and start < each.stop
     ]
     for each in sorted(recorded):
@@ -252,13 +278,17 @@ def _standings(
 
 
 def _recorded_standings(
-    partition: Partition, subscription: Subscription, start: int, stop: int
+    partition: Partition,
+    subscription: Subscription,
+    start: int,
+    stop: int,
+    in_flight: Iterable[tuple[int, InFlight, Span]],
 ) -> Iterator[Standing]:
     """The messages with a record of their own: in flight, requeued, delayed, dead, discarded or folded.
 
     It includes at least those in [start, stop).
     """
-    for delivery, flight, span in subscription.in_flight.overlapping(start, stop):
+    for delivery, flight, span in in_flight:
         times = flight.since, flight.deadline
         held = Standing(*span[:2], IN_FLIGHT, *times, delivery, flight.session, span.delivery_count)
         yield held._replace(attempts=span.history)

@@ -6,6 +6,7 @@ oldest to `StoredDeliveries` once there are many, and `get` brings back only the
 Which form a delivery has depends only on the log.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush, merge
@@ -272,6 +273,27 @@ class Deliveries:
             for span in flight.held:
                 if span.start < stop and start < span.stop:
                     yield delivery, flight, span
+        yield from self._stored_overlapping(start, stop)
+
+    def holding(self, offsets: list[int]) -> dict[int, list[tuple[int, InFlight, Span]]]:
+        """What `overlapping` yields for each of these ascending offsets, found in one scan."""
+
+        def within(start: int, stop: int) -> list[int]:
+            return offsets[bisect_left(offsets, start) : bisect_left(offsets, stop)]
+
+        found = {offset: list(self._stored_overlapping(offset, offset + 1)) for offset in offsets}
+        rows = self._rows
+        for at in rows.positions():
+            for offset in within(rows.value(at, _START), rows.value(at, _STOP)):
+                flight = self._unpacked(at)
+                found[offset].append((rows.number(at), flight, flight.held[0]))
+        for delivery, flight in self._objects.items():
+            for span in flight.held:
+                for offset in within(span.start, span.stop):
+                    found[offset].append((delivery, flight, span))
+        return found
+
+    def _stored_overlapping(self, start: int, stop: int) -> Iterator[tuple[int, InFlight, Span]]:
         for delivery, span in self.stored.overlapping(start, stop) if self.stored else ():
             found = self.peek(delivery, 0, 0)
             assert found is not None, "a stored span belongs to a delivery"

@@ -5,6 +5,7 @@ from raftq.queue.moving.guests import guest_id
 from raftq.sim.checks.delivery_limits import LimitModel
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.statuses import StatusCheck
 
 
 class Homes:
@@ -14,6 +15,7 @@ class Homes:
         self.partitions: dict[PartitionKey, PartitionModel] = {}
         """All that exist, in service or not."""
         self.limits: dict[PartitionKey, LimitModel] = {}
+        self.statuses = StatusCheck()
         self.clients: dict[int, int] = {}
         """The session that each guest stands for."""
         self.executed: dict[tuple[int, int], bool] = {}

@@ -19,6 +19,7 @@ Rules
    every handle of a message works on it unless a session holds it.
 8. All of this holds across moves: a partition's model passes to the model of its new group (`homes.py`).
 9. Deliveries respect pauses, limits and fairness (`delivery_limits.py`).
+10. A message's reported status agrees with its state in the model (`statuses.py`).
 """
 
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -564,6 +565,7 @@ class QueueModel:
         for key, transit in machine.transits.items():
             if transit.phase == VERIFIED:
                 self._shifts[key] = transit.shift
+        self._homes.statuses.after_entry(machine, self.partitions)
         self._lateness.after_entry(machine, meta, ticked=self._ticked, applied_at=applied_at)
 
     def _check_limits(self, where: PartitionKey, stats: PartitionStats | None, now: int) -> None:
@@ -614,6 +616,7 @@ class QueueModel:
                 is_settled = message is not None and message.ended == "settled"
                 if not is_settled and not partition.may_end_unsettled(subscription, offset):
                     raise ViolationError(f"{where}: offset {offset} ended without a reason")
+        self._homes.statuses.finish()
 
     def partitions_of(self, queue: QueueId) -> list[PartitionKey]:
         """The partitions of a queue that are in this group."""

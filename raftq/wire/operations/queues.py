@@ -19,6 +19,7 @@ from raftq.wire.operations.declaration import (
     U32_MAX,
     Empty,
     Field,
+    GroupNumber,
     Operation,
     PageRequest,
     PageStart,
@@ -522,6 +523,28 @@ CANCEL = Operation("cancel", Cancel, Cancelled, "send", "all group leaders")
 class KnownQueue(QueueRequest, total=False):
     id: Annotated[QueueId, Field(low=1, high=U32_MAX)] | None
     partitions: U32 | None
+
+
+STATUSES_MAX = 500
+
+
+class GetMessageStatus(OfSubscription):
+    partition: PartitionNumber
+    messages: Annotated[
+        list[Annotated[list[int], "offset, index"]], Field(low=1, high=STATUSES_MAX)
+    ]
+    receipt_group: NotRequired[GroupNumber | None]
+    id: NotRequired[Annotated[QueueId, Field(low=1, high=U32_MAX)] | None]
+
+
+StatusRow = Annotated[tuple[str, str, str, int, int], "state, reason, error, delivery_count, until"]
+MessageStatuses = TypedDict("MessageStatuses", {"statuses": list[StatusRow]})
+MESSAGE_STATUS = Operation(
+    "message_status", GetMessageStatus, MessageStatuses, "send", "partition leader"
+)
+"""A linearizable read of each message's status. Each pair in `messages` is an offset and the `index` of its
+receipt, which counts only with the receipts' group in `receipt_group`. A message is "unknown" if its receipt,
+or `id`, is of an earlier queue with this name. `until` is as in `message_states`."""
 
 
 class ReadKey(KnownQueue):

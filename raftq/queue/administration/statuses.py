@@ -1,0 +1,62 @@
+"""The status of single messages, as `client.message_status` reports it.
+
+It differs from a `Standing` in naming a message's fate instead of the record that holds it. A dead letter
+that was forwarded is still dead, and an outcome of which only a total remains is unknown.
+"""
+
+from typing import Final, NamedTuple
+
+from raftq.queue.administration import queries
+from raftq.queue.administration.operations import PURGED_DEAD
+from raftq.queue.consuming.leases import ACKED_LATE
+from raftq.queue.state.dead_letters import FORWARDED
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import SETTLED, SETTLED_BEFORE, Subscription
+
+
+class Status(NamedTuple):
+    """The fields of `raftq.MessageStatus`, with `until` as a log time or 0."""
+
+    state: str
+    reason: str = ""
+    error: str = ""
+    delivery_count: int = 0
+    until: int = 0
+
+
+ACKED: Final = Status("acked")
+UNKNOWN: Final = Status("unknown")
+
+
+def statuses(partition: Partition, subscription: Subscription, offsets: list[int]) -> list[Status]:
+    """One status for each offset, in the same order."""
+    standings = queries.standings_at(partition, subscription, offsets)
+    return [_status(standings.get(offset), subscription) for offset in offsets]
+
+
+def _status(standing: queries.Standing | None, subscription: Subscription) -> Status:
+    if standing is None or standing.state == queries.RELEASED:
+        return UNKNOWN
+    if standing.state == SETTLED:
+        return ACKED
+    if standing.state == queries.DISCARDED:
+        return _discarded_status(standing.reason, subscription)
+    errors = [standing.error, *(attempt.error for attempt in reversed(standing.attempts))]
+    return Status(
+        state=standing.state,
+        reason=standing.reason,
+        error=next(filter(None, errors), ""),
+        delivery_count=standing.delivery_count,
+        until=standing.until,
+    )
+
+
+def _discarded_status(reason: str, subscription: Subscription) -> Status:
+    if reason == ACKED_LATE:
+        return ACKED
+    if reason in {FORWARDED, PURGED_DEAD}:
+        return Status(queries.DEAD, reason)
+    if reason == SETTLED_BEFORE and subscription.is_joining:
+        # A new subscription files its whole backlog under this reason until a sweep has revived it.
+        return UNKNOWN
+    return Status(queries.DISCARDED, reason)
