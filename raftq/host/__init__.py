@@ -55,5 +55,4 @@ from raftq.host.proposals.acks import Done as Done
 from raftq.host.proposals.acks import LogPosition as LogPosition
 from raftq.host.proposals.coalesced import too_late as too_late
 from raftq.host.proposals.pending import Redirect as Redirect
-from raftq.host.proposals.window import Appended as Appended
 from raftq.host.proposals.window import CommitWindow as CommitWindow

@@ -56,7 +56,14 @@ from raftq.ids import (
     Term,
     WriteSeq,
 )
-from raftq.limits import DEFERRAL_MICROS, HOLD_BYTES, PENDING_BYTES_MAX, SECOND, SMALL_WRITE_BYTES
+from raftq.limits import (
+    DEFERRAL_MICROS,
+    HOLD_BYTES,
+    MAX_ENTRY_BYTES,
+    PENDING_BYTES_MAX,
+    SECOND,
+    SMALL_WRITE_BYTES,
+)
 from raftq.machine import Admission, Buffer, Machine, Meta
 from raftq.observability.histogram import Histogram
 from raftq.observability.logs import logger
@@ -404,10 +411,10 @@ class Group:
         give_up_at = NEVER if timeout is None else Micros(now + timeout)
         proposal = Proposal(header, body, done, give_up_at, rest, when)
         pending = self._proposals.pending_bytes
-        if pending and pending + proposal.size > PENDING_BYTES_MAX:
+        if pending >= HOLD_BYTES and pending + proposal.size > PENDING_BYTES_MAX:
             # One large message can fill the limit, and must not get acks and small sends refused.
             is_favored = reserve or proposal.size <= SMALL_WRITE_BYTES
-            if not is_favored or pending > 2 * PENDING_BYTES_MAX:
+            if not is_favored or pending > PENDING_BYTES_MAX + MAX_ENTRY_BYTES:
                 done(self.overloaded(), None)
                 return
         if self.log.is_full and not reserve:
@@ -695,7 +702,9 @@ class Group:
                 raft.propose(batch, log_time)
                 bytes_before = proposals.in_log_bytes
                 proposals.proposed(LogPosition(index, raft.term, raft.log.last_chain, log_time))
-                self._appended[index] = Appended(now, bytes_before, proposals.in_log_bytes)
+                self._appended[index] = self.window.appended(
+                    now, bytes_before=bytes_before, bytes_after=proposals.in_log_bytes
+                )
                 self._drain()
                 self.log_time_alarm.entry(log_time, now=now, wall=self._lead.log_time_of(raft.wall))
                 self._predict_soon(index)

@@ -213,6 +213,16 @@ def test_a_stalled_disk_does_not_hold_the_entry_longer_than_the_hold():
         assert world.loop.now - begun < 0.05 * SECOND, "a healthy quorum need not wait for it"
 
 
+def test_the_largest_message_is_taken_beside_small_proposals_and_gets_none_refused():
+    with World("n1") as world:
+        world.start()
+        world.led()
+        bodies = [b"before", bytes(16 * MIB), b"after"]
+        heard = [world.propose("n1", b"%d" % number, body) for number, body in enumerate(bodies)]
+        world.until(lambda: all(heard))
+        assert not any(isinstance(answers[0][0], Busy) for answers in heard)
+
+
 def test_more_than_may_wait_is_refused_as_busy():
     with World("n1") as world:
         world.start()

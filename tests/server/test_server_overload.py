@@ -5,8 +5,9 @@ from collections import Counter
 
 import pytest
 from overload_world import CAPACITY, OverloadWorld, append, send, send_many, transact
-from server_world import World
+from server_world import CLIENT_PORT, World
 
+from raftq.client.client import AsyncClient
 from raftq.errors import Busy, QueueNotFound
 from raftq.limits import KIB, MIB, SECOND
 from raftq.wire import cbor, requests
@@ -209,3 +210,58 @@ def test_waiters_are_redirected_when_the_leadership_ends():
         for heard in waiting:
             with pytest.raises(NotLeader):
                 wire.reply(heard)
+
+
+# --- What is no overload --------------------------------------------------------------------------
+
+
+def test_sends_that_have_waited_through_one_stall_are_not_given_up():
+    """The time of the stalled commits does not predict that of the next ones."""
+
+    async def keep_sending():
+        url = f"raftq://n1:{CLIENT_PORT}"
+        client = AsyncClient(url, outside=world.client_environment, timeout=10)
+        async with client, asyncio.TaskGroup() as sends:
+            for _ in range(14):
+                sends.create_task(client.send("q", bytes(SIZE)))
+                await asyncio.sleep(0.4)
+
+    async def stall():
+        disk.sync_delay = 5 * SECOND
+        await asyncio.sleep(1)
+        disk.sync_delay = SECOND // 10
+
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", b"first")
+        await asyncio.gather(stall(), *(keep_sending() for _ in range(8)))
+
+    with World("n1") as world:
+        disk = world.machines["n1"].disk
+        world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("size", [5 * MIB, 12 * MIB])
+def test_a_very_large_message_is_not_starved_by_small_sends(size):
+    """With a steady flow of them, a few small proposals wait for an entry at almost every moment."""
+    with World("n1") as world:
+        wire, bulk = world.connect(), world.connect()
+        queue = wire.create("q", max_message_bytes=16 * MIB)
+        wire.publish(queue, [b"first"])
+        world.machines["n1"].disk.sync_delay = SECOND // 100
+        large = None
+        for step in range(500):
+            wire.ask_publish(queue, [b"small"])
+            if step == 100:
+                large = bulk.ask_publish(queue, [bytes(size)], producer=1, sequence=0)
+            world.run(0.0002)
+        assert large
+        bulk.reply(large)
+
+
+def test_a_promise_to_a_large_write_holds_no_small_send_back():
+    with World("n1") as world:
+        wire = world.connect()
+        queue = wire.create("q")
+        assert room_of(wire, ask_for_room(wire, queue, sender=1, size=16 * MIB))["granted"]
+        wire.reply(wire.ask_publish(queue, [b"small"]), seconds=0.2)

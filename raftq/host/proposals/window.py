@@ -11,6 +11,8 @@ Rules:
    distant follower would shrink the window, although a smaller one makes no commit faster.
 3. A timely commit of a few bytes says little about the capacity. It takes the window no lower than its
    first size, so that a burst after a quiet time starts at once.
+4. The expected commit time ignores how far an entry has overrun the target that it was appended under.
+   Otherwise one stall would get the writes that waited through it refused, although they would now commit at once.
 """
 
 from typing import Final, NamedTuple
@@ -33,6 +35,7 @@ class Appended(NamedTuple):
     at: Micros
     bytes_before: int
     bytes_after: int
+    target_micros: int
 
 
 class CommitWindow:
@@ -46,6 +49,10 @@ class CommitWindow:
         """How long the commit of a write that fits in the window is expected to take."""
         self._target_micros = _TARGET_MICROS_MIN
 
+    def appended(self, now: Micros, *, bytes_before: int, bytes_after: int) -> Appended:
+        """The record of a new entry, which `committed` needs."""
+        return Appended(now, bytes_before, bytes_after, self._target_micros)
+
     def committed(self, entry: Appended, micros: int) -> None:
         """The entry was applied `micros` after it was appended."""
         if entry.bytes_before < WINDOW_BYTES_MIN:
@@ -54,7 +61,6 @@ class CommitWindow:
         is_timely = micros <= self._target_micros
         least = min(self.size, WINDOW_BYTES_FIRST) if is_timely else WINDOW_BYTES_MIN
         self.size = min(max(size, least), IN_LOG_BYTES_MAX)
-        # Commit times vary, so the estimate rises at once and falls slowly. The smaller window will
-        # prevent a much later commit from recurring.
-        micros = min(micros, self._target_micros * 3 // 2)
+        micros = min(micros, entry.target_micros * 3 // 2)
+        # Commit times vary, so the estimate rises at once and falls slowly.
         self.commit_micros = max(micros, (7 * self.commit_micros + micros) // 8)

@@ -7,7 +7,7 @@ and without this window the writes would time out while they wait in the link.
 from collections.abc import Callable
 
 from raftq.errors import Busy
-from raftq.host import Appended, CommitWindow
+from raftq.host import CommitWindow
 from raftq.ids import GroupId, Micros
 from raftq.server.routing.request import Request
 from raftq.wire.frames import FrameKind
@@ -43,7 +43,9 @@ class ForwardedWrites:
     def add(self, request: Request) -> None:
         """Count the request until its response."""
         size = len(request.body)
-        sent = Appended(self._now(), self.backlog_bytes, self.backlog_bytes + size)
+        sent = self.window.appended(
+            self._now(), bytes_before=self.backlog_bytes, bytes_after=self.backlog_bytes + size
+        )
         self.backlog_bytes += size
         self.requests.add(request)
 

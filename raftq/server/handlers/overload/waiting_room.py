@@ -10,7 +10,8 @@ Rules:
    overloaded group would spend its capacity on writes whose senders give up before the response.
 2. A promise counts as bytes in progress, or all waiting clients would be told to send at once. It lapses
    after `PROMISE_MICROS`, because its client may be gone.
-3. Large writes leave half of `PENDING_BYTES_MAX` free. Small writes pass them, and may exceed the window.
+3. Large writes leave half of `PENDING_BYTES_MAX` free. Small writes pass them and their promises, and may
+   exceed the window.
 4. One sender's writes keep their order, and its batches are refused together. A batch that overtook or
    outlived an earlier one would only meet a sequence gap.
 5. A transaction carries no timeout, so it waits only briefly. Transactions and the other large writes take
@@ -25,7 +26,14 @@ from typing import Final, NamedTuple, Protocol
 from raftq.errors import Busy
 from raftq.host import CommitWindow
 from raftq.ids import NEVER
-from raftq.limits import IN_LOG_BYTES_MAX, MIB, PENDING_BYTES_MAX, SECOND, SMALL_WRITE_BYTES
+from raftq.limits import (
+    HOLD_BYTES,
+    IN_LOG_BYTES_MAX,
+    MIB,
+    PENDING_BYTES_MAX,
+    SECOND,
+    SMALL_WRITE_BYTES,
+)
 
 PROMISE_MICROS: Final = 1 * SECOND
 TRANSACTION_WAIT_MICROS: Final = 250_000
@@ -62,7 +70,9 @@ def has_room(destination: Destination, size: int, promised_bytes: int = 0) -> bo
     if size <= SMALL_WRITE_BYTES:
         return backlog < window + min(window, _SMALL_HEADROOM_BYTES)
     pending = destination.pending_bytes + promised_bytes
-    return backlog < window and (not pending or pending + size <= _LARGE_PENDING_BYTES_MAX)
+    # A busy group always has a few bytes pending, so a very large write cannot wait for none.
+    fits = pending < HOLD_BYTES or pending + size <= _LARGE_PENDING_BYTES_MAX
+    return backlog < window and fits
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -122,6 +132,7 @@ class WaitingRoom:
         memory_shortage: Callable[[int], Busy | None],
     ) -> None:
         self.promised_bytes = 0
+        self._promised_small_bytes = 0
         self._destination = destination
         self._now = now
         self._memory_shortage = memory_shortage
@@ -163,9 +174,21 @@ class WaitingRoom:
         """End the sender's oldest promise. Returns whether it had one."""
         promise = next((promise for promise in self._promises if promise.sender == sender), None)
         if promise is not None:
-            self._promises.remove(promise)
-            self.promised_bytes -= promise.size
+            self._remove_promise(promise)
         return promise is not None
+
+    def _add_promise(self, waiter: Waiter) -> None:
+        lapses_at = self._now() + PROMISE_MICROS
+        self._promises.append(_Promise(waiter.sender, size=waiter.size, lapses_at=lapses_at))
+        self.promised_bytes += waiter.size
+        if waiter.size <= SMALL_WRITE_BYTES:
+            self._promised_small_bytes += waiter.size
+
+    def _remove_promise(self, promise: _Promise) -> None:
+        self._promises.remove(promise)
+        self.promised_bytes -= promise.size
+        if promise.size <= SMALL_WRITE_BYTES:
+            self._promised_small_bytes -= promise.size
 
     def shortage(self, waiter: Waiter) -> Busy:
         """The error that names what the waiter lacks."""
@@ -176,7 +199,7 @@ class WaitingRoom:
         """Refuse the waiters that are out of time, and let others through while there is room."""
         now = self._now()
         while self._promises and self._promises[0].lapses_at <= now:
-            self.promised_bytes -= self._promises.popleft().size
+            self._remove_promise(self._promises[0])
         for line in self._lines:
             self._refuse_late(line, now)
         self._admit()
@@ -232,12 +255,12 @@ class WaitingRoom:
         return next(waiter for waiter in line.waiters if waiter.has_body)
 
     def _admit_if_room(self, line: _Line, waiter: Waiter) -> bool:
-        if not has_room(self._destination, waiter.size, self.promised_bytes):
+        is_small = waiter.size <= SMALL_WRITE_BYTES
+        promised_bytes = self._promised_small_bytes if is_small else self.promised_bytes
+        if not has_room(self._destination, waiter.size, promised_bytes):
             return False
         line.remove(waiter)
         if not waiter.has_body:
-            lapses_at = self._now() + PROMISE_MICROS
-            self._promises.append(_Promise(waiter.sender, size=waiter.size, lapses_at=lapses_at))
-            self.promised_bytes += waiter.size
+            self._add_promise(waiter)
         waiter.end(None)
         return True
