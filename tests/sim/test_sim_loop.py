@@ -301,6 +301,22 @@ def test_a_killed_process_runs_nothing_not_even_finally(loop):
 
 
 @pytest.mark.filterwarnings("error")
+def test_a_task_that_is_started_while_the_loop_closes_is_closed_too():
+    """Otherwise it would warn that it was never awaited, in whichever test collects it."""
+    late = asyncio.sleep(1)
+
+    async def work():
+        try:
+            await asyncio.sleep(100)
+        finally:
+            loop.create_task(late)
+
+    with SimLoop() as loop:
+        loop.create_task(work())
+        loop.run_for(1)
+    assert late.cr_frame is None
+
+
 def test_closing_with_work_unfinished_is_quiet():
     async def stubborn():
         try:

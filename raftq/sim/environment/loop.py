@@ -185,7 +185,12 @@ class SimLoop(asyncio.AbstractEventLoop):
         serial = self._tasks_created
         if context is None:
             context = contextvars.copy_context()
-        return SimTask(serial, coro, loop=self, name=name or f"task-{serial}", context=context)
+        task = SimTask(serial, coro, loop=self, name=name or f"task-{serial}", context=context)
+        if self._closed:
+            # `close` runs `finally` blocks, and a task that one of them starts will never run.
+            task.silence()
+            coro.close()
+        return task
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Record the first unhandled exception, which ends the run."""
