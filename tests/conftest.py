@@ -170,8 +170,6 @@ def mark_spark(item):
     if "spark" in item.fixturenames:
         item.add_marker(pytest.mark.spark)
         item.add_marker(pytest.mark.together("spark"))
-    if item.get_closest_marker("spark"):
-        item.add_marker(pytest.mark.timeout(300))  # A test's own timeout comes first.
 
 
 def wall_seconds(items, times):

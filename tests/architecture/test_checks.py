@@ -27,7 +27,6 @@ def check(*arguments):
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.timeout(240)  # Types are inferred from nothing in a clean clone.
 @pytest.mark.parametrize(
     "verb",
     [

@@ -47,9 +47,9 @@ def write_project(folder, files, times):
 
 
 def run_pytest(folder, *options):
-    return subprocess.check_output(
-        [sys.executable, "-m", "pytest", *options], cwd=folder, text=True
-    )
+    """Without `--basetemp`, pytest would spend minutes on deleting the files of earlier runs."""
+    command = [sys.executable, "-m", "pytest", f"--basetemp={folder / '.temporary'}", *options]
+    return subprocess.check_output(command, cwd=folder, text=True)
 
 
 def test_a_tier_pays_for_its_list_and_then_prefers_new_functions_to_further_cases():

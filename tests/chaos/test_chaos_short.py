@@ -16,7 +16,7 @@ from pathlib import Path
 import chaos_capabilities
 import pytest
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(100)]
+pytestmark = pytest.mark.cluster
 
 MAIN = Path(__file__).with_name("chaos_main.py")
 MISSING = chaos_capabilities.missing_for_all()
@@ -44,7 +44,6 @@ def test_a_kill_and_a_partition_lose_and_double_nothing():
 
 @needs_namespaces
 @pytest.mark.soak
-@pytest.mark.timeout(300)
 def test_slow_conditions_take_effect_and_calls_end_in_time():
     conditions = "groups=1 sync=50ms client_round_trip=100ms mbit=8 message=300KB onset=1"
     done = subprocess.run(

@@ -67,10 +67,10 @@ def test_only_results_of_such_a_machine_are_compared():
     assert "No results of such a machine" in about(kept[0], None)
 
 
-def test_every_step_runs():
+def test_every_step_runs(tmp_path):
     """The steps use fakes of internal classes, which a change to those classes can outdate."""
     options = ["-q", "-o", "addopts=", "-p", "no:cacheprovider", "--benchmark-disable"]
     files = sorted(ROOT.glob("bench/micro/bench_*.py"))
-    command = [sys.executable, "-m", "pytest", *options, *files]
+    command = [sys.executable, "-m", "pytest", f"--basetemp={tmp_path}", *options, *files]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout

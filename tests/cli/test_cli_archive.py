@@ -23,7 +23,6 @@ def check_prunes_are_announced(run, objects, monkeypatch, destination):
 
 
 @pytest.mark.cluster
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("kind", ["directory", "s3"])
 def test_a_killed_archiver_is_resumed_and_audited(
     tmp_path, run, objects, request, monkeypatch, kind

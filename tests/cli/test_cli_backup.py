@@ -15,7 +15,6 @@ from raftq.launcher.processes import Processes
 
 
 @pytest.mark.cluster
-@pytest.mark.timeout(120)
 def test_a_queue_is_backed_up_and_restored_beside_itself(tmp_path, run, objects):
     store = tmp_path / "backups"
 

@@ -15,7 +15,7 @@ from test_cli_processes import raftq
 
 from raftq.launcher.processes import Processes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.cluster
 
 
 def test_bench_leaves_a_cluster_as_it_was(tmp_path):

@@ -47,7 +47,6 @@ def test_a_send_counts_for_the_time_in_which_it_began():
 
 @pytest.mark.soak
 @pytest.mark.cluster
-@pytest.mark.timeout(300)
 def test_a_queue_is_backed_up_and_restored_without_a_client_error():
     done = raftq("bench", "backup", "--size", "20MB", "--json")
     assert done.returncode == 0, done.stderr

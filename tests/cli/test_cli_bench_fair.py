@@ -62,7 +62,6 @@ def test_the_rate_leaves_out_the_first_burst_and_counts_an_outage():
 
 @pytest.mark.soak
 @pytest.mark.cluster
-@pytest.mark.timeout(300)
 def test_a_whole_run_finds_the_quiet_key_and_has_no_client_error():
     done = raftq("bench", "fair", "--messages", "5000", "--seconds", "3", "--json")
     assert done.returncode == 0, done.stderr

@@ -7,7 +7,7 @@ from test_cli_processes import raftq
 
 from raftq.bench.features import WORKLOADS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.cluster
 
 
 def test_a_backlog_case_prints_its_costs():

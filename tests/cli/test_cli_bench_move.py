@@ -51,7 +51,6 @@ def test_skipped_and_repeated_offsets_are_counted(offsets, count):
 
 @pytest.mark.soak
 @pytest.mark.cluster
-@pytest.mark.timeout(300)
 def test_a_partition_moves_without_a_client_error():
     done = raftq("bench", "move", "--size", "20MB", "--json")
     assert done.returncode == 0, done.stderr

@@ -299,7 +299,6 @@ def test_a_child_that_ends_at_its_start_says_why(tmp_path):
         asyncio.run(children.until(never))
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.cluster
 @pytest.mark.parametrize("name", list(compare.PEERS))
 @pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")  # In pika 1.5.

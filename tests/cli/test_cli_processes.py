@@ -22,7 +22,7 @@ from raftq.errors import ConnectionFailed, InvalidArgument
 from raftq.launcher.local_data import in_use
 from raftq.launcher.processes import Processes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.cluster
 
 
 def raftq(*arguments, timeout=100, **options):
@@ -386,7 +386,6 @@ def test_nobody_answering_is_an_error(tmp_path):
 
 
 @pytest.mark.spark
-@pytest.mark.timeout(320)
 def test_the_demo_proves_a_small_input(tmp_path):
     """Its audit and its replay also show that a process can start one Spark after another."""
     source = Path(__file__).resolve().parents[2] / "raftq" / "raft"

@@ -10,7 +10,6 @@ HERE = Path(__file__).resolve().parent
 
 
 @pytest.mark.together("mypy")  # Two runs at once would lock each other out of the cache.
-@pytest.mark.timeout(300)
 def test_a_users_program_is_fully_typed():
     """Run from the root, so that mypy reuses the cache of `tools/check types`."""
     command = [sys.executable, "-m", "mypy", "--strict", HERE / "typed_program.py"]

@@ -251,7 +251,6 @@ def test_dependencies_leave_the_name_of_the_release_to_their_parent(shop, tmp_pa
 
 
 @pytest.mark.cluster
-@pytest.mark.timeout(600)
 @pytest.mark.campaign("scenario")
 @pytest.mark.parametrize(
     "scenario",

@@ -252,7 +252,6 @@ def test_the_chart_survives_new_addresses_and_a_lost_volume(tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -267,7 +266,6 @@ def test_the_chart_at_length(tmp_path, scenario):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "scenario", ["new_addresses_and_a_lost_volume", "every_volume_in_turn", "two_lost_volumes"]
 )

@@ -47,7 +47,6 @@ def test_the_unit_has_an_exposure_below_3():
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(240)
 @pytest.mark.skipif(
     os.geteuid() != 0 or not all(map(shutil.which, BALANCER)), reason=f"needs root and {BALANCER}"
 )
@@ -85,7 +84,6 @@ def test_the_address_follows_haproxy_while_no_gateway_is_up(tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(600)
 @pytest.mark.skipif(
     os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)), reason=f"needs root and {PROGRAMS}"
 )

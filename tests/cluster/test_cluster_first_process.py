@@ -74,7 +74,6 @@ def test_a_node_that_has_started_stops_gracefully(tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize("command", COMMANDS)
 def test_one_sigterm_at_any_moment_of_the_start_is_enough(tmp_path, command):
     with (

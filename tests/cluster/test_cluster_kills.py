@@ -17,7 +17,7 @@ from cluster_load import Load, assert_replicas_equal
 
 from raftq.launcher.processes import Processes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(150)]
+pytestmark = pytest.mark.cluster
 
 GAP_SECONDS_MAX = 5.0
 

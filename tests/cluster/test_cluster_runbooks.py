@@ -16,7 +16,7 @@ import raftq
 from raftq.cli.main import app
 from raftq.launcher.processes import Processes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.cluster
 PAGE = Path(__file__).parents[2] / "docs" / "operating" / "losses.md"
 BODIES = [b"%d" % number for number in range(60)]
 

@@ -26,7 +26,6 @@ def as_user(node, user):
     return node.url.replace("://", f"://{user}:{PASSWORD}@")
 
 
-@pytest.mark.timeout(120)
 def test_embedded_nodes_join_a_secured_cluster_and_the_first_one_is_removed(tmp_path):
     tls, data = tmp_path / "tls", tmp_path / "data"
     files = {"tls_cert": tls / "node.pem", "tls_key": tls / "node.key", "tls_ca": tls / "ca.pem"}

@@ -31,8 +31,6 @@ import raftq
 from raftq.embedded import Node
 from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
 
-pytestmark = pytest.mark.timeout(300)
-
 A_MINUTE_NS = 60 * 10**9
 
 

@@ -8,7 +8,7 @@ from compat_processes import CURRENT, THIRD, WAIT_SECONDS, Nodes, wait_for
 from raftq import AsyncFederatedClient
 from raftq.placement.federation import Layout
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.campaign("count")

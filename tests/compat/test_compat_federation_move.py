@@ -8,7 +8,7 @@ from compat_processes import HERE, WAIT_SECONDS, spawn, wait_for
 import raftq
 from raftq.embedded import Node
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.cluster
 
 
 def test_released_clients_follow_an_exact_move(second_release, tmp_path):

@@ -59,7 +59,6 @@ def classes(value):
             yield from classes(each)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "tree",
     [pytest.param(each, marks=() if each in LAST_TWO else pytest.mark.soak) for each in RELEASES],

@@ -50,7 +50,7 @@ from raftq.gateway.clients import Clients
 from raftq.gateway.settings import Settings
 from raftq.limits import FEATURE_LEVEL
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.cluster
 
 OLDER = [commit for commit in since(SECOND) if commit not in LAST_TWO]
 """`test_compat_tools.py` does this and more for the last two releases."""

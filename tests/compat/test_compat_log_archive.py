@@ -15,7 +15,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from raftq.spark.run import audit
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 def test_it_is_continued_and_the_release_then_deletes_nothing(tree_of, tmp_path):

@@ -10,7 +10,7 @@ from compat_processes import CURRENT, FIFTH, Nodes, wait_for
 import raftq
 from raftq.past.cluster import Cluster
 
-pytestmark = [pytest.mark.soak, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.soak, pytest.mark.cluster]
 
 
 async def take(url, key):

@@ -53,7 +53,6 @@ def test_also_after_its_subscriptions_were_replaced(tree_of, tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(240)
 def test_the_released_backup_and_the_audit_accept_a_gap(tree_of, tmp_path):
     backup = tmp_path / "backup"
 

@@ -13,7 +13,7 @@ from raftq.cli.main import app
 from raftq.embedded import Node
 from raftq.limits import FEATURE_LEVEL
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.cluster
 
 
 def command(url, line, status=0):

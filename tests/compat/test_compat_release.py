@@ -12,7 +12,7 @@ from compat_processes import CURRENT, WAIT_SECONDS, Nodes, run_script, wait_for
 from raftq.embedded import Cluster
 from raftq.limits import FEATURE_LEVEL
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 def test_the_released_client_works_against_a_current_node(release, tmp_path):

@@ -12,7 +12,7 @@ from compat_site import gateway, sqs
 from raftq.embedded import Node
 from raftq.limits import FEATURE_LEVEL
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.cluster
 
 
 @contextmanager

@@ -38,7 +38,6 @@ def test_the_public_surface_only_grows(spark):
         assert breaks(part(SURFACES[commit], kind), now) == [], commit
 
 
-@pytest.mark.timeout(300)
 def test_json_keys_and_metrics_only_grow(tmp_path):
     now = observe(tmp_path)
     for commit in LATER:
@@ -47,7 +46,6 @@ def test_json_keys_and_metrics_only_grow(tmp_path):
 
 @needs_spark
 @pytest.mark.soak
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("commit", RELEASES)
 def test_the_lists_are_what_the_releases_generate(tree_of, commit):
     script = "compat_surface.py" if commit == FIRST else "compat_reference.py"

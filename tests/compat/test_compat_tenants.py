@@ -7,7 +7,7 @@ from compat_site import PASSWORD
 import raftq
 from raftq.limits import FEATURE_LEVEL
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.cluster
 
 
 def test_what_a_user_held_before_the_upgrade_counts_against_new_limits(second_release, tmp_path):

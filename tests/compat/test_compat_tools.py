@@ -13,7 +13,7 @@ from compat_processes import LAST_TWO, LEVELS, RELEASES, run_script, wait_for
 from raftq.levels import KEPT_FILES
 from raftq.limits import FEATURE_LEVEL
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.cluster
 
 
 def check_is_used(node):

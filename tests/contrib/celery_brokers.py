@@ -16,7 +16,7 @@ import raftq.contrib.kombu  # noqa: F401
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ
 from raftq.embedded import Node
 
-NEEDS_RABBITMQ = [pytest.mark.rabbitmq, pytest.mark.timeout(300)]
+NEEDS_RABBITMQ = [pytest.mark.rabbitmq]
 if not os.environ.get("RAFTQ_TEST_PEERS"):
     NEEDS_RABBITMQ.append(pytest.mark.soak)
 

@@ -13,7 +13,6 @@ from waiting import until
 
 import raftq
 
-pytestmark = pytest.mark.timeout(300)
 soak = pytest.mark.soak
 LIMITED = {"x-queue-type": "quorum", "x-dead-letter-exchange": ""}
 

@@ -21,7 +21,6 @@ from raftq.contrib.kombu import hooks
 from raftq.contrib.kombu.worker import CeleryWorker
 from raftq.launcher.processes import Processes
 
-pytestmark = [pytest.mark.timeout(300)]
 soak = pytest.mark.soak
 OUTAGES = ["kill", pytest.param("pause", marks=soak)]
 

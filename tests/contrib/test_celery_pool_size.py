@@ -14,7 +14,6 @@ from waiting import until
 import raftq
 from raftq.contrib.kombu.worker import CeleryWorker
 
-pytestmark = pytest.mark.timeout(300)
 TASKS = 6
 
 

@@ -11,7 +11,7 @@ from waiting import until
 
 from raftq.contrib.kombu.mapping import queue_name
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.cluster
 QUEUE = queue_name("jobs: é/1")
 
 

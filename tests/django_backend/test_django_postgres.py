@@ -18,7 +18,7 @@ from waiting import until
 import raftq
 from raftq.launcher.processes import Processes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from waiting import until
 ROOT = Path(__file__).resolve().parents[2]
 DEV_URL = "raftq://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.cluster
 
 
 def blocks(page, language):

@@ -85,7 +85,6 @@ def test_every_snippet_compiles():
     assert not failures, "\n".join(failures)
 
 
-@pytest.mark.timeout(70)
 @pytest.mark.parametrize("snippet", RUNNING, ids=list(numbered(RUNNING)))
 def test_a_snippet_that_says_so_runs(snippet, tmp_path, request):
     code = snippet.code

@@ -22,7 +22,7 @@ import raftq
 from raftq.embedded import Cluster
 from raftq.launcher.processes import Processes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.together("postgres"), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.together("postgres")]
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "outbox.py"

@@ -16,7 +16,7 @@ import raftq
 from raftq.cli.main import app
 from raftq.launcher.processes import Processes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.cluster
 DELAY = 0.05
 
 

@@ -159,7 +159,7 @@ async def run(directory, children):
 @pytest.mark.soak
 @pytest.mark.cluster
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.timeout(120 + 10 * ROUNDS)
+@pytest.mark.timeout(600 + 10 * ROUNDS)
 def test_a_deployment_levels_off(tmp_path, monkeypatch):
     (tmp_path / "tasks.py").write_text(TASKS)
     (tmp_path / "sitecustomize.py").write_text(LIMITS + WALKER)

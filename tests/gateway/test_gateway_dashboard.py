@@ -331,7 +331,6 @@ def name(site):
     return dead_queue(site.admin)
 
 
-@pytest.mark.timeout(180)
 def test_a_visit_in_chromium(site, name, page):
     problems, hosts = [], set()
     page.on("console", lambda line: line.type == "error" and problems.append(line.text))
@@ -373,7 +372,6 @@ def test_a_visit_in_chromium(site, name, page):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(180)
 def test_the_life_of_a_queue_in_chromium(site, page):
     problems = []
     page.on("pageerror", lambda error: problems.append(error.message))

@@ -28,7 +28,7 @@ from raftq.limits import SECOND
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import SimLoop
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.simulation
 
 STEP = 8
 CALLING_SECONDS = 1.5

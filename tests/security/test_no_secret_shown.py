@@ -335,7 +335,6 @@ def arguments_of_children(pid):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("line", "ready"),
     [

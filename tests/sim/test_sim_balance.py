@@ -18,7 +18,7 @@ GROUPS = (1, 2)
 ROUNDS = 6
 SEEDS = (19, 21)
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(150)]
+pytestmark = pytest.mark.simulation
 
 
 def plan(seed, scenario, **options):

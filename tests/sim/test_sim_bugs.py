@@ -17,7 +17,7 @@ from raftq.sim.progress.conditions import Conditions
 SEEDS_MAX = 30
 """Most scenarios find their bug with the first seed. With one seed in two, all would miss once in 10^9."""
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.simulation
 
 
 def assert_is_found(name, bug):

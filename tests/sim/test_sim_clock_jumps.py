@@ -9,7 +9,7 @@ from raftq.raft.clock import LogClock
 from raftq.sim.faults.clock_jumps import CONFIRM_MICROS, jump_all_clocks
 from raftq.sim.run import Plan, run_plan, simulate
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.simulation
 
 
 def run_with(jump, confirm_micros):

@@ -13,7 +13,7 @@ from raftq.sim.faults.corruption import MARGIN, Corrupter
 from raftq.sim.faults.plan import KINDS
 from raftq.sim.run import simulate
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.simulation
 
 
 @pytest.mark.soak

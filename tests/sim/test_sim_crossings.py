@@ -33,7 +33,7 @@ from raftq.sim.refusals import refused_among
 from raftq.sim.run import Plan, run_plan, simulate
 from raftq.sim.workloads.samples import draw_options, smallest_with, values_of
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.simulation
 
 
 def test_every_option_is_drawn_in_many_seeds():

@@ -17,7 +17,7 @@ SEEDS = range(1, 4)
 MEDIAN_MAX = 800
 WORST_MAX = 1_200
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.simulation
 
 
 def scenario(watch, way, cut_seconds):

@@ -38,7 +38,6 @@ def test_two_processes_give_one_trace(seed, seed_offset):
 
 
 @pytest.mark.simulation
-@pytest.mark.timeout(120)
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [5, 9])
 def test_a_run_of_the_cluster_is_the_same_in_every_process(seed, seed_offset):

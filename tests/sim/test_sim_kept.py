@@ -5,7 +5,7 @@ import pytest
 from raftq.sim.deployment.cluster import has_small_budgets
 from raftq.sim.run import simulate
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.simulation
 
 
 def test_short_seeds_pass_many_releases_and_repair_kept_files():

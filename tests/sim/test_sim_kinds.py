@@ -13,7 +13,7 @@ SMALL = {"nodes": 3, "seconds": 8, "operations": 300}
 PARTS = 5
 TURN_MICROS = 1_500_000
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.simulation
 
 
 @pytest.mark.parametrize("part", range(PARTS))

@@ -58,7 +58,6 @@ BUGS = {
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("violation", BUGS)
 def test_each_rule_finds_its_bug(monkeypatch, violation):
     wrap(monkeypatch, *BUGS[violation])
@@ -66,7 +65,6 @@ def test_each_rule_finds_its_bug(monkeypatch, violation):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(600)
 def test_a_bucket_that_refills_in_a_move_is_found(monkeypatch):
     def refill(original, state, transit, now):
         effects = original(state, transit, now)

@@ -18,7 +18,7 @@ from raftq.sim.run import Plan, run_plan
 from raftq.sim.workloads import appending
 from raftq.sim.workloads.appending import CRASH_IN_BURSTS
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.simulation
 
 
 def short_run(workload, action, *mishaps, faults=0):

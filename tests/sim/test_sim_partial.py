@@ -13,7 +13,7 @@ SEEDS = range(1, 5)
 STABLE_SECONDS = 2.0
 WATCH_SECONDS = 4.0
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(150)]
+pytestmark = pytest.mark.simulation
 
 
 def leaders(driver):

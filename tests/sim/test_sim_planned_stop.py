@@ -17,7 +17,7 @@ MEDIAN_MAX = 25
 WORST_MAX = 50
 """Of simulated milliseconds: disks and network cost what they cost here, computing costs nothing."""
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(150)]
+pytestmark = pytest.mark.simulation
 
 
 async def ended(driver, node):

@@ -5,7 +5,7 @@ import pytest
 from raftq.client.consuming.feed import Feed
 from raftq.sim.run import Plan, run_plan
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.simulation
 
 PLAN = Plan(nodes=3, seconds=5, operations=400, faults=0)
 

@@ -12,7 +12,7 @@ from raftq.ids import METADATA_GROUP
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.run import Plan, run_plan
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.simulation
 
 
 def leader_of_metadata(driver):

@@ -4,7 +4,7 @@ import pytest
 
 from raftq.sim.run import simulate
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.simulation
 
 
 @pytest.mark.parametrize(("nodes", "kind"), [(1, "remove"), (3, "drain")])

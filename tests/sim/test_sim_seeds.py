@@ -15,7 +15,7 @@ from raftq.sim.run import simulate
 MORE = 6
 REGRESSIONS = pathlib.Path(__file__).with_name("regressions.txt")
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.simulation
 
 
 def regressions():

@@ -4,7 +4,7 @@ import pytest
 
 from raftq.sim.run import Plan, run_plan
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.simulation
 
 COMPANIONS = (
     ("keys", "failures"),

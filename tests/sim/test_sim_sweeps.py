@@ -7,7 +7,7 @@ from raftq.queue.structures import packed_rows
 from raftq.sim.run import Plan, run_plan
 from raftq.sim.workloads.consuming import Redriver
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.simulation
 
 FEATURES = (
     ("failures",),

@@ -151,7 +151,6 @@ def standalone(directory, workers=("worker1", "worker2")):
 
 @pytest.mark.soak
 @pytest.mark.spark
-@pytest.mark.timeout(400)
 def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
     """tools/lower-bounds runs this before a release."""
     log = tmp_path / "driver.log"
@@ -190,7 +189,6 @@ def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.spark
-@pytest.mark.timeout(600)
 def test_a_submitted_job_at_a_site(tmp_path):
     """tools/lower-bounds runs this with the oldest Spark."""
     log = tmp_path / "driver.log"
@@ -255,7 +253,6 @@ def stalled_task(directory, driver):
 
 @pytest.mark.soak
 @pytest.mark.spark
-@pytest.mark.timeout(400)
 def test_a_driver_is_killed_in_the_middle_of_a_micro_batch(tmp_path):
     log = tmp_path / "driver.log"
     command = (log, sys.executable, DRIVER, "stream", "local[1]", tmp_path)

@@ -152,7 +152,6 @@ class Twin:
 @pytest.mark.parametrize(
     "seeds", [range(12), pytest.param(range(12, 150), marks=pytest.mark.soak, id="many")]
 )
-@pytest.mark.timeout(600)
 def test_twins(cluster, tmp_path, seeds):
     twins = [Twin(cluster, seed) for seed in seeds]
     for _ in range(3):

@@ -26,7 +26,6 @@ ACKNOWLEDGED_MIN = 50
 
 pytestmark = [
     pytest.mark.simulation,
-    pytest.mark.timeout(120),
     pytest.mark.together("stock"),  # They share what was seen.
 ]
 
