@@ -46,6 +46,10 @@ def notes(commit, tmp_path):
     return json.loads((tmp_path / "notes.json").read_text())
 
 
+def soak_if(condition):
+    return pytest.mark.soak if condition else ()
+
+
 def levels(node):
     return {group.machine.level for group in list(node.server.host.groups.values())}
 
@@ -77,7 +81,11 @@ def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path
 
 @pytest.mark.parametrize(
     ("commit", "level"),
-    [(each, level) for each in since(SECOND) for level in sorted({LEVELS[each], FEATURE_LEVEL})],
+    [
+        pytest.param(each, level, marks=soak_if(each in (THIRD, FOURTH) and level < FEATURE_LEVEL))
+        for each in since(SECOND)
+        for level in sorted({LEVELS[each], FEATURE_LEVEL})
+    ],
 )
 def test_every_feature_continues_from_snapshots_and_logs(commit, notes, tmp_path, level):
     assert sum(len([*tmp_path.glob(f"{name}/*/snapshot-*")]) for name in ("east", "west")) == 6
@@ -264,7 +272,11 @@ def test_a_new_backup_reuses_the_released_files(notes, tmp_path):
 @pytest.mark.together("spark")
 @pytest.mark.campaign("phase")
 @pytest.mark.parametrize("phase", PHASES)
+@pytest.mark.parametrize(
+    "commit", [pytest.param(each, marks=soak_if(each in (THIRD, FOURTH))) for each in since(SECOND)]
+)
 def test_a_stream_and_an_export_continue(spark, notes, tmp_path, phase):
+    """Releases 0.3.0 to 0.5.0 wrote checkpoints and exports in the same format."""
     import pyarrow.parquet as pq
 
     from raftq.spark.pipeline.export import export

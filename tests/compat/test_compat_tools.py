@@ -15,6 +15,8 @@ from raftq.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
 
+COMMITS = [pytest.param(LAST_TWO[0], marks=pytest.mark.soak), LAST_TWO[1]]
+
 
 def check_is_used(node):
     """The test would pass for no reason if the tools met only fresh queues."""
@@ -30,7 +32,7 @@ def check_is_used(node):
         assert partition.arrival, name
 
 
-@pytest.mark.parametrize("commit", LAST_TWO)
+@pytest.mark.parametrize("commit", COMMITS)
 def test_released_tools_work_against_used_current_nodes(tree_of, commit, tmp_path):
     tree, level = tree_of(commit), LEVELS[commit]
     with compat_aged.small_files(), clusters(tmp_path) as (east, west), east.client() as client:
@@ -44,7 +46,7 @@ def test_released_tools_work_against_used_current_nodes(tree_of, commit, tmp_pat
         assert highest <= LEVELS[RELEASES[-1]], "no log activates a new level without an opt-in"
 
 
-@pytest.mark.parametrize("commit", LAST_TWO)
+@pytest.mark.parametrize("commit", COMMITS)
 def test_current_tools_work_against_used_released_nodes(tree_of, commit, tmp_path):
     level, program = LEVELS[commit], ("-c", compat_aged.SMALL_FILES)
     with released_clusters(tree_of(commit), tmp_path, program) as (east, west):

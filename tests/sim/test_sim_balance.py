@@ -105,9 +105,10 @@ async def somebody_fails_just_then(driver):
         await driver.pause(0.3, 0.5)
 
 
-@pytest.mark.campaign("seed")
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_failure_just_then_loses_nothing(monkeypatch, seed):
+    """`test_sim_planned_stop.py` has a shorter run with failures during leadership transfers."""
     monkeypatch.setattr(balance, "RECOVERY_CALMS", 1)
     result = run_plan(seed, plan(seed, somebody_fails_just_then))
     assert result.violations == ()

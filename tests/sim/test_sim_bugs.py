@@ -17,6 +17,24 @@ from raftq.sim.progress.conditions import Conditions
 SEEDS_MAX = 30
 """Most scenarios find their bug with the first seed. With one seed in two, all would miss once in 10^9."""
 
+SAME_CHECKER_AS = {
+    "client-keeps-queues": "node-keeps-queues",
+    "columns-not-folded": "node-keeps-queues",
+    "completion-for-other-file": "recovered-tail-not-synced",
+    "duplicate-answered-early": "no-dedup",
+    "failed-sync-repeated": "recovered-tail-not-synced",
+    "failures-pass-for-slowness": "no-tunnels",
+    "fixed-attempt-limit": "upload-not-reported",
+    "incomplete-leads": "kept-file-unsynced",
+    "key-read-not-confirmed": "conflict-not-confirmed",
+    "last-copy-pruned": "prune-needs-space",
+    "older-replies-counted": "answered-before-commit",
+    "own-pause-blames-peers": "no-tunnels",
+    "slot-not-counted": "refill-on-election",
+    "subscribed-in-part": "polls-are-no-use",
+}
+"""Costly bugs, which are soak tests, each with a cheaper bug that proves the same checker."""
+
 pytestmark = pytest.mark.simulation
 
 
@@ -40,7 +58,13 @@ def assert_is_found(name, bug):
     raise AssertionError(f"no violation matches {bug.expected!r}; the others were {others}")
 
 
-@pytest.mark.parametrize("name", KNOWN_BUGS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.soak if name in SAME_CHECKER_AS else ())
+        for name in KNOWN_BUGS
+    ],
+)
 def test_a_planted_bug_is_found(name):
     assert_is_found(name, KNOWN_BUGS[name])
 

@@ -21,7 +21,7 @@ def run_with(jump, confirm_micros):
     return run_plan(1, Plan(nodes=1, seconds=10, operations=200, scenario=scenario, tuning=tuning))
 
 
-@pytest.mark.campaign("seed")
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", [2, 0, *range(3, 60)])
 def test_jumps_of_all_clocks_are_survived(seed):
     nodes = seed % 5 + 1

@@ -46,7 +46,7 @@ def scenario(watch, way, cut_seconds):
     [(SEEDS[:1], 3, 400), (SEEDS, 8, 2_000)],
     ids=["one", "all"],
 )
-@pytest.mark.parametrize("way", ["both ways", "deaf", "mute"])
+@pytest.mark.parametrize("way", [pytest.param("both ways", marks=pytest.mark.soak), "deaf", "mute"])
 def test_clients_wait_for_an_election_and_meet_no_error(
     way, seeds, cut_seconds, operations, monkeypatch
 ):

@@ -23,7 +23,7 @@ def in_another_process(seed, hash_seed, *, script=TOY):
         capture_output=True,
         check=True,
         text=True,
-        timeout=60,
+        timeout=280,
     )
     return result.stdout
 

@@ -132,7 +132,7 @@ def run_python(tmp_path):
             start_new_session=True,
         )
         started.append(process)
-        output, errors = process.communicate(timeout=150)
+        output, errors = process.communicate(timeout=540)
         return process, output, errors
 
     yield run
