@@ -93,7 +93,7 @@ def test_a_call_that_does_not_fit_waits_and_an_error_inside_does_not(
     with configured(queue_options={"delivery_limit": 1}):
         task.enqueue("a", language="de")
         task.enqueue("a", "de", "eu")
-        task.enqueue()
+        task.enqueue(renamed="a")
         task.enqueue(7)
         task.enqueue("fits")
         late = {"task": task.module_path, "args": ["a"], "kwargs": {"region": "eu"}}
@@ -114,6 +114,15 @@ def test_decorators_and_calls_inside_a_task_are_not_mistaken_for_a_newer_call(
         plain.enqueue("recurse")
         until(lambda: client.describe_queue(queue).depth == 0)
     assert (worker.stats.succeeded, worker.stats.failed) == (1, 1)
+
+
+def test_a_call_that_only_lacks_an_argument_fails_at_once(configured, client, queue, caplog):
+    with configured(queue_options={"delivery_limit": 1}), working() as worker:
+        for task in (plain, contextual, decorated):
+            task.enqueue()
+        decorated.enqueue(tenant="acme")
+        until(lambda: worker.stats.failed == 4 or "waits for another worker" in caplog.text)
+    assert client.describe_queue(queue).dead == 4
 
 
 def test_a_plain_task_is_interrupted_and_keeps_its_own_alarm(caplog):
