@@ -11,14 +11,33 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from raftq.env.threads import is_patched
 from raftq.worker.logs import escape, log
 
 Result = TypeVar("Result")
+
+
+class _Interruption(threading.local):
+    error: TimeoutError | None = None
+    """What the soft limit has raised in the job that this thread is running."""
+
+
+_interruption: Final = _Interruption()
+
+
+@contextmanager
+def reraising_soft_limit() -> Iterator[None]:
+    """Wrap library code that catches every exception. The job would otherwise run past its limit."""
+    before = _interruption.error
+    yield
+    error = _interruption.error
+    if error is not None and error is not before:
+        raise error
 
 
 def can_interrupt_here() -> bool:
@@ -48,6 +67,7 @@ class SoftLimit:
             return function()
         finally:
             self._is_calling = False
+            _interruption.error = None
             timer.cancel()
 
     def _expire(self, thread: int) -> None:
@@ -62,7 +82,8 @@ class SoftLimit:
         """A signal that was meant for an earlier job must not fail this one."""
         if self._is_calling and self._has_expired:
             self._is_calling = False
-            raise self._error()
+            error = _interruption.error = self._error()
+            raise error
 
     async def wait_for(self, work: Awaitable[Result]) -> Result:
         """Await `work`, and cancel it at the limit."""

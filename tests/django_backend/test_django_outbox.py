@@ -3,9 +3,11 @@
 import asyncio
 import json
 import re
+import signal
 import socket
+import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -20,15 +22,18 @@ from django.db import transaction
 from django.db.models.functions import Now
 from django.db.models.signals import post_delete, post_save
 from django.test import override_settings
+from django.test.utils import CaptureQueriesContext
 from django_in_process import called, calls, receiving, working
 from waiting import until
 
 import raftq
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import TaskResultDoesNotExist, base, signals
+from raftq.contrib.django.enqueueing import OutgoingTask
 from raftq.contrib.django.outbox import relay, sending
 from raftq.contrib.django.outbox.models import OutboxTask
 from raftq.contrib.django.outbox.rows import OutboxRows
+from raftq.worker.soft_limits import SoftLimit
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
 
@@ -338,6 +343,65 @@ def test_a_queue_without_a_dedup_window_is_refused(with_outbox, client, prefix, 
         client.update_queue(f"{prefix}default", dedup_window="2h")
         relay_once()
     assert stored() == [1]
+
+
+@pytest.fixture
+def limit():
+    previous = signal.getsignal(signal.SIGVTALRM)
+    yield SoftLimit(600, "task")
+    signal.signal(signal.SIGVTALRM, previous)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.parametrize("stuck", ["send", "receiver"])
+def test_an_enqueue_does_not_swallow_a_soft_time_limit(
+    with_outbox, limit, monkeypatch, stuck, in_transaction
+):
+    def expire(**_):
+        limit._expire(threading.get_ident())
+
+    def send(*_, **__):
+        if stuck == "send":
+            expire()
+
+    def task():
+        with transaction.atomic(DATABASE) if in_transaction else nullcontext():
+            pack.enqueue(1)
+
+    monkeypatch.setattr(OutgoingTask, "send", send)
+    with (
+        with_outbox(),
+        receiving(signals.task_enqueued, expire),
+        pytest.raises(TimeoutError, match="soft_time_limit"),
+    ):
+        limit.call(task)
+    assert rows.count() == (stuck == "send")
+
+
+def test_a_task_that_has_caught_its_soft_time_limit_can_enqueue(with_outbox, limit):
+    def task():
+        with pytest.raises(TimeoutError):
+            limit._expire(threading.get_ident())
+        pack.enqueue("the rest")
+
+    with with_outbox(), outage():
+        limit.call(task)
+    assert rows.count() == 1
+
+
+def test_the_relay_does_not_scan_or_sort_a_backlog(with_outbox):
+    connection = db.connections[DATABASE]
+    with with_outbox(), outage():
+        pack.enqueue(1)
+        with CaptureQueriesContext(connection) as captured:
+            relay_once()
+    reads = [query["sql"] for query in captured if query["sql"].startswith("SELECT")]
+    assert reads
+    for read in reads:
+        with connection.cursor() as cursor:
+            [step] = cursor.execute(f"EXPLAIN QUERY PLAN {read}").fetchall()
+        assert "INDEX raftq_outbox_due" in step[-1]
+        assert "LIMIT" in read
 
 
 def test_a_bad_call_is_refused_before_it_is_a_row(with_outbox):

@@ -5,6 +5,7 @@ import json
 import threading
 import time
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 import django
 import django_in_process as here
@@ -13,7 +14,7 @@ from asgiref.sync import async_to_sync
 from django.core.cache.backends.db import DatabaseCache
 from django.core.cache.backends.locmem import LocMemCache
 from django.db import transaction
-from django.test import override_settings
+from django.test import TestCase, override_settings
 from django_in_process import called, calls, receiving, working
 from waiting import until
 
@@ -144,6 +145,39 @@ def test_a_failed_send_does_not_drop_the_commits_other_tasks(
     assert orders(client, f"{prefix}default") == (["before"] if is_outage else ["before", "after"])
     assert orders(client, f"{prefix}mail") == ["elsewhere"]
     assert [f"{each.id}, after" in caplog.text for each in results] == [False, True, is_outage]
+
+
+def test_a_failed_send_drops_no_other_task_in_a_test_case(configured, client, queue, monkeypatch):
+    send = raftq.Client.send
+
+    def failing(self, queue, body, **options):
+        if b'"fails"' in body:
+            raise raftq.MessageTooLarge("refused")
+        return send(self, queue, body, **options)
+
+    monkeypatch.setattr(raftq.Client, "send", failing)
+    with configured(enqueue_on_commit=True), transaction.atomic():
+        with TestCase.captureOnCommitCallbacks() as callbacks:
+            ship.enqueue("fails")
+            ship.enqueue("after")
+        with pytest.raises(raftq.MessageTooLarge):
+            callbacks[0]()
+        transaction.set_rollback(True)
+    assert orders(client, queue) == ["after"]
+
+
+def test_a_connection_that_another_library_has_patched_stays_so(configured, client, queue):
+    connection = transaction.get_connection()
+    run_hooks = connection.run_and_clear_commit_hooks
+    with (
+        configured(enqueue_on_commit=True),
+        mock.patch.object(connection, "run_and_clear_commit_hooks", wraps=run_hooks) as patched,
+    ):
+        for order in (1, 2):
+            with transaction.atomic():
+                ship.enqueue(order)
+    assert patched.call_count == 2
+    assert orders(client, queue) == [1, 2]
 
 
 def test_a_schedules_unknown_option_is_refused_with_the_valid_ones(configured):

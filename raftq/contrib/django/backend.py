@@ -32,6 +32,7 @@ from raftq.contrib.django.results import ResultStore
 from raftq.contrib.django.schedules import read_schedules
 from raftq.contrib.django.task_options import RaftqTask, check_templates
 from raftq.errors import InvalidArgument, InvalidQueueName, RaftqError, Timeout
+from raftq.worker.soft_limits import reraising_soft_limit
 
 
 class RaftqBackend(BaseTaskBackend):
@@ -101,10 +102,11 @@ class RaftqBackend(BaseTaskBackend):
         Raises: InvalidTask, RaftqError, or an error of the outbox's database.
         """
         outgoing = self._prepare(task, args, kwargs)
-        if self.settings.outbox is not None:
-            self._outbox().enqueue(outgoing)
-        elif not self._defer(outgoing):
-            self._send(outgoing)
+        with reraising_soft_limit():
+            if self.settings.outbox is not None:
+                self._outbox().enqueue(outgoing)
+            elif not self._defer(outgoing):
+                self._send(outgoing)
         return outgoing.result
 
     async def aenqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -6,12 +6,15 @@ method that runs them is wrapped, and the wrapper sends or logs each task that t
 
 import logging
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
+from itertools import count
 from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from django import db
 
 from raftq.errors import RaftqError
+from raftq.worker.soft_limits import reraising_soft_limit
 
 log: Final = logging.getLogger("raftq.django")
 
@@ -91,14 +94,64 @@ class _Pending:
 class _Callback:
     """What one database's commit does for one task."""
 
-    def __init__(self, task: _Pending, alias: str) -> None:
+    def __init__(self, task: _Pending, connection: Any) -> None:
         self.task = task
-        self._alias = alias
+        self._alias = connection.alias
+        self._number = next(_numbers)
+        self._siblings = _uncommitted.setdefault(connection, WeakValueDictionary())
+        self._siblings[self._number] = self
 
     def __call__(self) -> None:
-        self.task.commit(self._alias, {})
-        if self.task.failure is not None:
-            raise self.task.failure
+        """If the send fails, it sends the later tasks before it raises.
+
+        That cannot be left to `_CommitHooks`, because a `TestCase` calls the callbacks by itself.
+        """
+        outages: dict[_Queue, RaftqError] = {}
+        with reraising_soft_limit():
+            self.task.commit(self._alias, outages)
+        if self.task.failure is None:
+            return
+        for number, sibling in list(self._siblings.items()):
+            if number > self._number:
+                sibling.task.commit(self._alias, outages)
+        raise self.task.failure
+
+
+_numbers: Final = count()
+_uncommitted: Final = WeakKeyDictionary[Any, WeakValueDictionary[int, _Callback]]()
+"""By connection. Only Django refers to the callbacks, so a rollback removes them."""
+
+
+class _CommitHooks:
+    """Wraps a connection's `run_and_clear_commit_hooks`, and any patch that is already on it."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._patch = vars(connection).get("run_and_clear_commit_hooks")
+
+    def __call__(self) -> None:
+        connection = self._connection
+        callbacks = [callback for _savepoints, callback, _robust in connection.run_on_commit]
+        tasks = [callback.task for callback in callbacks if isinstance(callback, _Callback)]
+        try:
+            if self._patch is None:
+                type(connection).run_and_clear_commit_hooks(connection)
+            else:
+                self._patch()
+        except BaseException as error:
+            _handle_dropped(tasks, connection.alias, error)
+            raise
+
+
+def _handle_dropped(tasks: list[_Pending], alias: str, error: BaseException) -> None:
+    """Send the tasks that are in the outbox. The others are lost like any of Django's callbacks."""
+    for task in tasks:
+        task.log_if_lost(alias, error)
+    # A process that is told to exit, as by gunicorn's timeout, has no time for more sends.
+    if isinstance(error, Exception):
+        for task in tasks:
+            if task.is_in_outbox:
+                task.commit(alias, {})
 
 
 def after_commit(
@@ -111,38 +164,9 @@ def after_commit(
     aliases = {connection.alias for connection in connections}
     task = _Pending(result, send, aliases, is_in_outbox=is_in_outbox)
     for connection in connections:
-        connection.on_commit(_Callback(task, connection.alias))
-        connection.run_and_clear_commit_hooks = partial(_run_callbacks, connection)
-
-
-def _run_callbacks(connection: Any) -> None:
-    callbacks = [callback for _savepoints, callback, _robust in connection.run_on_commit]
-    tasks = [callback.task for callback in callbacks if isinstance(callback, _Callback)]
-    try:
-        type(connection).run_and_clear_commit_hooks(connection)
-    except BaseException as error:
-        try:
-            # A process that is told to exit, as by gunicorn's timeout, has no time for more sends.
-            if isinstance(error, Exception):
-                _send_remaining(tasks, connection.alias, error)
-        finally:
-            for task in tasks:
-                task.log_if_lost(connection.alias, error)
-        raise
-
-
-def _send_remaining(tasks: list[_Pending], alias: str, error: Exception) -> None:
-    """One task's failure does not drop the others, and nothing drops a task in the outbox.
-
-    After a foreign callback's error, the other tasks are dropped like any of Django's callbacks.
-    """
-    failed = [task for task in tasks if task.failure is error]
-    outages: dict[_Queue, RaftqError] = {}
-    if isinstance(error, RaftqError) and error.retriable:
-        outages = {task.queue: error for task in failed}
-    for task in tasks:
-        if failed or task.is_in_outbox:
-            task.commit(alias, outages)
+        connection.on_commit(_Callback(task, connection))
+        if not isinstance(connection.run_and_clear_commit_hooks, _CommitHooks):
+            connection.run_and_clear_commit_hooks = _CommitHooks(connection)
 
 
 @cache

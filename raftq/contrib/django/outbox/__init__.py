@@ -8,6 +8,7 @@ Rules:
 2. Each send has a dedup id. A row can therefore be sent twice, after a crash or by two processes at
    once, and no row is locked.
 3. Nothing raises after the commit, because the caller would take a task that will run for lost.
+   Only the caller's own soft time limit does.
 
 models   the table
 rows     its queries

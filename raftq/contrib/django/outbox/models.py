@@ -12,7 +12,7 @@ class OutboxTask(models.Model):
     id = models.BigAutoField(primary_key=True)
     task_id = models.CharField(max_length=64, unique=True)
     task_path = models.TextField()
-    backend = models.TextField()
+    backend = models.CharField(max_length=255)
     queue_name = models.CharField(max_length=80)
     key = models.BinaryField(null=True)
     body = models.BinaryField()
@@ -25,6 +25,11 @@ class OutboxTask(models.Model):
         """Operators query the table by this name."""
 
         db_table = "raftq_outbox"
+        indexes = (
+            models.Index(
+                fields=["backend", "queue_name", "relay_at", "id"], name="raftq_outbox_due"
+            ),
+        )
 
     def __str__(self) -> str:
         return f"{self.task_path}, id {self.task_id}"

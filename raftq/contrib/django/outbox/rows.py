@@ -96,8 +96,15 @@ class OutboxRows:
         )
 
     def due_queues(self) -> list[str]:
-        due = self._all().filter(relay_at__lte=Now())
-        return sorted(due.values_list("queue_name", flat=True).distinct())
+        """It seeks in the index once for each queue. `DISTINCT` would read the whole backlog."""
+        due = self._all().filter(relay_at__lte=Now()).order_by("queue_name", "relay_at")
+        names = due.values_list("queue_name", flat=True)
+        found = []
+        name = names.first()
+        while name is not None:
+            found.append(name)
+            name = names.filter(queue_name__gt=name).first()
+        return found
 
     def due(self, queue_name: str, *, limit: int) -> list[Any]:
         """The rows that have been due longest. No position is kept: rows commit in any order."""

@@ -16,6 +16,7 @@ from raftq.contrib.django.enqueueing import OutgoingTask
 from raftq.contrib.django.outbox.rows import OutboxRows
 from raftq.contrib.django.queues import TaskQueues
 from raftq.errors import RaftqError
+from raftq.worker.soft_limits import reraising_soft_limit
 
 log: Final = logging.getLogger("raftq.django")
 
@@ -138,6 +139,7 @@ class Outbox:
             return error
         return None
 
+    @reraising_soft_limit()  # `aenqueue` runs this on the thread of a plain task that has called it.
     def _settle(self, outgoing: OutgoingTask, failure: Exception | None) -> None:
         try:
             if failure is None:

@@ -14,7 +14,7 @@ class Migration(migrations.Migration):
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
                 ("task_id", models.CharField(max_length=64, unique=True)),
                 ("task_path", models.TextField()),
-                ("backend", models.TextField()),
+                ("backend", models.CharField(max_length=255)),
                 ("queue_name", models.CharField(max_length=80)),
                 ("key", models.BinaryField(null=True)),
                 ("body", models.BinaryField()),
@@ -24,5 +24,11 @@ class Migration(migrations.Migration):
                 ("error", models.TextField(default="")),
             ],
             options={"db_table": "raftq_outbox"},
+        ),
+        migrations.AddIndex(
+            model_name="OutboxTask",
+            index=models.Index(
+                fields=["backend", "queue_name", "relay_at", "id"], name="raftq_outbox_due"
+            ),
         ),
     )
