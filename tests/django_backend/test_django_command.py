@@ -41,6 +41,12 @@ def query(shop, statement):
         return database.execute(statement).fetchall()
 
 
+def create_tables(shop):
+    """Unlike `migrate`, this needs no process."""
+    query(shop, "CREATE TABLE shop_order (id INTEGER PRIMARY KEY, name)")
+    query(shop, "CREATE TABLE shop_run (id INTEGER PRIMARY KEY, name, attempt, process INTEGER)")
+
+
 def send(client, task, *args):
     client.send("default", json.dumps({"task": f"shop.tasks.{task}", "args": args}).encode())
 
@@ -55,7 +61,7 @@ def test_processes_set_up_django_before_hooks_and_get_the_flags(
     shop, raftq_cluster, raftq_client, nowhere
 ):
     shop.configure(url=nowhere)
-    shop.manage("migrate", "--run-syncdb")
+    create_tables(shop)
     hooks = ["--middleware=shop.hooks:around", "--on-start=shop.hooks:start"]
     hooks += ["--on-stop=shop.hooks:stop"]
     with shop.worker("--processes=1", "--url", raftq_cluster.url, "--json", *hooks) as worker:
@@ -76,7 +82,7 @@ def test_processes_set_up_django_before_hooks_and_get_the_flags(
 
 def test_async_hooks_get_working_connections(shop, raftq_cluster):
     shop.configure(url=raftq_cluster.url)
-    shop.manage("migrate", "--run-syncdb")
+    create_tables(shop)
     hooks = "--on-start=shop.hooks:start_async", "--on-stop=shop.hooks:stop_async"
     with shop.worker(*hooks) as worker:
         shop.wait_for_log("consuming 'default'")

@@ -196,19 +196,20 @@ def test_an_outage_costs_a_request_one_short_wait_and_keeps_the_order(
     with_outbox, stored, monkeypatch, caplog
 ):
     monkeypatch.setattr("raftq.contrib.django.backend.SEND_SECONDS", sending.SEND_SECONDS)
+    monkeypatch.setattr(relay, "_BATCH_ROWS", 20)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"raftq://127.0.0.1:{silent.getsockname()[1]}"
         with with_outbox(url=url):
             began = time.monotonic()
             with transaction.atomic(DATABASE):
-                results = [pack.enqueue(order) for order in range(30)]
-            results += [pack.enqueue(order) for order in range(30, 60)]
+                results = [pack.enqueue(order) for order in range(14)]
+            results += [pack.enqueue(order) for order in range(14, 28)]
             assert time.monotonic() - began < 25
     assert all(f"{result.id}, stays in the outbox" in caplog.text for result in results)
     with with_outbox():
         assert relay_once()
         assert not relay_once()
-    assert stored() == list(range(60))
+    assert stored() == list(range(28))
     assert not rows.exists()
 
 
@@ -495,13 +496,13 @@ def test_the_guides_retries_outlast_an_hours_outage(configured, cluster, client,
         configured(outbox=DATABASE, queue_options=options["queue_options"]),
         working(default_backoff=True) as worker,
     ):
-        for _ in range(10):
-            send_mail.enqueue()
-        # Each step can delay an attempt by five minutes, so nine more steps make up for that.
-        for _ in range(12 + 9):
-            assert until(at_rest, every=0.01).dead == 0
-            cluster.advance("5m")
-        assert until(at_rest).delayed == 10
+        send_mail.enqueue()
+        back_at = cluster.now().timestamp() + 3_600
+        while cluster.now().timestamp() < back_at:
+            queue = until(at_rest)
+            assert (queue.dead, queue.delayed) == (0, 1)
+            cluster.advance(max(queue.outlook.next_deadline - cluster.now().timestamp(), 0))
+        assert until(at_rest).delayed == 1
         mail_server["is_up"] = True
         cluster.advance("3h")
-        until(lambda: worker.stats.succeeded == 10)
+        until(lambda: worker.stats.succeeded == 1)

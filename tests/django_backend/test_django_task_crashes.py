@@ -1,15 +1,19 @@
 """Tasks that end their process keep their own options, and have results."""
 
 import json
-import os
 import subprocess
 import sys
+from importlib import import_module
 
 import django
+import django_in_process  # noqa: F401
 import pytest
 from contrib_processes import running
+from django.test import override_settings
 from django_shop import BACKEND, stop
 from waiting import until
+
+from raftq.contrib.django import declared
 
 pytestmark = [
     pytest.mark.cluster,
@@ -42,7 +46,7 @@ ENV = {"DJANGO_SETTINGS_MODULE": "settings"}
 
 
 @pytest.fixture
-def site(tmp_path, raftq_cluster):
+def site(tmp_path, raftq_cluster, monkeypatch):
     cache = {
         "BACKEND": "django.core.cache.backends.filebased.FileBasedCache",
         "LOCATION": str(tmp_path / "cache"),
@@ -54,19 +58,15 @@ def site(tmp_path, raftq_cluster):
         f"CACHES, TASKS = dict(default={cache}), dict(default={backend})"
     )
 
-    def evaluate(text):
-        code = f"import django, json; django.setup(); from jobs import *; print(json.dumps({text}))"
-        return json.loads(
-            subprocess.check_output(
-                [sys.executable, "-c", code], cwd=tmp_path, env=os.environ | ENV
-            )
-        )
-
-    return evaluate
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    monkeypatch.syspath_prepend(tmp_path)
+    with override_settings(CACHES={"default": cache}, TASKS={"default": backend}):
+        yield import_module("jobs")
+    del sys.modules["jobs"]
 
 
 def test_a_killed_task_has_its_own_attempts_and_a_result(site, tmp_path, raftq_client):
-    ids = site("[hung.enqueue().id, killed.enqueue().id]")
+    ids = [site.hung.enqueue().id, site.killed.enqueue().id]
     raftq_client.send(
         "default", b'{"task": "new.task"}', headers={"raftq-schedule": "s"}, timestamp=1.0
     )
@@ -78,25 +78,26 @@ def test_a_killed_task_has_its_own_attempts_and_a_result(site, tmp_path, raftq_c
         stop(worker)
         counts = json.loads(worker.communicate()[0])
     assert (counts["succeeded"], counts["failed"]) == (0, 3)
-    assert site(f"outcomes(*{ids})") == [
+    assert site.outcomes(*ids) == [
         ["FAILED", "TimeoutError"],
         ["FAILED", "ProcessDied", "ProcessDied"],
     ]
 
 
+@pytest.mark.soak  # The test of its neighbors checks the same.
 def test_the_next_worker_ends_a_task_that_kills_workers(site, tmp_path, raftq_client):
-    ids = site("[fatal.enqueue().id]")
+    ids = [site.fatal.enqueue().id]
     for _ in range(2):  # The cluster cannot tell which task caused a first crash.
         with running("django", "raftq_worker", env=ENV, cwd=tmp_path) as worker:
             assert worker.wait(60) == -9
     with running("django", "raftq_worker", env=ENV, cwd=tmp_path) as worker:
         until(lambda: raftq_client.describe_queue("default").dead)
         stop(worker)
-    assert site(f"outcomes(*{ids})") == [["FAILED", "ProcessDied"]]
+    assert site.outcomes(*ids) == [["FAILED", "ProcessDied"]]
 
 
 def test_the_neighbors_of_a_crash_keep_their_only_attempt(site, tmp_path, raftq_client):
-    ids = site("[each.enqueue().id for each in (healthy, healthy, fatal)]")
+    ids = [each.enqueue().id for each in (site.healthy, site.healthy, site.fatal)]
     command = "django", "raftq_worker", "--concurrency=3"
     for _ in range(2):
         with running(*command, env=ENV, cwd=tmp_path) as worker:
@@ -105,4 +106,4 @@ def test_the_neighbors_of_a_crash_keep_their_only_attempt(site, tmp_path, raftq_
         until(lambda: raftq_client.describe_queue("default").depth == 0)
         stop(worker)
     assert [b"fatal" in each.body for each in raftq_client.dead_letters("default")] == [True]
-    assert site(f"outcomes(*{ids[:2]})") == [["SUCCESSFUL"]] * 2
+    assert site.outcomes(*ids) == [["SUCCESSFUL"], ["SUCCESSFUL"], ["FAILED", "ProcessDied"]]
