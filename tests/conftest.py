@@ -81,6 +81,7 @@ def pytest_collection(session):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
     mark_campaigns(items)
+    mark_soak_cases(items)
     for item in items:
         mark_spark(item)
         if "s3_endpoint" in item.fixturenames:  # The server takes 15 s to start.
@@ -164,6 +165,13 @@ def mark_campaigns(items):
             value = item.callspec.params[name]
             if first.setdefault((item.function, name), value) != value:
                 item.add_marker(pytest.mark.soak)
+
+
+def mark_soak_cases(items):
+    """`@pytest.mark.soak_cases("a-1", "b-2")` marks the cases with these ids as `soak`."""
+    for item in items:
+        if any(item.callspec.id in mark.args for mark in item.iter_markers("soak_cases")):
+            item.add_marker(pytest.mark.soak)
 
 
 def mark_spark(item):

@@ -29,6 +29,11 @@ def test_cluster(): pass
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", [1, 2])
 def test_new(seed): pass
+
+@pytest.mark.soak_cases("b-1")
+@pytest.mark.parametrize("size", [1])
+@pytest.mark.parametrize("kind", ["b"])
+def test_matrix(kind, size): pass
 """
 TIMES = {
     "test_cheap": {"": [1, 1]},
@@ -69,7 +74,7 @@ def test_what_always_runs_exists(prefix):
     [
         ("--quick", "cheap new[1]", "3 of 5 tests"),
         ("--default -n 1", "cheap cluster new[1]", "2 of 5 tests"),
-        ("--all", "cheap costly served cluster new[1]", "1 long campaigns"),
+        ("--all", "cheap costly served cluster new[1]", "2 long campaigns"),
     ],
     ids=["quick", "default", "all"],
 )

@@ -183,7 +183,7 @@ class Run:
 
 
 @pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 101))]
+    "seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 101))]
 )
 def test_no_evidence_is_deleted_and_no_damaged_archive_passes(seed):
     with World("n1", groups=1, seed=seed, tuning=SMALL) as world:

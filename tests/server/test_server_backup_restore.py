@@ -33,7 +33,7 @@ def node():
 
 
 @pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.soak) for each in range(3, 30))]
+    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 30))]
 )
 def test_a_restored_queue_behaves_like_its_twin(node, seed):
     """At the cut, the twin that stays requeues what it holds and reopens its producer."""
@@ -469,6 +469,7 @@ async def transact(client, source, target, keys):
     await asyncio.sleep(1)
 
 
+@pytest.mark.soak_cases("one number-one queue first")
 @pytest.mark.parametrize("first", [None, "b"], ids=["at once", "one queue first"])
 @pytest.mark.parametrize(("count", "groups"), [(1, 3), (8, 1)], ids=["one number", "any numbers"])
 def test_queues_that_transactions_use_together_stay_together(first, count, groups):

@@ -75,6 +75,7 @@ def assert_timers_are_on_time(world, queue="timers"):
     world.carry_out(scenario)
 
 
+@pytest.mark.soak_cases("idle-three", "writes-one", "new leader-one")
 @SIZES
 @pytest.mark.parametrize("during", ["idle", "writes", "new leader", "restart"])
 def test_a_brief_jump_expires_nothing(names, during):

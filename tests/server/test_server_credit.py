@@ -40,6 +40,7 @@ class Site:
         return self.group.raft.last_index
 
 
+@pytest.mark.soak_cases("plain-True", "small-False", "early-False")
 @pytest.mark.parametrize("forwarded", [False, True])
 @pytest.mark.parametrize(
     "options",

@@ -31,7 +31,7 @@ CUTS = {
     "five": (FIVE, [*both_ways(("n1", "n4")), ("n5", "n2")]),
     "chain": (FIVE, both_ways(*sorted({*combinations(FIVE, 2)} - {*pairwise(FIVE)}))),
 }
-SAMPLE = {("n1-n2", "admin"), ("n1>n3", "admin"), ("n2-n3", None), ("chain", "admin")}
+SAMPLE = {("n1>n3", "admin"), ("n2-n3", None), ("chain", "admin")}
 
 
 def terms(world):
@@ -110,6 +110,7 @@ def world():
         assert world.failures == []
 
 
+@pytest.mark.soak_cases("pair1")
 @pytest.mark.parametrize("pair", list(combinations(NAMES, 2)))
 def test_neither_a_cut_nor_its_end_changes_a_leader(world, pair):
     before, epoch = terms(world), link(world, *pair).epoch

@@ -73,6 +73,7 @@ async def publisher_and_reader(client):
     await asyncio.gather(busy_publisher(client), reader(client))
 
 
+@pytest.mark.soak_cases("busy_publisher")
 @pytest.mark.parametrize("work", [busy_publisher, publisher_and_consumer, publisher_and_reader])
 def test_clients_follow_a_leadership_that_is_handed_over(world, passed_on, work):
     world.fabric.set_latency(DISTANT)

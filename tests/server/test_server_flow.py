@@ -154,6 +154,7 @@ def credit(world):
     return sum(each.receive.max_messages for found in waiters(world) for each in found.credits)
 
 
+@pytest.mark.soak_cases("5-6-10")
 @pytest.mark.parametrize(
     ("workers", "partitions", "prefetch"),
     [(5, 1, 1), (5, 1, None), (1, 6, 10), (5, 6, 10), (15, 6, 1)],
@@ -214,6 +215,7 @@ def test_the_messages_of_one_key_cost_one_entry_each(world):
     world.carry_out(scenario)
 
 
+@pytest.mark.soak_cases("0-2", "0.008-1", "0.008-4")
 @pytest.mark.parametrize("workers", [1, 2, 4])
 @pytest.mark.parametrize("seconds", [0, 0.008])
 def test_credit_moves_to_the_group_that_has_a_job(world, workers, seconds, monkeypatch):
@@ -232,6 +234,7 @@ def test_credit_moves_to_the_group_that_has_a_job(world, workers, seconds, monke
     world.carry_out(scenario)
 
 
+@pytest.mark.soak_cases("1-1", "10-6", "None-1")
 @pytest.mark.parametrize("partitions", [1, 6])
 @pytest.mark.parametrize("prefetch", [None, 1, 10])
 def test_a_busy_worker_gets_nothing_while_others_are_idle(world, partitions, prefetch):

@@ -153,6 +153,7 @@ def test_an_audit_reports_only_the_lost_and_altered_messages(root):
     ]
 
 
+@pytest.mark.soak_cases("all-n*", "bit-n1", "file-n*", "manifest-n1")
 @pytest.mark.parametrize("nodes", ["n1", "n*"])
 @pytest.mark.parametrize("loss", LOSSES)
 def test_a_loss_never_reads_as_retention(root, loss, nodes):

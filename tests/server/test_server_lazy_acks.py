@@ -207,6 +207,7 @@ def now():
     return asyncio.get_running_loop().time()
 
 
+@pytest.mark.soak_cases("5-1-1-0")
 @pytest.mark.parametrize(
     ("workers", "prefetch", "tasks", "seconds"),
     [(5, None, 1, 0), (5, 1, 1, 0), (5, 1, 1, 0.004), (1, 20, 10, 0.03)],

@@ -217,6 +217,9 @@ FAULTS = {
 """What befalls a leader, and what ends it; the last two go on where they were, as if they still led."""
 
 
+@pytest.mark.soak_cases(
+    "orders-paused-some steps", "graveyard-killed-some steps", "graveyard-cut off-some steps"
+)
 @pytest.mark.campaign("stride")
 @pytest.mark.parametrize("stride", [3, 1], ids=["some steps", "every step"])
 @pytest.mark.parametrize("fault", FAULTS)

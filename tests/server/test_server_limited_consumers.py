@@ -162,6 +162,7 @@ def test_a_worker_fetches_nothing_ahead_under_a_low_rate():
     run(scenario, delivery_rate=200)
 
 
+@pytest.mark.soak_cases("arrival-prefetch", "key-consumer")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("ordering", ["arrival", "key"])
 def test_every_slot_reaches_a_handler(kind, ordering):
@@ -191,6 +192,7 @@ def test_a_limit_of_one_does_not_wait_for_buffered_acks(kind):
     run(scenario, max_in_flight=1)
 
 
+@pytest.mark.soak_cases("1-consumer", "3-prefetch", "1-worker")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("partitions", [1, 3])
 def test_a_quiet_key_does_not_wait_behind_a_buffer(kind, partitions):

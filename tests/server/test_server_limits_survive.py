@@ -216,6 +216,9 @@ async def poll(client, seconds, how):
     return found
 
 
+@pytest.mark.soak_cases(
+    "delivery_rate-lease", "delivery_rate_per_key-receive", "delivery_rate_per_key-consumer"
+)
 @pytest.mark.parametrize("how", ["receive", "lease", "consumer"])
 @pytest.mark.parametrize("option", RATES)
 def test_waiting_for_a_rate_costs_few_entries_per_refill(option, how):
@@ -234,6 +237,16 @@ def test_waiting_for_a_rate_costs_few_entries_per_refill(option, how):
         run(world, scenario)
 
 
+@pytest.mark.soak_cases(
+    "empty-receive",
+    "empty-lease",
+    "full-consumer",
+    "full-lease",
+    "paused-consumer",
+    "paused-receive",
+    "unread-lease",
+    "unread-receive",
+)
 @pytest.mark.parametrize("how", ["receive", "lease", "consumer"])
 @pytest.mark.parametrize("state", ["empty", "paused", "full", "unread"])
 def test_an_idle_or_held_subscription_writes_nothing(state, how):

@@ -101,6 +101,7 @@ async def colocated(client, name):
     return f"{name}-in", f"{name}-out"
 
 
+@pytest.mark.soak_cases("before-in", "during-neither", "during-out")
 @pytest.mark.parametrize("refreshed", ["neither", "in", "out"])
 @pytest.mark.parametrize("when", ["before", "during"])
 def test_a_transaction_commits_with_mixed_caches(world, when, refreshed):

@@ -333,6 +333,7 @@ def test_a_waiting_reader_continues_in_the_new_group(world):
     world.carry_out(scenario)
 
 
+@pytest.mark.soak_cases("source-_publish", "target-_begin", "target-_resolve")
 @pytest.mark.parametrize("step", ["_begin", "_publish", "_resolve"])
 @pytest.mark.parametrize("moved", ["source", "target"])
 def test_dead_letters_arrive_once_when_a_queue_moves_during_a_shipment(

@@ -47,6 +47,7 @@ def publish_somewhere(world, queue, partition=0):
     raise AssertionError("nobody serves the partition")
 
 
+@pytest.mark.soak_cases("n2")
 @pytest.mark.parametrize("victim", NAMES)
 def test_a_killed_node_comes_back_and_catches_up(world, victim):
     queue = begun(world)
@@ -83,6 +84,7 @@ def votes_of(world, name):
     return sorted(world.nodes[name].host.groups)
 
 
+@pytest.mark.soak_cases("n2")
 @pytest.mark.parametrize("victim", NAMES)
 def test_a_wiped_node_is_refused_says_why_and_never_votes(world, victim):
     queue = begun(world)
@@ -121,6 +123,7 @@ def test_a_wiped_node_refuses_to_be_a_coordinator_again(world, caplog):
     assert "wiped or replaced" in caplog.text
 
 
+@pytest.mark.soak_cases("2")
 @pytest.mark.parametrize("group", [1, 2, 3])
 def test_a_lost_group_directory_never_votes(world, group):
     """Without the leader of group 0 nobody can give it a new replica: it has none."""
@@ -393,6 +396,7 @@ def test_a_single_node_is_a_cluster():
         assert read_bodies(client.read(queue)) == [b"a"]
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(6))
 def test_kills_at_any_moment_of_a_beginning_are_harmless(seed):
     choose = random.Random(seed)

@@ -8,6 +8,7 @@ from server_world import CLIENT_PORT, NAMES, World
 from raftq.client.partitions import Columns, PartitionClient
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(3))
 def test_a_writer_resumes_exactly_while_leaders_crash(seed):
     async def scenario(client):

@@ -270,6 +270,7 @@ def test_a_skipped_message_can_be_sent_again_with_its_dedup_id(sites):
     sites.run(scenario)
 
 
+@pytest.mark.soak_cases("whole")
 @pytest.mark.parametrize("has_gap", [False, True], ids=["whole", "gap"])
 def test_it_is_backed_up_moved_and_followed_after_its_subscriptions_were_replaced(sites, has_gap):
     async def scenario(east, west):
@@ -304,6 +305,7 @@ def test_a_second_promotion_keeps_the_skipped_offsets_of_the_first(sites):
     sites.run(scenario)
 
 
+@pytest.mark.soak_cases("None-whole", "earliest-gap", "latest-whole")
 @pytest.mark.parametrize("has_gap", [False, True], ids=["whole", "gap"])
 @pytest.mark.parametrize("start", [None, "earliest", "latest"])
 def test_a_log_that_was_promoted_without_markers_gets_them(sites, start, has_gap):

@@ -113,6 +113,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.soak_cases("bits-True", "lost-False", "misplaced-True", "truncated-False")
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_a_damaged_index_is_built_again(kind, restarts):

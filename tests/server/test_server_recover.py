@@ -201,6 +201,7 @@ def test_a_node_does_not_start_before_it_is_finished(world):
     assert recover.PATH not in offline.disk.names("")
 
 
+@pytest.mark.soak_cases("False-True")
 @pytest.mark.parametrize("is_power_lost", [False, True])
 @pytest.mark.parametrize("is_amnesiac", [False, True])
 def test_a_crash_anywhere_leaves_old_or_new(is_power_lost, is_amnesiac, monkeypatch):

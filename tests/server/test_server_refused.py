@@ -1,5 +1,7 @@
 """A node that its cluster refuses knows nothing of it: it says so, and clients ask the others."""
 
+from contextlib import contextmanager
+
 import pytest
 from server_world import CLIENT_PORT, NAMES, World
 
@@ -9,8 +11,8 @@ from raftq.errors import Busy
 QUEUES = [f"q{number}" for number in range(5)]
 
 
-@pytest.fixture
-def world():
+@contextmanager
+def with_a_refused_node():
     """A cluster with queues, whose n3 lost its directory and was not replaced yet."""
     with World() as world:
         for name in QUEUES:
@@ -19,6 +21,19 @@ def world():
         world.wipe("n3")
         world.start("n3")
         world.run(2)
+        yield world
+
+
+@pytest.fixture
+def world():
+    with with_a_refused_node() as world:
+        yield world
+
+
+@pytest.fixture(scope="module")
+def shared_world():
+    """For calls that are refused, and so change nothing."""
+    with with_a_refused_node() as world:
         yield world
 
 
@@ -49,14 +64,14 @@ ASKED = {
 
 
 @pytest.mark.parametrize("name", ASKED)
-def test_who_can_ask_no_other_node_is_told_why_and_what_to_do(world, name):
+def test_who_can_ask_no_other_node_is_told_why_and_what_to_do(shared_world, name):
     async def alone():
         url = f"raftq://n3:{CLIENT_PORT}"
-        async with AsyncClient(url, outside=world.client_environment, timeout=2) as client:
+        async with AsyncClient(url, outside=shared_world.client_environment, timeout=2) as client:
             await ASKED[name](client)
 
-    task = world.client_process.spawn(alone())
-    world.until(task.done, 60)
+    task = shared_world.client_process.spawn(alone())
+    shared_world.until(task.done, 60)
     with pytest.raises(Busy, match=r"wiped or replaced.*raftq cluster replace n3"):
         task.result()
 

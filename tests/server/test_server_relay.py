@@ -188,6 +188,14 @@ def test_a_session_outlives_its_idle_time_while_a_guest_may_hold_messages(monkey
 # --- Transactions -------------------------------------------------------------------------------
 
 
+@pytest.mark.soak_cases(
+    "before-back",
+    "before-cancelled",
+    "between-away",
+    "between-onward",
+    "after-onward",
+    "after-back",
+)
 @routes
 @pytest.mark.parametrize("first_attempt", ["before", "between", "after"])
 def test_a_commit_is_applied_once(caller, route, first_attempt):
@@ -323,6 +331,7 @@ def test_a_queue_that_was_colocated_after_a_move_is_served_by_its_home(caller):
     caller.wire.world.until(lambda: caller.counts() == (1, 0))
 
 
+@pytest.mark.soak_cases("0-onward", "1-back", "1-cancelled")
 @routes
 @pytest.mark.parametrize("placement", [0, 1])
 def test_the_retry_of_a_receive_gets_its_deliveries(caller, route, placement):

@@ -81,6 +81,7 @@ def wait_until_changed(world, victim, seconds=20):
     world.until(lambda: has_changed(world, victim), seconds)
 
 
+@pytest.mark.soak_cases("n2")
 @pytest.mark.parametrize("victim", NAMES)
 def test_a_wiped_node_is_replaced_catches_up_and_votes(world, victim):
     queue = begun(world)
@@ -231,6 +232,7 @@ def test_a_node_that_was_away_meanwhile_learns_of_it(world):
     assert sorted(world.nodes["n1"].host.links.up()) == ["n2", "n3"]
 
 
+@pytest.mark.soak_cases("2")
 @pytest.mark.parametrize("group", [1, 2, 3])
 def test_a_lost_replica_comes_back_under_a_new_id(world, group):
     queue = begun(world)
@@ -294,6 +296,7 @@ def test_a_replica_that_forgot_is_kept_as_long_as_nobody_leads(world):
     wait_until_changed(world, "n3")
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(8))
 def test_kills_at_any_moment_of_a_replacement_are_harmless(seed):
     """Whoever dies, the leader of group 0, a group's, or the new node: it goes on when it is back."""
@@ -323,6 +326,7 @@ def test_kills_at_any_moment_of_a_replacement_are_harmless(seed):
             assert len(read_bodies(client.read(queue, partition=partition))) >= 6
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(4))
 def test_a_new_directory_that_is_lost_too_is_replaced_again(seed):
     choose = random.Random(seed)

@@ -120,7 +120,7 @@ def test_a_standby_refuses_clients_at_once(sites, is_followed):
 
 
 @pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(each, marks=pytest.mark.soak) for each in range(3, 30))]
+    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 30))]
 )
 def test_a_promoted_queue_behaves_like_its_twin(sites, seed):
     """At the cut, the twin that stays requeues what it holds and reopens its producer."""

@@ -63,6 +63,7 @@ def assert_snapshots_round_trip(world):
         assert copy.digest() == machine.digest()
 
 
+@pytest.mark.soak_cases("kill-8-100-options3")
 @pytest.mark.parametrize(
     ("fault", "tasks", "prefetch", "options"),
     [

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import World
+from server_world import QUIET, World
 
 from raftq import levels
 from raftq.client.administration.queues import Administration
@@ -62,6 +62,7 @@ def sweeping(world):
     ]
 
 
+@pytest.mark.soak_cases("False-n2", "True-n1", "True-n3")
 @pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
 @pytest.mark.parametrize("is_redrive", [False, True])
 def test_a_node_dies_midway(world, victim, is_redrive):
@@ -103,6 +104,8 @@ def test_a_sweep_that_outlasts_an_attempt_is_still_one_call(world, monkeypatch):
 @pytest.mark.parametrize("is_redrive", [False, True])
 def test_a_call_outlasts_the_timeout_while_it_runs(world, monkeypatch, is_redrive):
     world.carry_out(lambda client: fail_every_second(client, reject=is_redrive))
+    # Leaders commit empty steps throughout the pauses. On a slow network there are fewer to simulate.
+    world.fabric.set_latency(QUIET._replace(micros_min=10_000, micros_max=12_000))
 
     async def scenario(client):
         clock = asyncio.get_running_loop().time
@@ -111,7 +114,7 @@ def test_a_call_outlasts_the_timeout_while_it_runs(world, monkeypatch, is_redriv
         monkeypatch.setattr(
             steps._Step,
             "run",
-            lambda self, most: step(self, most) if self._now % 1_000_000 < 30_000 else [],
+            lambda self, most: step(self, most) if self._now % 1_000_000 < 200_000 else [],
         )
         total = await (client.redrive("jobs") if is_redrive else client.purge_queue("jobs"))
         assert (total.count if is_redrive else total) == 80

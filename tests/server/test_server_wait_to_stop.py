@@ -77,12 +77,14 @@ def test_all_nodes_may_stop_together(three):
     assert all(has_ended(three, task, 0) for task in tasks)
 
 
-def test_the_last_nodes_stop_once_the_others_are_deleted(three):
+def test_the_last_nodes_stop_once_the_others_are_deleted(three, monkeypatch):
+    shutdown_seconds = 20
+    monkeypatch.setattr("raftq.cli.cluster.stopping.SHUTDOWN_SECONDS", shutdown_seconds)
     three.kill("n1")
     third = wait(three, "n3", deleted={"n1"})
-    assert not has_ended(three, third, SHUTDOWN_SECONDS + 10)
+    assert not has_ended(three, third, shutdown_seconds + 10)
     second = wait(three, "n2", deleted={"n1"})
-    assert not has_ended(three, third, SHUTDOWN_SECONDS - 10)
+    assert not has_ended(three, third, shutdown_seconds - 10)
     assert has_ended(three, third, 20)
     assert has_ended(three, second, 0)
 

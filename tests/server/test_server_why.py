@@ -322,6 +322,7 @@ def test_lease_clients_count_while_they_wait_work_or_poll(world):
     world.carry_out(scenario)
 
 
+@pytest.mark.soak_cases("0-bursts0-False")
 @pytest.mark.parametrize(
     ("backlog", "bursts", "is_growing"),
     [
