@@ -32,17 +32,21 @@ FORGETFUL = Tuning(
 )
 """Removes settled messages from disk within seconds, if `audit_retention` is 0."""
 
+SHORT_LOGS = Tuning(sizes=Sizes(segment_bytes_first=64 * 1024))
+"""A new log of the usual size, a megabyte of zeros, would take much of a short test's time."""
+
 until = partial(waiting.until_async, seconds=50)
 
 
 class World:
-    """The cluster `home`, and the single-node members a, b and c."""
+    """The cluster `home`, and the single-node `clusters`, which are among a, b and c."""
 
-    def __init__(self, loop, seed, homes, config, skew):
+    def __init__(self, loop, seed, homes, clusters, config, skew):
         self.loop, self.fabric, self.seed = loop, Fabric(loop, seed=seed), seed
-        self.hosts = {"home": [f"h{n}" for n in range(homes)], "a": ["a"], "b": ["b"], "c": ["c"]}
+        self.hosts = {"home": [f"h{n}" for n in range(homes)]}
+        self.hosts |= {name: [name] for name in clusters}
         self.config, self.nodes, self.machines, self.outside = config, {}, {}, {}
-        for host in (*self.hosts["home"], "a", "b", "c"):
+        for host in (*self.hosts["home"], *clusters):
             self.machines[host] = Hardware(loop, self.fabric, host, seed=seed)
             self.machines[host].clock.jump_wall(skew.get(host, 0))
             self.start(host)
@@ -90,10 +94,14 @@ def fail(error):
     raise error
 
 
-def simulate(scenario, *, seed=1, homes=1, members="abc", skew=None, **config):
-    """Run `scenario(world, client)` with the members registered. `skew` shifts wall clocks, by host."""
+def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=None, **config):
+    """Run `scenario(world, client)` with the members registered.
+
+    The `outsiders` run too, but are not registered. `skew` shifts wall clocks, by host.
+    """
+    config.setdefault("tuning", SHORT_LOGS)
     with SimLoop(seed=seed) as loop:
-        world, results = World(loop, seed, homes, config, skew or {}), []
+        world, results = World(loop, seed, homes, members + outsiders, config, skew or {}), []
 
         async def main():
             try:

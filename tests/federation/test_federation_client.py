@@ -301,7 +301,7 @@ def test_the_registry_needs_feature_level_2():
             with pytest.raises(raftq.UnsupportedVersion):
                 await home.call(ops.REMOVE_FEDERATION_CLUSTER(name="a"))
 
-    simulate(scenario, members="", max_feature_level=1)
+    simulate(scenario, members="", outsiders="a", max_feature_level=1)
 
 
 @simulated

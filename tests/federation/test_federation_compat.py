@@ -73,4 +73,4 @@ def test_the_audit_finds_a_discarded_copy_that_is_not_reported(monkeypatch):
             assert await audit(a, b) == {"matched": 1, "undeliverable": 1}
             assert bodies(await take_all(b)) == [b"0"]
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="ab")

@@ -146,6 +146,7 @@ async def log_of(client, partition):
     return [(each.body, each.key, each.timestamp) async for each in reader]
 
 
+@pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_mirror_copies_once_and_in_order_across_restarts(seed):
     async def scenario(world, client):

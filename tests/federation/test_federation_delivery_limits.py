@@ -53,9 +53,14 @@ def test_used_slots_move_and_an_ack_wakes_a_receive(option, allowed):
     simulate(scenario, members="ab")
 
 
-@pytest.mark.parametrize("skew", [-HOUR, HOUR])
 @pytest.mark.parametrize(
-    ("option", "allowed"), [("delivery_rate", 1), ("delivery_rate_per_key", 2)]
+    ("option", "allowed", "skew"),
+    [
+        ("delivery_rate", 1, -HOUR),
+        ("delivery_rate_per_key", 2, HOUR),
+        pytest.param("delivery_rate", 1, HOUR, marks=pytest.mark.soak),
+        pytest.param("delivery_rate_per_key", 2, -HOUR, marks=pytest.mark.soak),
+    ],
 )
 def test_spent_tokens_move_whatever_the_clocks_say(option, allowed, skew):
     async def scenario(world, client):

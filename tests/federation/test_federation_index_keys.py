@@ -104,4 +104,4 @@ def test_a_mirror_that_does_not_check_keys_stops_at_a_foreign_one_and_loses_noth
             with pytest.raises(raftq.QueueNotEmpty, match="mirror"):
                 await a.trim("q", before=len(own) + 1)
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="ab")

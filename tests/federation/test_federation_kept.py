@@ -79,7 +79,7 @@ def test_a_mirror_skips_folded_messages_and_holds_later_ones():
             await Mirror(a, b, "q").run(once=True)
             assert len(await take_all(b)) == 30
 
-    simulate(scenario, members="", tuning=TUNING)
+    simulate(scenario, members="", outsiders="ab", tuning=TUNING)
 
 
 class Interrupted(Mirror):
@@ -105,4 +105,4 @@ def test_a_mirror_resumes_its_first_pass_while_it_has_its_hold(is_removed):
             assert "raftq-first-pass" not in (cursors := await b.cursors("q"))
             assert ("raftq-mirrored-from" in cursors) != is_removed
 
-    simulate(scenario, members="", tuning=TUNING)
+    simulate(scenario, members="", outsiders="ab", tuning=TUNING)

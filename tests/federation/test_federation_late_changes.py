@@ -36,7 +36,7 @@ def test_a_mirror_skips_a_message_cancelled_before_it_was_copied(retain):
                 assert bodies(await take_all(b)) == [b"1"]
             assert (await b.describe_queue("q")).delayed == 0
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="ab")
 
 
 @RETAIN
@@ -57,7 +57,7 @@ def test_a_mirror_cancels_its_own_copies_only(retain):
             assert running.cancel()
             assert sorted(bodies(await take_all(b))) == [b"2", *[b"local"] * 4]
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="ab")
 
 
 @at_level_2

@@ -50,5 +50,5 @@ def test_a_mirror_either_stops_a_trim_or_warns_once_that_it_cannot(permissions, 
             with pytest.raises(raftq.QueueNotEmpty) if can_hold else nullcontext():
                 await a.trim("q", before=2)
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="ab")
     assert caplog.text.count("grant its user manage") == (0 if can_hold else 1)

@@ -16,14 +16,14 @@ from raftq.federation.mirrors.mirror import Mirror, producer_name
 from raftq.limits import DELAY_MICROS_MAX
 
 
-def run(scenario, **config):
+def run(scenario, outsiders="ab", **config):
     """Run `scenario(world, a, b)` with clients of two clusters."""
 
     async def connected(world, _):
         async with world.direct("a") as a, world.direct("b", timeout=3) as b:
             await scenario(world, a, b)
 
-    simulate(connected, members="", **config)
+    simulate(connected, members="", outsiders=outsiders, **config)
 
 
 def on_two_clusters(scenario):
@@ -256,7 +256,7 @@ def test_mirrors_never_form_a_loop(ring, pause, level):
             for each in mirrors:
                 assert each.cancel() or "loop" in str(each.exception())
 
-    run(scenario, max_feature_level=level)
+    run(scenario, outsiders="abc", max_feature_level=level)
 
 
 @on_two_clusters

@@ -38,7 +38,7 @@ def test_a_mirror_copies_a_paused_queue_and_leaves_its_target_alone():
             await Mirror(a, b, "q").run(once=True)
             assert (await b.get_queue("q")).options == {"paused": True, "max_in_flight": 3}
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="ab")
 
 
 def test_below_level_3_every_option_is_refused():
@@ -64,7 +64,7 @@ def test_below_level_3_every_option_is_refused():
                 await a.pause_queue("q")
             assert await a.largest_keys("q") == []
 
-    simulate(scenario, members="", max_feature_level=2)
+    simulate(scenario, members="", outsiders="a", max_feature_level=2)
 
 
 @pytest.mark.parametrize("is_paused", [True, False])

@@ -86,7 +86,7 @@ def test_one_message_per_tick_through_failovers_and_a_deploy():
             assert (await client.describe_queue("q")).counts.delayed == 0
             assert await stored(client) == ticks(1, began, ended)
 
-    simulate(scenario, homes=3, members="")
+    simulate(scenario, homes=3, members="", outsiders="a")
 
 
 @pytest.mark.parametrize(("catch_up", "count"), [(3_600, 1), (7, 1), (3, 0), (0, 0)])
@@ -110,7 +110,7 @@ def test_a_start_sends_only_the_latest_tick_and_only_if_it_is_young(catch_up, co
             f"next run at {every(20).local_time((tick + 20) * SECOND).isoformat()}" in caplog.text
         )
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="a")
 
 
 def test_wrong_clocks_neither_repeat_nor_skip_a_tick(caplog):
@@ -129,7 +129,7 @@ def test_wrong_clocks_neither_repeat_nor_skip_a_tick(caplog):
             assert (await client.describe_queue("q")).counts.delayed == 0
             assert await stored(client) == ticks(10, began - 10, began + 120)
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="a")
     assert "clock differs from the cluster's by -7" in caplog.text
 
 
@@ -146,7 +146,7 @@ def test_a_worker_that_is_ahead_by_more_than_the_window_sends_each_tick_on_time(
                 await message.ack()
                 assert tick == message.timestamp <= now(world) < max(tick, began) + 0.5
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="a")
 
 
 def test_ticks_wait_while_the_clusters_clock_is_back_by_more_than_the_window(caplog):
@@ -163,7 +163,7 @@ def test_ticks_wait_while_the_clusters_clock_is_back_by_more_than_the_window(cap
             await asyncio.sleep(60)
             assert await stored(client) == ticks(10, began - 10, began + 131)
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="a")
     assert "the cluster's clock has fallen back" in caplog.text
 
 
@@ -179,7 +179,7 @@ def test_a_repeated_tick_evicts_nothing_from_a_full_queue(overflow):
                 await asyncio.sleep(1)
             assert await stored(client) == [tick]
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="a")
 
 
 @pytest.mark.parametrize("is_sending", [pytest.param(False, marks=pytest.mark.soak), True])
@@ -211,7 +211,7 @@ def test_a_suspended_worker_does_not_repeat_what_the_queue_has_forgotten(is_send
             await asyncio.sleep(3)
             assert await stored(client) == ticks(20, began, now(world))
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="a")
     assert "skips its ticks" in caplog.text
 
 
@@ -229,7 +229,7 @@ def test_an_outage_delays_the_ticks_within_catch_up_and_skips_the_rest():
             await asyncio.sleep(10)
             assert await stored(client) == [first, *ticks(20, first + 60, first + 120)]
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="a")
 
 
 @pytest.mark.parametrize("trouble", ["window", "full", "deleted"])
@@ -259,7 +259,7 @@ def test_ticks_wait_while_the_queue_cannot_take_them(trouble, caplog):
             assert sent == ticks(10, began, began + 50)
             assert (await client.describe_queue("other")).depth == 0
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="a")
     assert "schedule 'tick' cannot send" in caplog.text
 
 
@@ -279,7 +279,7 @@ def test_other_kinds_of_queues_get_each_tick_once(options):
             await asyncio.sleep(10)
             assert await stored(client) == ticks(5, began - 5, began + 10)
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="a")
 
 
 def test_a_federation_gets_each_tick_once_through_an_outage_and_a_move():

@@ -648,6 +648,7 @@ def test_shards_need_level_4():
     simulate(scenario, max_feature_level=3)
 
 
+@pytest.mark.campaign("delay")
 @pytest.mark.parametrize("delay", [0, 0.1])
 def test_a_cluster_is_drained_and_removed_during_a_handover(delay):
     async def scenario(world, client):

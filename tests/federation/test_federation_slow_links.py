@@ -27,7 +27,7 @@ def noise(size):
     return random.Random(size).randbytes(size)
 
 
-@pytest.mark.parametrize("round_trip", [0.0, 1.0])
+@pytest.mark.parametrize("round_trip", [pytest.param(0.0, marks=pytest.mark.soak), 1.0])
 def test_a_federated_client_sends_and_consumes(round_trip, caplog):
     async def scenario(world, near):
         await near.create_queue("q")
@@ -59,4 +59,4 @@ def test_a_mirror_copies_a_message_that_takes_longer_than_its_timeout():
                 await Mirror(a, b, "q").run(once=True)
             assert (await b.describe_queue("q")).depth == 1
 
-    simulate(scenario, members="")
+    simulate(scenario, members="", outsiders="ab")

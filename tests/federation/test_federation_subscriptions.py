@@ -26,11 +26,12 @@ async def test_only_an_existing_subscription_works_while_a_part_is_down(world, c
     await client.send_many("q", numbered(40))
     world.power_loss("b")
     assert await client.receive("q", subscription="old")
-    with pytest.raises(raftq.ConnectionFailed, match="needs every part"):
-        await client.receive("q", subscription="new")
-    async with client.consumer("q", subscription="new") as consumer:
+    async with world.client(timeout=5) as impatient:
         with pytest.raises(raftq.ConnectionFailed, match="needs every part"):
-            await anext(consumer)
+            await impatient.receive("q", subscription="new")
+        async with impatient.consumer("q", subscription="new") as consumer:
+            with pytest.raises(raftq.ConnectionFailed, match="needs every part"):
+                await anext(consumer)
     assert set(await specs_of(client._registry.member("a"), "q", 5)) == {"default", "old"}
 
 

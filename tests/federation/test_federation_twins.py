@@ -27,7 +27,7 @@ import raftq
 from raftq.federation.mirrors.following import _NOT_MIRRORED
 from raftq.federation.mirrors.mirror import Mirror
 
-SEEDS = [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 201))]
+SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 201))]
 STEP = 4
 """Seconds between rounds. Every duration ends halfway between two, so no twin is on its edge."""
 SHORT, MEDIUM, LONG = 2, 10, 3_600
@@ -246,7 +246,7 @@ def test_a_mirror_delivers_what_its_twin_does_and_leaves_its_source_alone(seed):
                 await asyncio.sleep(2 * STEP)
             assert (await audit(a, b)).keys() <= {"matched", "expired", "unverified"}
 
-    simulate(scenario, seed=seed, members="", tuning=FORGETFUL)
+    simulate(scenario, seed=seed, members="", outsiders="ab", tuning=FORGETFUL)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -202,7 +202,7 @@ def test_every_call_of_a_client_ends_in_time(fault):
                 await late_calls(world, admin, PLAIN, connect, *FAULTS[fault], partitions=2) == {}
             )
 
-    simulate(scenario, homes=3, members="")
+    simulate(scenario, homes=3, members="", outsiders="ab")
 
 
 @pytest.mark.campaign("fault")
