@@ -176,3 +176,15 @@ def test_large_packets_from_a_peer_that_never_pads_are_tried_ever_more_rarely(ol
         world.fabric.heal()
         world.until(lambda: is_direct(world), 70)
         assert world.loop.now - repaired_at > 50 * SECOND
+
+
+def test_a_peer_that_never_pads_is_not_cut_off_for_pausing_twice(older):
+    with World(groups=1) as world:
+        settled(world)
+        link = ends(world)[1 if older == "n1" else 0]
+        for _ in range(2):
+            world.machines[older].pause()
+            world.until(lambda: not link.is_up)
+            world.machines[older].resume()
+            world.until(lambda: is_direct(world), 1)
+            world.run(2)

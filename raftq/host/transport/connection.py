@@ -25,6 +25,7 @@ from raftq.host.transport.padding import (
     PADDED_PING,
     PADDING_MICROS,
     PING_BURST,
+    TRIAL_BURST,
     GreetingReader,
     GreetingSize,
 )
@@ -76,6 +77,7 @@ class PeerConnection(BufferedProtocol):
         """Set with `_link`."""
         self._is_refused = False
         self._padding = PADDED_PING
+        self._has_sent_trial = False
         self._ticks = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -328,9 +330,25 @@ class PeerConnection(BufferedProtocol):
             write(self._transport, PING)
         self._link.has_sent_beat = False
         self._ticks += 1
-        if self._ticks % _PADDING_TICKS == 0 and self._route is None and self._peers.sends_padding:
-            write(self._transport, self._padding)
+        if self._route is None and self._peers.sends_padding:
+            self._send_padding()
         self._deadline = self._peers.loop.call_later(TICK_MICROS / SECOND, self._tick)
+
+    def _send_padding(self) -> None:
+        assert self._transport is not None
+        assert self._link is not None
+        if self._link.path.is_on_trial and not self._has_sent_trial:
+            self._has_sent_trial = True
+            write(self._transport, TRIAL_BURST)
+            # TCP keeps the order, so the response to this request follows those to the burst.
+            self._link.request(FrameKind.PING, 1, b"", self._trial_answered)
+        elif self._ticks % _PADDING_TICKS == 0:
+            write(self._transport, self._padding)
+
+    def _trial_answered(self, _kind: int, body: Buffer | RaftqError) -> None:
+        assert self._link is not None
+        if not isinstance(body, RaftqError):
+            self._link.path.trial_passed()
 
     @property
     def is_responsive(self) -> bool:

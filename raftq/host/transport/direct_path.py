@@ -2,8 +2,9 @@
 
 A peer that does not pad its own greetings (`padding.py`) can have a good handshake although its large
 packets are dropped. Only a link shows that. So its link is on *trial* if it follows a silent one at once,
-since a peer that can complete a handshake had no reason to be silent. If that link soon falls silent too,
-the path is *barred* for a while, and a tunnel opens. The next direct link is another trial.
+since a peer that can complete a handshake had no reason to be silent. If that link falls silent before
+large packets have come from the peer, the path is *barred* for a while, and a tunnel opens. The next direct
+link is another trial. A trial ends as early as it can, because a peer that only pauses is silent too.
 """
 
 from typing import Final
@@ -15,8 +16,6 @@ BAR_MICROS: Final = Backoff(first=30 * SECOND, limit=600 * SECOND)
 """A trial that fails interrupts the link for seconds, so trials become rarer."""
 
 _AT_ONCE_MICROS: Final = SECOND // 2
-_TRIAL_MICROS: Final = 6 * SECOND
-"""Enough for the first padding of a link to stall it, and for the silence to close it."""
 
 _TUNNEL_MICROS: Final = 2 * SECOND
 """A bar does not apply if no tunnel has opened by then, because a poor link is better than none."""
@@ -32,7 +31,8 @@ class DirectPath:
         """Whether the last hello got no response, or one from another node. Probes precede the next."""
         self.drops_large_packets = False
         """Whether the last small probe got a response, and the padded one after it did not."""
-        self._trial_began: int | None = None
+        self.is_on_trial = False
+        """Whether the direct link has yet to show that it carries the peer's large packets."""
         self._failed_trials = 0
         self._silent_loss_at: int | None = None
         self._barred_at = 0
@@ -48,14 +48,16 @@ class DirectPath:
         follows_silence = (
             self._silent_loss_at is not None and now - self._silent_loss_at < _AT_ONCE_MICROS
         )
-        is_trial = not peer_pads and (follows_silence or self._failed_trials > 0)
-        self._trial_began = now if is_trial else None
+        self.is_on_trial = not peer_pads and (follows_silence or self._failed_trials > 0)
+
+    def trial_passed(self) -> None:
+        self.is_on_trial = False
+        self._failed_trials = 0
 
     def lost(self, now: int, *, was_silent: bool) -> None:
         """The direct link has ended."""
         self._silent_loss_at = now if was_silent else None
-        was_on_trial = self._trial_began is not None and now - self._trial_began < _TRIAL_MICROS
-        if was_silent and was_on_trial:
+        if was_silent and self.is_on_trial:
             self._failed_trials += 1
             self._barred_at = now
         else:

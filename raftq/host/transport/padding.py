@@ -33,6 +33,9 @@ _FORWARDED_PING: Final = b"".join(
 PING_BURST: Final = _FORWARDED_PING * (PADDING_BYTES // len(_FORWARDED_PING))
 """The padding for a peer that sends none itself. It responds to all in one write, which is as large."""
 
+TRIAL_BURST: Final = PING_BURST * 5
+"""The same for a link on trial (`direct_path.py`). The responses exceed a jumbo packet."""
+
 _FILLER_FRAMES: Final = 2
 _FILLER_FRAME_BYTES: Final = 3_600
 FILLER: Final = (
