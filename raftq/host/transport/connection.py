@@ -45,6 +45,9 @@ COPY_BELOW_BYTES = 16 * 1024
 
 _PADDING_TICKS = PADDING_MICROS // TICK_MICROS
 
+_TRIAL_TICK = 2
+"""The first tick measures the round trip. Until that is known, silence takes 2 s longer to close a link."""
+
 _FORWARDED_PING = b"".join(forwarding.encode_forward(FrameKind.PING))
 
 
@@ -337,7 +340,8 @@ class PeerConnection(BufferedProtocol):
     def _send_padding(self) -> None:
         assert self._transport is not None
         assert self._link is not None
-        if self._link.path.is_on_trial and not self._has_sent_trial:
+        is_trial_due = self._ticks >= _TRIAL_TICK and not self._has_sent_trial
+        if is_trial_due and self._link.path.is_on_trial:
             self._has_sent_trial = True
             write(self._transport, TRIAL_BURST)
             # TCP keeps the order, so the response to this request follows those to the burst.
