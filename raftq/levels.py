@@ -174,3 +174,8 @@ FAILURE_COUNTS: Final = Rule(5, "failure counts in deliveries", is_plural=True)
 
 TUNNELS: Final = Rule(5, "tunnels", is_plural=True)
 """Two nodes whose link is cut connect through a third."""
+
+# --- Level 6, release 0.6.0 --------------------------------------------------------------------
+
+READY_CANCELS: Final = Rule(6, "cancelling ready messages")
+"""A message that waits in every subscription can be cancelled. Only such a request raises a group's log."""

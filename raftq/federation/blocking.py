@@ -96,6 +96,7 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
     unsubscribe = blocking(AsyncFederatedClient.unsubscribe)
     purge_queue = blocking(AsyncFederatedClient.purge_queue)
     dead_letters = blocking(AsyncFederatedClient.dead_letters)
+    cancel = blocking(AsyncFederatedClient.cancel)
     redrive = blocking(AsyncFederatedClient.redrive)
     purge_dead = blocking(AsyncFederatedClient.purge_dead)
     add_cluster = blocking(AsyncFederatedClient.add_cluster)

@@ -83,6 +83,27 @@ def _on_cluster(dead_letter: DeadLetter, cluster: str) -> FederatedDeadLetter:
     return FederatedDeadLetter(**values, cluster=cluster)
 
 
+def _by_cluster(
+    name: str,
+    parts: list[MemberClient],
+    positions: Iterable[Receipt | tuple[int, int]],
+    *,
+    argument: str,
+    cluster: str | None,
+) -> dict[str, list[Receipt | tuple[int, int]]]:
+    """The positions in each part. `argument` names them in an error. Raises: InvalidArgument."""
+    if not isinstance(positions, Iterable):
+        raise InvalidArgument("expected a list of receipts, or of pairs (partition, offset)")
+    chosen: dict[str, list[Receipt | tuple[int, int]]] = {part.name: [] for part in parts}
+    for position in positions:
+        own = getattr(position, "cluster", None) or _only_part(name, parts, argument)
+        if own in chosen:
+            chosen[own].append(position)
+        elif cluster is None:
+            raise InvalidArgument(f"queue {name!r} has no part on cluster {own!r} any more")
+    return chosen
+
+
 def _only_part(name: str, parts: list[MemberClient], argument: str) -> str:
     """The cluster to which a bare offset refers. Raises: InvalidArgument if that is ambiguous."""
     if len(parts) > 1:
@@ -500,6 +521,28 @@ class QueueAdministration:
             _on_cluster(dead_letter, part.name) for part, some in pairs for dead_letter in some
         ][:limit]
 
+    async def cancel(
+        self,
+        name: str,
+        receipts: Receipt | Iterable[Receipt | tuple[int, int]],
+        *,
+        ready: bool = False,
+        cluster: str | None = None,
+    ) -> int:
+        """Cancel scheduled messages, and with `ready` all that are waiting, each in its cluster.
+
+        A receipt of this client names its cluster; a (partition, offset) pair needs `cluster` if the
+        queue has several parts. With `cluster`, the receipts of other clusters are left out.
+        """
+        parts = await self._parts(name, cluster)
+        if isinstance(receipts, Receipt):
+            receipts = [receipts]
+        chosen = _by_cluster(name, parts, receipts, argument="receipts", cluster=cluster)
+        cancelled = 0
+        for part in parts:
+            cancelled += await part.cancel(name, chosen[part.name], ready=ready)
+        return cancelled
+
     async def redrive(
         self,
         name: str,
@@ -517,15 +560,8 @@ class QueueAdministration:
         other `offsets` need `cluster` if the queue has several parts.
         """
         parts = await self._parts(name, cluster)
-        chosen: dict[str, list[Receipt | tuple[int, int]]] = {part.name: [] for part in parts}
-        if not isinstance(offsets, Iterable | None):
-            raise InvalidArgument("expected a list of receipts, or of pairs (partition, offset)")
-        for each in offsets or ():
-            own = getattr(each, "cluster", None) or _only_part(name, parts, "offsets")
-            if own in chosen:
-                chosen[own].append(each)
-            elif cluster is None:
-                raise InvalidArgument(f"queue {name!r} has no part on cluster {own!r} any more")
+        positions = () if offsets is None else offsets
+        chosen = _by_cluster(name, parts, positions, argument="offsets", cluster=cluster)
         total = Counter[str]()
         for part in parts:
             done = await part.redrive(

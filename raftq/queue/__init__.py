@@ -66,13 +66,14 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     65 RELEASE_PAST        [5] RELEASE_HISTORY that may pass needed messages, and starts folding
     66 CLEAN_UP            [5] drop what deleted queues and subscriptions have left, and what idle partitions no longer need
     67 DISCARD_LOST        [5] give up kept messages that no replica has, in a forced recovery
+    68 CANCEL_READY        [6] CANCEL that also discards what is ready or waits for a retry in every subscription
 
 Rules
 -----
-1.  Session commands (5, 6, 11-17, 20-22, 27) carry a session, an attachment, a command number and the lowest
+1.  Session commands (5, 6, 11-17, 20-22, 27, 68) carry a session, an attachment, a command number and the lowest
     number whose reply the client still wants. A duplicate number gets the stored reply and is not applied
     again. An unknown session or an outdated attachment gets SessionExpired. Numbers may arrive in any order
-    within SESSION_REPLIES of the lowest wanted. Operators may send 5, 6, 15-17, 21 and 22 with session 0,
+    within SESSION_REPLIES of the lowest wanted. Operators may send 5, 6, 15-17, 21, 22 and 68 with session 0,
     which stores no replies, so a retry is applied again.
 2.  A retried receive returns the ranges that the session still holds, or runs again if it holds none.
 3.  DELIVER takes from the ready queues, rotating over the partitions. In arrival order, requeued and formerly

@@ -26,6 +26,7 @@ from raftq.machine import (
 )
 from raftq.queue import commands, feature_level, prediction
 from raftq.queue.administration import (
+    cancelling,
     cleanup,
     compat,
     operations,
@@ -117,7 +118,8 @@ _NUMBERED: Final[dict[int, Callable[[State, Meta, Any], Result[StoredReply]]]] =
     layout.PURGE: operations.purge,
     layout.REDRIVE: operations.redrive,
     layout.PURGE_DEAD: operations.purge_dead,
-    layout.CANCEL: operations.cancel,
+    layout.CANCEL: cancelling.cancel,
+    layout.CANCEL_READY: cancelling.cancel,
     layout.SET_CURSOR: operations.set_cursor,
 }
 """Session commands. Their replies are stored for retries, so their error texts are snapshot data."""
@@ -130,6 +132,7 @@ _WITHOUT_SESSION: Final = frozenset(
         layout.REDRIVE,
         layout.PURGE_DEAD,
         layout.CANCEL,
+        layout.CANCEL_READY,
         layout.SET_CURSOR,
     )
 )

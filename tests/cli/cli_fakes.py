@@ -193,8 +193,8 @@ class FakeClient:
         self._asked("redrive", name, **options)
         return Redriven(2, {"delivery_limit": 2})
 
-    async def cancel(self, name, places):
-        self._asked("cancel", name, places)
+    async def cancel(self, name, places, **options):
+        self._asked("cancel", name, places, **options)
         return 1
 
     async def subscribe(self, name, subscription, **options):

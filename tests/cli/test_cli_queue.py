@@ -263,7 +263,9 @@ def test_subscriptions_and_cursors(client, objects, run):
 def test_what_was_scheduled_is_cancelled_by_its_place(client, run):
     shown = run("queue", "cancel", "orders", "0/17", "2/5").stdout
     assert shown == "cancelled 1 of 2 messages of orders\n"
-    assert client.calls == [("cancel", ("orders", [(0, 17), (2, 5)]), {})]
+    assert client.calls == [("cancel", ("orders", [(0, 17), (2, 5)]), {"ready": False})]
+    run("queue", "cancel", "orders", "0/17", "--ready")
+    assert client.calls[-1] == ("cancel", ("orders", [(0, 17)]), {"ready": True})
     assert run("queue", "cancel", "orders", "17").exit_code == 2
 
 

@@ -38,7 +38,7 @@ INTERNAL = {
 """Calls between the parts of the library."""
 ASYNC_ONLY = {"open"}
 ONE_CLUSTER_ONLY = {
-    *("transaction", "reader", "cursors", "drop_cursor", "cancel", "why", "queue_stats"),
+    *("transaction", "reader", "cursors", "drop_cursor", "why", "queue_stats"),
     *("cluster", "replace_node", "largest_keys", "partition_of", "message_status"),
     *(name for name in vars(UserAdministration) if not name.startswith("_")),
 }
@@ -48,6 +48,7 @@ FEDERATION_ARGUMENTS = {
     "create_queue": {"clusters", "prefer"},
     "dead_letters": {"cluster"},
     "redrive": {"cluster"},
+    "cancel": {"cluster"},
 }
 FEDERATION_REFUSES = {"dead_letter_queue": "other", "ledger": "ledger"}
 """Constructor arguments. A federated client also refuses `producer(name=)`."""

@@ -85,16 +85,24 @@ def cancel(
     ],
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
+    ready: Annotated[
+        bool,
+        typer.Option(
+            "--ready",
+            help="Also cancel messages that are ready or wait for a retry. Needs feature level 6.",
+        ),
+    ] = False,
 ) -> None:
-    """Cancel scheduled messages. Messages that are already ready are not affected.
+    """Cancel scheduled messages, or with --ready all that are waiting. Messages in flight are not affected.
 
     ```
     raftq send reminders --delay 3600 "call back"
     raftq queue cancel reminders 0/17
+    raftq queue cancel exports 2/40 --ready
     ```
     """
     chosen = read_positions(positions)
-    cancelled = with_client(servers, lambda client: client.cancel(name, chosen))
+    cancelled = with_client(servers, lambda client: client.cancel(name, chosen, ready=ready))
     text = f"cancelled {cancelled} of {len(chosen)} messages of {name}"
     print_result(as_json, text, name=name, cancelled=cancelled)
 

@@ -448,24 +448,37 @@ class Administration:
                 raise older_nodes.too_old("trimming needs raftq 0.5") from error
             raise
 
-    async def cancel(self, name: str, receipts: Receipt | Iterable[Receipt | Place]) -> int:
-        """Cancel scheduled messages. Returns how many were still waiting.
+    async def cancel(
+        self, name: str, receipts: Receipt | Iterable[Receipt | Place], *, ready: bool = False
+    ) -> int:
+        """Cancel scheduled messages, and with `ready` all that are waiting.
 
-        Messages that are already ready or delivered are not affected.
+        Returns how many of them are cancelled, including by earlier calls. A message that is in flight
+        or finished is not affected.
 
         Args:
             name: The name of the queue.
             receipts: Receipts of the sends, or (partition, offset) pairs.
+            ready: Also cancel a message that is ready or waits for a retry, if it does so in every
+                subscription. This needs the permission `receive` as well as `send`, and raises the
+                log of the message's group to feature level 6.
 
         Raises:
             QueueNotFound: The queue does not exist.
+            UnsupportedVersion: `ready` is set, and the cluster is below feature level 6.
         """
         check_queue_name(name)
         chosen = _pairs([receipts] if isinstance(receipts, Receipt) else receipts)
         cancelled = 0
         for begin in range(0, len(chosen), _CANCELLED_TOGETHER):
             some = chosen[begin : begin + _CANCELLED_TOGETHER]
-            reply = await self._call(ops.CANCEL(name=name, offsets=some))
+            request = ops.CANCEL(name=name, offsets=some, ready=True if ready else None)
+            try:
+                reply = await self._call(request.without_nulls())
+            except InvalidArgument as error:
+                if older_nodes.lacks_field(error, "ready"):
+                    raise older_nodes.too_old(levels.READY_CANCELS.requirement) from error
+                raise
             cancelled += reply["cancelled"]
         return cancelled
 

@@ -1,6 +1,4 @@
-"""Tracks the scheduled messages that were cancelled on the source of a copy."""
-
-from operator import itemgetter
+"""Tracks the messages that were cancelled on the source of a copy."""
 
 from raftq.client.partitions import PartitionClient
 from raftq.federation.copying.paging import PagedRanges
@@ -13,21 +11,27 @@ async def has_delayed(client: PartitionClient, queue: str) -> bool:
 
 
 class Cancellations:
-    """For one partition. `pending` holds the source offsets not yet cancelled on the target."""
+    """For one partition. `pending` holds the source offsets not yet cancelled on the target.
+
+    Below feature level 3 a log forgets its cancellations, so the source lists its expired messages as
+    cancelled too. That list can be long, and is used only where `may_be_scheduled` is set.
+    """
 
     def __init__(self, source: PartitionClient, queue: str, partition: int) -> None:
         self.pending: set[int] = set()
+        self.may_be_ready = False
+        """Whether somebody has opted in to cancelling ready messages in the source's group."""
         self._source = source
         self._request = ops.UNSETTLED(start=0, name=queue, partition=partition)
         self._known: set[range] = set()
 
-    async def find(self, start: int, stop: int) -> None:
+    async def find(self, start: int, stop: int, *, may_be_scheduled: bool = True) -> None:
         """Add the cancelled ones among these offsets to `pending`."""
-        self.pending.update(*await self._fetch(start, stop))
+        self.pending.update(*await self._fetch(start, stop, may_be_scheduled=may_be_scheduled))
 
-    async def find_new(self, stop: int) -> None:
+    async def find_new(self, stop: int, *, may_be_scheduled: bool = True) -> None:
         """Add those below `stop` that the previous call did not see."""
-        current = await self._fetch(0, stop)
+        current = await self._fetch(0, stop, may_be_scheduled=may_be_scheduled)
         changed = sorted((each.start, each.stop) for each in self._known - current)
         for each in current - self._known:
             at = each.start
@@ -37,6 +41,10 @@ class Cancellations:
             self.pending.update(range(at, each.stop))
         self._known = current
 
-    async def _fetch(self, start: int, stop: int) -> set[range]:
-        pages = PagedRanges(itemgetter("cancelled"), start, stop)
+    async def _fetch(self, start: int, stop: int, *, may_be_scheduled: bool) -> set[range]:
+        def cancelled(page: ops.Unsettled) -> list[ops.OffsetRange]:
+            self.may_be_ready |= page.get("cancels_ready", False)
+            return page["cancelled"] if may_be_scheduled else page.get("withdrawn", [])
+
+        pages = PagedRanges(cancelled, start, stop)
         return set((await pages.fetch(self._source, self._request)).ranges)

@@ -26,11 +26,11 @@ from raftq.batch import (
 from raftq.client.partitions import Columns, PartitionWriter, StoredBatch
 from raftq.client.producing.outgoing import full_at
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import Busy, OffsetOutOfRange
+from raftq.errors import Busy, OffsetOutOfRange, UnsupportedVersion
 from raftq.federation.copying.cancellations import Cancellations
 from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
-from raftq.federation.member import ClusterClient
+from raftq.federation.member import ClusterClient, log
 from raftq.limits import DELAY_MICROS_MAX
 
 Side = tuple[ClusterClient, QueueInfo]
@@ -92,9 +92,12 @@ class RepublishingCopy:
                 if duplicates and not self.target_queue.config.get("dedup_window_us"):
                     # The target cannot discard them itself.
                     self._cancellations.pending |= duplicates
-                if any(map(self._has_delays, response)):
+                if response:
                     end = response[-1].base_offset + read_header(response[-1].data).count
-                    await self._cancellations.find(self.position, min(end, stop))
+                    has_delays = any(map(self._has_delays, response))
+                    await self._cancellations.find(
+                        self.position, min(end, stop), may_be_scheduled=has_delays
+                    )
                 for stored in response:
                     if stored.base_offset > self.position:
                         await self._skip_to(stored.base_offset)
@@ -117,18 +120,29 @@ class RepublishingCopy:
         header, options = read_header(stored.data), self.history.at(stored.base_offset)
         return bool(header.delay or header.flags & DUE or options.delay_us)
 
-    async def copy_cancellations(self) -> None:
+    async def copy_cancellations(self, *, may_be_scheduled: bool = True) -> None:
         """Cancel the copies of messages that the source has cancelled since."""
-        await self._cancellations.find_new(self.position)
+        await self._cancellations.find_new(self.position, may_be_scheduled=may_be_scheduled)
         await self._cancel_pending()
 
     async def _cancel_pending(self) -> None:
         if pending := self._cancellations.pending:
             offsets = await self.locate(sorted(pending))
-            await self._target.cancel(
-                self.target_queue.name, [(self.partition, at) for at in offsets]
-            )
+            copies = [(self.partition, offset) for offset in offsets]
+            cancelled = await self._target.cancel(self.target_queue.name, copies)
+            # Cancelling ready copies raises the target's log to a level that released tools cannot
+            # replay. So it is done only when it is needed, and only after an opt-in on the source.
+            if cancelled < len(copies) and self._cancellations.may_be_ready:
+                await self._cancel_ready(copies)
             pending.clear()
+
+    async def _cancel_ready(self, copies: list[tuple[int, int]]) -> None:
+        name = self.target_queue.name
+        try:
+            await self._target.cancel(name, copies, ready=True)
+        except UnsupportedVersion as error:
+            # Stopping the copy would put all later messages at risk.
+            log.warning("copies of cancelled messages stay ready in queue %r: %s", name, error)
 
     async def locate(self, offsets: list[int]) -> list[int]:
         """Where the target retains copies of these ascending source offsets, in no order.

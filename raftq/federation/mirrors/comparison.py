@@ -147,7 +147,10 @@ class Comparison:
                         is_withdrawn |= has_ended and original.offset < page.get("folded_below", 0)
                         has_ended |= is_withdrawn and copy.offset < folded_below
                         states = {"is_withdrawn": is_withdrawn, "has_ended": has_ended}
-                        finding = self._finding(original, copy, **states)
+                        can_follow = (
+                            cancellations.may_be_ready and original.offset in cancellations.pending
+                        )
+                        finding = self._finding(original, copy, can_follow=can_follow, **states)
                         is_assumed = is_withdrawn == has_ended and (
                             original.offset in withdrawn
                         ) != (copy.offset in ended)
@@ -162,14 +165,25 @@ class Comparison:
         return found
 
     def _finding(
-        self, original: _Message, copy: _Message, *, is_withdrawn: bool, has_ended: bool
+        self,
+        original: _Message,
+        copy: _Message,
+        *,
+        is_withdrawn: bool,
+        has_ended: bool,
+        can_follow: bool,
     ) -> str:
-        """`is_withdrawn`: the source discarded it as a duplicate or cancelled it."""
+        """`is_withdrawn`: the source discarded it as a duplicate or cancelled it.
+
+        `can_follow`: the mirror will cancel the copy even if that is ready.
+        """
         if original.content != copy.content:
             return "different"
         has_expired = 0 < original.expiry <= self._now + _CLOCK_SKEW_MICROS
         if is_withdrawn and not has_expired:
-            return "matched" if has_ended else "behind" if copy.due > self._now else "different"
+            if has_ended:
+                return "matched"
+            return "behind" if can_follow or copy.due > self._now else "different"
         if has_ended:
             return "expired" if has_expired else "undeliverable"
         return "matched" if is_withdrawn or _has_same_times(original, copy) else "different"

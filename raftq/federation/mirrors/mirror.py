@@ -205,8 +205,10 @@ class Mirror:
             elif not await self._copy(session, behind):
                 return False
             if checks:
-                if await has_delayed(self._target, self._target_queue):
-                    await together(copy.copy_cancellations() for copy in session.copies)
+                is_delayed = await has_delayed(self._target, self._target_queue)
+                await together(
+                    copy.copy_cancellations(may_be_scheduled=is_delayed) for copy in session.copies
+                )
                 await session.hold.advance(session.positions)
             if once:
                 return True

@@ -201,8 +201,8 @@ class RepublishingMove:
         await together(
             self._copy_partition(old, each, held[each.partition].start) for each in copies
         )
-        if await has_delayed(target, name):
-            await together(each.copy_cancellations() for each in copies)
+        is_delayed = await has_delayed(target, name)
+        await together(each.copy_cancellations(may_be_scheduled=is_delayed) for each in copies)
         if old.config.get("retain") == "log":
             await self._copy_cursors(old, new, copies)
 

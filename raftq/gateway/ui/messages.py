@@ -1,4 +1,4 @@
-"""Lists, searches, finds and sends messages. Only sending changes the queue."""
+"""Lists, searches, finds, sends and cancels messages. Only the last two change the queue."""
 
 import asyncio
 import re
@@ -11,6 +11,7 @@ from uuid import uuid4
 
 from raftq.client.browse import FINISHED, WAITING, Browser, Page, Peeked, Position
 from raftq.client.options import MessageOptions
+from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.call import SqsQueue
 from raftq.gateway.sqs.messages import message_id, original_id
@@ -167,6 +168,26 @@ async def _recent_position(visit: Visit, queue: SqsQueue, wanted: str) -> Positi
                     return None
                 await asyncio.sleep(0)
     return None
+
+
+async def cancel(visit: Visit, params: Params) -> str:
+    """Cancel one message, and show it again."""
+    name = params["name"]
+    partition, offset = integer(params, "partition"), integer(params, "offset")
+    if partition is None or offset is None:
+        raise InvalidArgument("give the partition and offset of a message")
+    positions = [(partition, offset)]
+    # A scheduled message needs no opt-in to feature level 6, so try without one first.
+    cancelled = await visit.client.cancel(name, positions)
+    if not cancelled:
+        cancelled = await visit.client.cancel(name, positions, ready=True)
+    return queue_url(
+        name,
+        "messages",
+        subscription=params.get("subscription", DEFAULT_SUBSCRIPTION),
+        id=f"{partition}:{offset}",
+        done="cancelled" if cancelled else "not_cancelled",
+    )
 
 
 async def send_form(visit: Visit, params: Params) -> Context:

@@ -1,6 +1,6 @@
 """Applies the commands that manage partitions, subscriptions, producers, cursors and dead letters.
 
-Sessions store the errors of subscribe, unsubscribe, purge, cancel, set_cursor, purge_dead and redrive as
+Sessions store the errors of subscribe, unsubscribe, purge, set_cursor, purge_dead and redrive as
 replies. Their texts are therefore snapshot data, and must not change.
 """
 
@@ -37,7 +37,7 @@ from raftq.queue.commands.core import (
     Unsubscribe,
 )
 from raftq.queue.commands.forward import Forward
-from raftq.queue.commands.offsets import Cancel, SetCursor
+from raftq.queue.commands.offsets import SetCursor
 from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.sweep import Sweep
 from raftq.queue.consuming.fairness import apply_limits
@@ -61,7 +61,6 @@ from raftq.queue.state import sweeps
 from raftq.queue.state.dead_letters import FORWARDED, QUEUE_DELETED, DeadSpan
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.group import DELETED_QUEUES, State
-from raftq.queue.state.origins import CANCELLED
 from raftq.queue.state.partition import PURGED, Partition
 from raftq.queue.state.producers import EPOCH_MAX
 from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
@@ -69,7 +68,6 @@ from raftq.queue.state.tenants import displaces, make_room_for_producer
 from raftq.queue.state.transit import GONE
 from raftq.queue.structures.chunks import run
 from raftq.queue.structures.message_bytes import MessageBytes
-from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.spans import Span
 from raftq.queue_options import DELIVERY_OPTIONS
 
@@ -503,30 +501,6 @@ def forget_dedup_ids(partition: Partition) -> None:
     """An SQS FIFO queue does so in a purge."""
     if partition.config.is_sqs_fifo and len(partition.subscriptions) == 1:
         partition.dedup = DedupIndex()
-
-
-def cancel(state: State, _: Meta, command: Cancel) -> Result[Purged]:
-    partition = state.partitions.get((command.queue, command.partition))
-    if partition is None:
-        return Applied(no_partition(command.queue, command.partition))
-    state.touch(partition)
-    waiting = partition.scheduled.waiting
-    cancelled = RangeSet()
-    # Include earlier cancellations, so that a retry gets the same count.
-    for subscription in partition.subscriptions.values():
-        before = subscription.discarded_ranges.get(CANCELLED, RangeSet())
-        for part in command.ranges:
-            for known in before.covered(*part):
-                cancelled.include(*known)
-    for part in command.ranges:
-        for start, stop in list(waiting.covered(*part)):
-            for subscription in partition.subscriptions.values():
-                for span in state.withdraw(partition, subscription, start, stop):
-                    partition.discard(subscription, span.start, span.stop, CANCELLED)
-                    partition.annul(span.start, span.stop)
-                    cancelled.include(span.start, span.stop)
-    partition.trim()
-    return Applied(Purged(cancelled.count_below(partition.next_offset)), partition.freed)
 
 
 def set_cursor(state: State, _: Meta, command: SetCursor) -> Result[CursorSet]:

@@ -19,7 +19,7 @@ All little-endian. Every header begins with its kind and the format version. PUB
     UNSUBSCRIBE, EXPIRE_SUBSCRIPTION, PURGE, PURGE_DEAD  | queue u32 | partition u32 | names
     REDRIVE      | queue u32 | partition u32 | flags u8 (1 dry run) | limit u32 | names | ranges
       the first name is the subscription, the second, if any, the reason; a range: start u64 | stop u64
-    CANCEL       | queue u32 | partition u32 | count ranges
+    CANCEL, CANCEL_READY  | queue u32 | partition u32 | count ranges
     SET_CURSOR   | queue u32 | partition u32 | gone u8 | offset u64 | names
 
     DELIVER      kind, version, names u16, count u32 | takers | partitions u32... | names
@@ -124,6 +124,7 @@ EXPIRE_SUBSCRIPTION: Final = 64
 RELEASE_PAST: Final = 65
 CLEAN_UP: Final = 66
 DISCARD_LOST: Final = 67
+CANCEL_READY: Final = 68
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -145,6 +146,7 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     RELEASE_PAST: levels.KEPT_FILES,
     CLEAN_UP: levels.CLEANUP,
     DISCARD_LOST: levels.KEPT_FILES,
+    CANCEL_READY: levels.READY_CANCELS,
 }
 """The rule that a kind of command needs, if not `levels.BASE`."""
 

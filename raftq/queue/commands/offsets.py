@@ -1,4 +1,4 @@
-"""CANCEL and SET_CURSOR: commands that cancel scheduled messages and store a reader's position."""
+"""CANCEL, CANCEL_READY and SET_CURSOR: commands that cancel messages and store a reader's position."""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -17,6 +17,8 @@ class Cancel(NamedTuple):
     queue: QueueId
     partition: Partition
     ranges: tuple[tuple[int, int], ...]
+    ready: bool = False
+    """Also discard those that are ready or wait for a retry, if they do so in every subscription."""
 
 
 class SetCursor(NamedTuple):
@@ -29,7 +31,9 @@ class SetCursor(NamedTuple):
     offset: int | None
 
 
-def encode_cancel(by: By, *, queue: QueueId, partition: Partition, offsets: Iterable[int]) -> bytes:
+def encode_cancel(
+    by: By, *, queue: QueueId, partition: Partition, offsets: Iterable[int], ready: bool = False
+) -> bytes:
     ranges: list[list[int]] = []
     for offset in sorted(set(offsets)):
         if ranges and ranges[-1][1] == offset:
@@ -37,7 +41,8 @@ def encode_cancel(by: By, *, queue: QueueId, partition: Partition, offsets: Iter
         else:
             ranges.append([offset, offset + 1])
     where = packed(layout.WHERE_STRUCT, queue, partition)
-    return session_prefix(layout.CANCEL, by, 0, len(ranges)) + where + packed_ranges(ranges)
+    kind = layout.CANCEL_READY if ready else layout.CANCEL
+    return session_prefix(kind, by, 0, len(ranges)) + where + packed_ranges(ranges)
 
 
 def encode_set_cursor(

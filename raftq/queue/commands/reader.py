@@ -263,7 +263,8 @@ def _read_cancel(header: bytes) -> Cancel:
     if len(header) - begin != values[3] * layout.RANGE_STRUCT.size or values[3] > MAX_ACK_RANGES:
         raise ProtocolError(f"a cancel claims {values[3]} ranges in {len(header)} bytes")
     ranges = _ranges(header[begin:])
-    return Cancel(_by(values), QueueId(queue), Partition(partition), ranges)
+    ready = header[0] == layout.CANCEL_READY
+    return Cancel(_by(values), QueueId(queue), Partition(partition), ranges, ready=ready)
 
 
 def _ranges(encoded: bytes) -> tuple[tuple[int, int], ...]:
@@ -430,6 +431,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.REDRIVE: _read_redrive,
     layout.PURGE_DEAD: _on_one(core.PurgeDead),
     layout.CANCEL: _read_cancel,
+    layout.CANCEL_READY: _read_cancel,
     layout.SET_CURSOR: _read_set_cursor,
     layout.RELEASE_HISTORY: read_release_history,
     layout.RELEASE_PAST: read_release_history,

@@ -42,6 +42,9 @@ def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[N
         # Whoever creates a federated queue, or deletes a subscription, keeps its notes up to date.
         return [Need(permission, fields["name"], "manage")]
     needs = [Need(permission, queue) for queue in queues] or [Need("admin")]
+    if operation is ops.CANCEL and fields.get("ready"):
+        # Offsets are easy to guess, so with `send` alone any producer could empty the queue.
+        needs.append(Need("receive", fields["name"]))
     if operation not in (ops.CREATE_QUEUE, ops.UPDATE_QUEUE):
         return needs
 

@@ -3,6 +3,7 @@
 from functools import partial
 from typing import Any
 
+from raftq import levels
 from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotFound
 from raftq.ids import Partition
 from raftq.metadata import Queue
@@ -11,7 +12,7 @@ from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.queue_options import SubscriptionSpec
 from raftq.server.admin.paging import PAGE_CURSOR_PARTITIONS
 from raftq.server.routing.dispatcher import serves
-from raftq.server.routing.executors import check_partitions
+from raftq.server.routing.executors import check_partitions, require
 from raftq.server.routing.fan_out import by_group, each_partition
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.subscriptions.coordinator import change_subscription, check_reachable
@@ -84,7 +85,10 @@ async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
     for partition, offset in fields["offsets"]:
         chosen.setdefault(Partition(partition), []).append(offset)
     check_partitions(queue, chosen)
-    encode = partial(encode_cancel, SESSIONLESS, queue=queue.queue)
+    ready = bool(fields.get("ready"))
+    if ready:
+        require(call.context, levels.READY_CANCELS, call.context.host.identity.level)
+    encode = partial(encode_cancel, SESSIONLESS, queue=queue.queue, ready=ready)
     parts = [
         ops.GROUP_PROPOSE(group=queue.groups[at], header=encode(partition=at, offsets=offsets))
         for at, offsets in chosen.items()

@@ -12,7 +12,7 @@ from raftq.batch import NO_DEDUP, Buffer, Header, absolute_time, column
 from raftq.ids import Partition, QueueId
 from raftq.limits import DELAY_MICROS_MAX
 from raftq.machine import Lead
-from raftq.queue.config import BY_KEY, BY_TIME, REJECT, QueueConfig
+from raftq.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.sim.checks.cancellations import UncertainCancellations
 from raftq.sim.checks.key_order import KeyOrder
 
@@ -164,6 +164,41 @@ class PartitionModel:
         delivered = (each.messages.get(offset) for each in self.subscriptions.values())
         is_new = not any(message and message.count for message in delivered)
         return is_new and self._waits_at(offset, self._fired)
+
+    def waits_everywhere(self, offset: int) -> bool:
+        """Whether the message is certainly ready or delayed in every subscription that has it."""
+        if self.is_scheduled(offset):
+            return True
+        # A later subscription may have begun after the message had ended in one that is gone.
+        first = self.subscriptions.get(DEFAULT_SUBSCRIPTION)
+        if first is None or not max(first.start, self.trimmed) <= offset < self.next_offset:
+            return False
+        if self.was_swept or offset in self.redriven:
+            return False
+        for subscription in self.subscriptions.values():
+            message = subscription.messages.get(offset)
+            if message is not None and (message.is_unacked or message.ended):
+                return False
+            if subscription.expires or self.may_end_unsettled(subscription, offset):
+                return False
+        return True
+
+    def may_wait_everywhere(self, offset: int) -> bool:
+        """False if the message is certainly in flight or finished in some subscription."""
+        if offset >= self.next_offset:
+            return False
+        if offset in self.undeliverable and offset not in self.redriven:
+            return False
+        for subscription in self.subscriptions.values():
+            message = subscription.messages.get(offset)
+            # A subscription that expires may be gone without the model's knowledge.
+            if message is None or subscription.expires:
+                continue
+            if message.ended == "settled" or (
+                message.is_unacked and self.is_live(message.delivery)
+            ):
+                return False
+        return True
 
     def is_certainly_ready(self, offset: int, now: int) -> bool:
         """Whether a tick must have woken a message that was never delivered, and nothing has ended it."""

@@ -485,6 +485,13 @@ class QueueModel:
             if not partition.is_scheduled(offset)
             and (partition.may_be_scheduled(offset) or offset in partition.maybe_cancelled)
         ]
+        if command.ready:
+            waiting = list(filter(partition.waits_everywhere, offsets))
+            uncertain = [
+                offset
+                for offset in offsets
+                if offset not in waiting and partition.may_wait_everywhere(offset)
+            ]
         # Earlier cancellations count too, as long as the state machine remembers them.
         if not len(waiting) <= reply.count <= len(waiting) + before + len(uncertain):
             raise ViolationError(f"{where}: {reply.count} of {waiting} were cancelled")

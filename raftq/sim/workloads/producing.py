@@ -7,7 +7,7 @@ from typing import Any, Final
 from raftq.client.client import AsyncClient
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
-from raftq.errors import ProducerFenced, RaftqError
+from raftq.errors import ProducerFenced, RaftqError, UnsupportedVersion
 from raftq.sim.workloads.queues import QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import Workload
@@ -137,7 +137,7 @@ class Parallel(WorkloadWorker):
 
 
 class DelayedSender(Bulk):
-    """Sends delayed messages, and cancels some shortly before or after they are due."""
+    """Sends delayed messages, and cancels some shortly before or after they are due, also once they are ready."""
 
     name = "planner"
     share = 0.02
@@ -153,6 +153,16 @@ class DelayedSender(Bulk):
             cancelled = await self.call("cancel", self.client.cancel(plan.name, receipts))
             if cancelled == len(receipts):
                 self.workload.cancelled(plan.name, receipts)
+        elif receipts:
+            await self._cancel_ready(plan, receipts, due_seconds=seconds)
+
+    async def _cancel_ready(
+        self, plan: QueuePlan, receipts: list[Receipt], *, due_seconds: float
+    ) -> None:
+        """Race the consumers. Only the queue model can judge that, because a requeued message may be cancelled."""
+        await asyncio.sleep(due_seconds + self.choose.choice((0.0, 0.02, 0.3)))
+        cancelling = self.client.cancel(plan.name, receipts, ready=True)
+        await self.call("cancel ready", cancelling, (UnsupportedVersion,))
 
 
 class DedupSender(WorkloadWorker):

@@ -513,11 +513,13 @@ REDRIVE = Operation("redrive", Redrive, Redriven, "manage", "all group leaders")
 
 class Cancel(QueueRequest):
     offsets: Annotated[list[Position], Field(high=MAX_ACK_RANGES)]
+    ready: NotRequired[bool | None]
 
 
 Cancelled = TypedDict("Cancelled", {"cancelled": int})
 CANCEL = Operation("cancel", Cancel, Cancelled, "send", "all group leaders")
-"""Returns how many of these scheduled messages will not be delivered."""
+"""Returns how many of these scheduled messages will not be delivered. With `ready`, it also cancels those
+that wait in every subscription; that needs feature level 6, and the receive permission too."""
 
 
 class KnownQueue(QueueRequest, total=False):

@@ -1,0 +1,78 @@
+"""Applies CANCEL and CANCEL_READY, which discard chosen messages in all subscriptions.
+
+Sessions store their errors as replies. Those texts are therefore snapshot data, and must not change.
+"""
+
+from collections.abc import Iterator
+
+from raftq.machine import Applied, Meta
+from raftq.queue.commands.offsets import Cancel
+from raftq.queue.effects import Result
+from raftq.queue.replies import Purged, no_partition
+from raftq.queue.state.group import State
+from raftq.queue.state.origins import CANCELLED
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
+from raftq.queue.structures.ranges import RangeSet, union
+
+
+def cancel(state: State, _: Meta, command: Cancel) -> Result[Purged]:
+    """The count includes earlier cancellations, so that a retry gets the same reply."""
+    partition = state.partitions.get((command.queue, command.partition))
+    if partition is None:
+        return Applied(no_partition(command.queue, command.partition))
+    state.touch(partition)
+    for part in command.ranges:
+        for start, stop in list(partition.scheduled.waiting.covered(*part)):
+            _discard(state, partition, start, stop)
+    if command.ready:
+        for start, stop in _waiting_everywhere(partition, union(command.ranges)):
+            _discard(state, partition, start, stop)
+    cancelled = RangeSet()
+    for subscription in partition.subscriptions.values():
+        recorded = subscription.discarded_ranges.get(CANCELLED, RangeSet())
+        for part in command.ranges:
+            for start, stop in recorded.covered(*part):
+                cancelled.include(start, stop)
+    partition.trim()
+    return Applied(Purged(cancelled.count_below(partition.next_offset)), partition.freed)
+
+
+def _discard(state: State, partition: Partition, start: int, stop: int) -> None:
+    for subscription in partition.subscriptions.values():
+        for span in state.withdraw(partition, subscription, start, stop):
+            partition.discard(subscription, span.start, span.stop, CANCELLED)
+            partition.annul(span.start, span.stop)
+
+
+def _waiting_everywhere(partition: Partition, chosen: RangeSet) -> list[tuple[int, int]]:
+    """The chosen offsets that no subscription has in flight or has finished.
+
+    A message that one subscription has in flight must stay in all of them. Annulling it would make it
+    expire when it is requeued, and the reply would count a message that a handler is working on.
+    """
+    too_late = RangeSet()
+    for subscription in partition.subscriptions.values():
+        for start, stop in (*_in_flight(subscription, chosen), *_finished(subscription, chosen)):
+            too_late.include(start, stop)
+    return [part for start, stop in chosen for part in too_late.missing(start, stop)]
+
+
+def _in_flight(subscription: Subscription, chosen: RangeSet) -> Iterator[tuple[int, int]]:
+    """Only stored deliveries have an index by offset, so all chosen ranges share one scan of the others."""
+    for _, flight in subscription.in_flight.loose():
+        for span in flight.held:
+            yield from chosen.covered(span.start, span.stop)
+    stored = subscription.in_flight.stored
+    if stored:
+        for start, stop in chosen:
+            yield from stored.ranges(start, stop)
+
+
+def _finished(subscription: Subscription, chosen: RangeSet) -> Iterator[tuple[int, int]]:
+    """A subscription that is still getting its backlog lists it as finished, but has not had it yet."""
+    never_had = subscription.discarded_ranges.get(SETTLED_BEFORE, RangeSet())
+    for start, stop in chosen:
+        first = min(max(start, subscription.start), stop)
+        for part in subscription.finished.covered(first, stop):
+            yield from never_had.missing(*part)
