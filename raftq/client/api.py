@@ -248,6 +248,14 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
         after_offset: int | None = ...,
     ) -> Sequence[DeadLetter]: ...
 
+    async def cancel(
+        self,
+        name: str,
+        receipts: Receipt | Iterable[Receipt | tuple[int, int]],
+        *,
+        ready: bool = ...,
+    ) -> int: ...
+
     async def redrive(
         self,
         name: str,

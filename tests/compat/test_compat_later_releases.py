@@ -110,6 +110,17 @@ def test_the_released_audit_accepts_current_nodes(tree_of, tmp_path):
         assert run_python(tree_of(THIRD), "-c", IDENTIFY_NODES, url) == "[('', 3)]\n"
 
 
+def test_the_tools_of_level_5_replay_the_logs_until_a_ready_message_is_cancelled(tree_of, tmp_path):
+    script = IDENTIFY_NODES.replace("raftq.spark.remote", "raftq.spark.files.remote")
+    with with_a_fair_queue(tmp_path) as url, raftq.Client(url) as client:
+        receipt = client.send("fair", b"unwanted")
+        assert run_python(tree_of(FIFTH), "-c", script, url) == "[('', 3)]\n"
+        assert client.cancel("fair", receipt, ready=True) == 1
+        assert "needs feature level 6" in run_python(tree_of(FIFTH), "-c", script, url)
+        history = ("queue", "history", "fair", "--offset", receipt.offset, "--url", url)
+        assert "cancelled" in run_python(CURRENT, "-m", "raftq", *history)
+
+
 def test_the_tools_of_level_4_accept_a_current_shard(tree_of, tmp_path):
     with with_a_fair_queue(tmp_path) as url, raftq.FederatedClient(url) as client:
         client.add_cluster("home", url)
@@ -442,14 +453,22 @@ def test_a_rolling_upgrade_from_level_5_loses_nothing(tree_of, tmp_path):
                 wait_for("kept files", lambda name=name: any(tmp_path.glob(f"{name}/*/*.kept")))
             with with_backlog(nodes.url), under_load(nodes.url) as progress:
                 steps = [("n1", CURRENT), ("n2", CURRENT), ("n1", released), ("n1", CURRENT)]
+                client.create_queue("exports")
+                unwanted, _ = client.send_many("exports", [b"unwanted", b"wanted"])
                 for name, tree in [*steps, ("n3", CURRENT)]:
+                    with pytest.raises(raftq.UnsupportedVersion, match="level 6"):
+                        client.cancel("exports", unwanted, ready=True)
                     restart(nodes, name, tree)
                     progress()
                 wait_for_level(nodes, FEATURE_LEVEL)
+                assert client.cancel("exports", unwanted, ready=True) == 1
+                assert drain(client, "exports", 1) == [b"wanted"]
+                progress()
             compat_aged.check(client, "aged", settled)
             for name, (_, check) in FIFTH_SERVICES.items():
                 check(site, name, kept[name])
         check_healthy(nodes)
+        check_refuses_the_data(nodes, "n3", released)
 
 
 WITH_THREE_QUEUES = """

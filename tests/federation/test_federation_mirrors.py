@@ -277,6 +277,44 @@ async def test_a_mirror_is_removed_without_its_target(world, a, b):
 
 
 @on_two_clusters
+async def test_a_mirror_follows_the_cancellation_of_ready_messages(world, a, b):
+    await a.create_queue("q", retain="log")
+    before, after, _ = await a.send_many("q", [b"before", b"after", b"kept"])
+    assert await a.cancel("q", before, ready=True) == 1
+    await Mirror(a, b, "q").run(once=True)
+    assert await a.cancel("q", after, ready=True) == 1
+    assert await audit(a, b) == {"matched": 2, "behind": 1}
+    await Mirror(a, b, "q").run(once=True)
+    assert await audit(a, b) == {"matched": 3}
+    assert bodies(await take_all(b)) == [b"kept"]
+
+
+@on_two_clusters
+async def test_a_mirror_cancels_no_ready_copy_without_an_opt_in(world, a, b):
+    await a.create_queue("q")
+    receipt = await a.send("q", b"due soon", delay=5)
+    await Mirror(a, b, "q").run(once=True)
+    assert await a.cancel("q", receipt) == 1
+    await asyncio.sleep(6)
+    await Mirror(a, b, "q").run(once=True)
+    assert (await b.describe_queue("q")).ready == 1
+
+
+def test_a_federated_client_cancels_each_message_in_its_cluster():
+    async def scenario(world, client):
+        await client.create_queue("q", partitions=2, clusters=["a", "b"])
+        receipts = await client.send_many("q", numbered(20), keys=numbered(20))
+        assert {each.cluster for each in receipts[1:]} == {"a", "b"}
+        with pytest.raises(raftq.InvalidArgument, match="cluster"):
+            await client.cancel("q", [(0, 0)], ready=True)
+        assert await client.cancel("q", receipts[0]) == 0
+        assert await client.cancel("q", receipts[1:], ready=True) == 19
+        assert bodies(await take_all(client)) == numbered(1)
+
+    simulate(scenario, members="ab")
+
+
+@on_two_clusters
 async def test_the_audit_accepts_what_consumers_and_the_source_have_ended(world, a, b):
     await a.create_queue("q", dedup_window=60)
     await a.send_many("q", numbered(4), dedup_id=["x", "x", None, None])

@@ -62,6 +62,24 @@ def test_an_open_cluster_needs_no_login_but_checks_forms(tmp_path):
         assert visitor.post(f"{path}/redrive", all=1).headers["location"].endswith("redriven=2")
 
 
+def test_a_waiting_message_can_be_cancelled(site):
+    name = "to-cancel"
+    site.admin.create_queue(name)
+    site.admin.send_many(name, [b"in flight", b"ready"])
+    site.admin.send(name, b"scheduled", delay=600)
+    site.admin.receive(name, max_messages=1, wait=20)
+    visitor, path = site.visitor, f"/ui/queues/{name}"
+    assert visitor.get(f"{path}/messages").text.count(">Cancel message<") == 2
+    producer = user_of(site, name, "send")
+    assert producer.post(f"{path}/cancel", partition=0, offset=1).status == 403
+    assert visitor.post(f"{path}/cancel", partition=0).status == 400
+    for offset, text in enumerate(("was not cancelled", "was cancelled", "was cancelled")):
+        location = visitor.post(f"{path}/cancel", partition=0, offset=offset).headers["location"]
+        assert text in visitor.get(location).text
+    described = site.admin.describe_queue(name)
+    assert (described.in_flight, described.ready, described.delayed) == (1, 0, 0)
+
+
 def test_pages_need_a_login(site):
     visitor = Visitor(site.endpoint)
     for cookie in ("", "supplied.", f"rqt_{'0' * 16}.{'0' * 64}"):

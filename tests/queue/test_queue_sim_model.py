@@ -261,6 +261,25 @@ def cancel(world, *offsets):
     return world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=list(offsets)))
 
 
+@pytest.mark.parametrize("count", [0, 1, 2])
+def test_a_cancel_of_ready_messages_must_take_exactly_those_that_wait(count):
+    world = Watched()
+    world.apply(encode_activate_level())
+    world.publish(2)
+    client = Client(world)
+    client.take(1)
+    header = encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[0, 1], ready=True)
+    world.lie = lambda reply: reply._replace(count=count)
+    if count != 1:
+        with pytest.raises(ViolationError, match="were cancelled"):
+            world.apply(header)
+        return
+    world.apply(header)
+    world.lie = handing_out((1, 2, 1))
+    with pytest.raises(ViolationError, match="it is cancelled"):
+        client.receive(1)
+
+
 @pytest.fixture
 def behind(monkeypatch):
     """Three messages are due, and a tick has woken only the first."""
