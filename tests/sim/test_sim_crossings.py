@@ -62,7 +62,12 @@ def test_a_campaign_meets_every_combination_several_times():
 
 def test_only_what_raftq_refuses_counts_as_refused():
     refused = {Pair("dedicated", "move")}
-    others = {Pair("dedicated", UPGRADE), Pair("index_keys", UPGRADE), Pair("index_keys", "move"), Pair("fair", RECOVERY)}
+    others = {
+        Pair("dedicated", UPGRADE),
+        Pair("index_keys", UPGRADE),
+        Pair("index_keys", "move"),
+        Pair("fair", RECOVERY),
+    }
     others |= {Pair("delivery_burst", "move"), Pair("encrypted", "move"), Pair(APPENDS, UPGRADE)}
     assert refused_among(sorted(refused | others)) == refused
 
