@@ -10,6 +10,7 @@ from test_queue_folding import CHURNED, behind_a_dead_letter, churn
 
 from raftq.machine import finish
 from raftq.queue import commands
+from raftq.queue.administration.statuses import statuses
 from raftq.queue.commands.losses import DiscardLost, encode_discard_lost
 from raftq.queue.moving import backups, state_stream, unfolding
 from raftq.queue.structures import chunks
@@ -58,6 +59,18 @@ def test_a_copy_counts_each_released_message_once():
     copy = loaded(capture(world, 4))
     copy.truncate_below(copy.next_offset)
     assert sum(copy.subscriptions["default"].released.values()) == copy.next_offset
+
+
+def test_a_copy_does_not_report_folded_messages_as_acknowledged():
+    world, client = folded_world()
+    world.publish()
+    client.ack(client.take())
+    original, copy = partition_of(world), loaded(capture(world, 4))
+    copy.arrival = 1
+    chosen = list(range(original.next_offset))
+    expected = statuses(original, original.subscriptions["default"], chosen)
+    assert {each.state for each in expected} == {"dead", "unknown", "acked"}
+    assert statuses(copy, copy.subscriptions["default"], chosen) == expected
 
 
 def test_a_capture_keeps_the_columns_of_its_moment(monkeypatch):

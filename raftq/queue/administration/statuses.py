@@ -31,14 +31,18 @@ UNKNOWN: Final = Status("unknown")
 def statuses(partition: Partition, subscription: Subscription, offsets: list[int]) -> list[Status]:
     """One status for each offset, in the same order."""
     standings = queries.standings_at(partition, subscription, offsets)
-    return [_status(standings.get(offset), subscription) for offset in offsets]
+    return [_status(standings.get(offset), partition, subscription) for offset in offsets]
 
 
-def _status(standing: queries.Standing | None, subscription: Subscription) -> Status:
+def _status(
+    standing: queries.Standing | None, partition: Partition, subscription: Subscription
+) -> Status:
     if standing is None or standing.state == queries.RELEASED:
         return UNKNOWN
     if standing.state == SETTLED:
-        return ACKED
+        # An unfolded copy lists every folded message as settled, whatever its outcome was.
+        is_guess = partition.arrival and standing.start < partition.origins.since
+        return UNKNOWN if is_guess else ACKED
     if standing.state == queries.DISCARDED:
         return _discarded_status(standing.reason, subscription)
     errors = [standing.error, *(attempt.error for attempt in reversed(standing.attempts))]

@@ -3,7 +3,7 @@
 A group folds by itself, so without this their copies would begin to fail some time after an upgrade.
 
 The copy delivers the same messages, and has the same counts. Its folded messages read as settled, whatever
-their outcome was.
+their outcome was, and their status is unknown.
 """
 
 from copy import copy
@@ -61,6 +61,9 @@ def unfolded(partition: Partition) -> Partition:
     view.folded = view.lost = empties.RANGES
     view.origins = copy(partition.origins)
     view.origins.folded_below = 0
+    # Without this, the copy would report a folded message as acknowledged, even a cancelled one.
+    folded_ends = (stop for each in partition.subscriptions.values() for _, stop in each.folded)
+    view.origins.since = max(partition.origins.since, max(folded_ends, default=0))
     view.traits = _UnfoldedTraits(partition.traits)
     view.subscriptions = {
         name: _unfolded_subscription(each) for name, each in partition.subscriptions.items()

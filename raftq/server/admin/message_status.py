@@ -39,7 +39,9 @@ async def _message_status(call: ServerCall, fields: ops.GetMessageStatus) -> ops
         )
     offsets = [offset for offset, _ in messages]
     first_index = 0
-    if (group := fields.get("receipt_group")) is not None:
+    group = fields.get("receipt_group")
+    # The queue's id is exact, and the records that a moved partition relies on are not.
+    if group is not None and fields.get("id") is None:
         first_index = _first_own_index(call, fields["name"], partition, group, min(offsets))
     lead = call.group.raft.lead_micros()
     found = zip(messages, statuses(partition, subscription, offsets), strict=True)
