@@ -3,38 +3,44 @@
 import pytest
 
 from raftq.limits import FEATURE_LEVEL
-from raftq.sim.checks.queue_model import QueueModel
 from raftq.sim.deployment.setup import Setup
 from raftq.sim.run import Plan, run_plan
-from raftq.sim.workloads.producing import DelayedSender
+from raftq.sim.workloads.queues import READY_CANCELS
+from raftq.sim.workloads.workload import Workload
 
-pytestmark = [pytest.mark.simulation, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.simulation
 
-COMPANIONS = (("keys", "failures"), ("sqs", "failures"), ("log", "lifetimes"), ("limits", "ids"))
+COMPANIONS = (
+    ("keys", "failures"),
+    ("sqs", "failures", "delays"),
+    ("log", "lifetimes", "delays"),
+    ("limits", "ids", "priorities"),
+    ("times",),
+)
 
 
-def count_judged(seed, monkeypatch, **options):
-    """Run a seed, and return how many cancels of ready messages the model has judged."""
-    judged, judge = [], QueueModel._cancel
+def count_cancelled(seed, monkeypatch, **options):
+    """Run a seed, and return how many messages a client saw cancelled."""
+    seen, check = [], Workload.check_cancelled
 
-    def watched(model, meta, command, reply):
-        judged.append(command.ready)
-        judge(model, meta, command, reply)
+    def watched(workload, queue, count, statuses):
+        seen.extend(each for each in statuses if each.reason == "cancelled")
+        check(workload, queue, count, statuses)
 
-    monkeypatch.setattr(QueueModel, "_cancel", watched)
-    monkeypatch.setattr(DelayedSender, "share", 0.3)
-    features = ("delays", *COMPANIONS[seed % len(COMPANIONS)])
+    features = (READY_CANCELS, *COMPANIONS[seed % len(COMPANIONS)])
     plan = Plan(nodes=3, features=features, moves=True, old_messages=True, **options)
-    assert run_plan(seed, plan).violations == ()
-    return sum(judged)
+    with monkeypatch.context() as patch:
+        patch.setattr(Workload, "check_cancelled", watched)
+        assert run_plan(seed, plan).violations == ()
+    return len(seen)
 
 
 def test_a_short_run(monkeypatch):
-    options = {"seconds": 20, "operations": 250, "faults": 1, "setup": Setup(level=FEATURE_LEVEL)}
-    assert any(count_judged(seed, monkeypatch, **options) for seed in range(4))
+    options = {"seconds": 6, "operations": 200, "faults": 1, "setup": Setup(level=FEATURE_LEVEL)}
+    assert any(count_cancelled(seed, monkeypatch, **options) for seed in range(10))
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", range(20))
 def test_a_run(seed, monkeypatch):
-    count_judged(seed, monkeypatch)
+    count_cancelled(seed, monkeypatch)

@@ -15,6 +15,7 @@ from raftq.sim.workloads.producing import (
     DedupSender,
     DelayedSender,
     Parallel,
+    ReadyCanceller,
     Synchronous,
     Windowed,
 )
@@ -34,6 +35,7 @@ HOSTS: Final[dict[str, tuple[type[WorkloadWorker], ...]]] = {
         HoldReader,
         LogRecreator,
         FanOutSubscriber,
+        ReadyCanceller,
     ),
     "c2": (Windowed, Parallel, DedupSender, QueueChurner),
     "c3": (ReceivingWorker, ReceivingWorker, Mover, CursorReader, LeaseConsumer),

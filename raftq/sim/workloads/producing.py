@@ -8,7 +8,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
 from raftq.errors import ProducerFenced, RaftqError, UnsupportedVersion
-from raftq.sim.workloads.queues import QueuePlan
+from raftq.sim.workloads.queues import READY_CANCELS, QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import Workload
 
@@ -137,7 +137,7 @@ class Parallel(WorkloadWorker):
 
 
 class DelayedSender(Bulk):
-    """Sends delayed messages, and cancels some shortly before or after they are due, also once they are ready."""
+    """Sends delayed messages, and cancels some shortly before or after they are due."""
 
     name = "planner"
     share = 0.02
@@ -153,16 +153,29 @@ class DelayedSender(Bulk):
             cancelled = await self.call("cancel", self.client.cancel(plan.name, receipts))
             if cancelled == len(receipts):
                 self.workload.cancelled(plan.name, receipts)
-        elif receipts:
-            await self._cancel_ready(plan, receipts, due_seconds=seconds)
 
-    async def _cancel_ready(
-        self, plan: QueuePlan, receipts: list[Receipt], *, due_seconds: float
-    ) -> None:
-        """Race the consumers. Only the queue model can judge that, because a requeued message may be cancelled."""
-        await asyncio.sleep(due_seconds + self.choose.choice((0.0, 0.02, 0.3)))
+
+class ReadyCanceller(Bulk):
+    """Races the consumers to cancel the messages that it has just sent, and then asks for their status.
+
+    Only the queue model can judge their deliveries, because a requeued message may be cancelled.
+    """
+
+    name = "canceller"
+    share = 0.2
+    needs = (READY_CANCELS,)
+
+    async def work(self) -> None:
+        plan, count = self.queue(), self.choose.randint(1, 6)
+        receipts = await self.send_batch(plan, count, self.delivery_options(plan, count))
+        if not receipts:
+            return
+        await asyncio.sleep(self.choose.choice((0.0, 0.0, 0.02, 0.5)))
         cancelling = self.client.cancel(plan.name, receipts, ready=True)
-        await self.call("cancel ready", cancelling, (UnsupportedVersion,))
+        cancelled = await self.call("cancel ready", cancelling, (UnsupportedVersion,))
+        statuses = await self.call("status", self.client.message_status(plan.name, receipts))
+        if cancelled and statuses:
+            self.workload.check_cancelled(plan.name, cancelled, statuses)
 
 
 class DedupSender(WorkloadWorker):

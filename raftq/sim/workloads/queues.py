@@ -123,6 +123,8 @@ FEATURES_MIN, FEATURES_MAX = 2, 4
 SQS: Final = "sqs"
 """A further feature: `LeaseConsumer` gives the queue SQS semantics while it is in use."""
 SQS_ONE_IN: Final = 4
+READY_CANCELS: Final = "ready_cancels"
+"""A further feature, which only a plan can ask for: `ReadyCanceller` cancels messages that are ready."""
 THROTTLES: Final = "throttles"
 """A further feature: fairness, delivery limits and pauses, which `LimitChanger` changes."""
 _LIMITS: Final[dict[str, tuple[object, ...]]] = {
@@ -187,6 +189,6 @@ def _draw_queue(choose: random.Random, name: str, features: tuple[str, ...] | No
         chosen = tuple(other for other in chosen if other not in _INCOMPATIBLE[feature])
     options = dict(PLAIN)
     for feature in chosen:
-        options |= {} if feature == SQS else _FEATURES[feature](choose)
+        options |= {} if feature in {SQS, READY_CANCELS} else _FEATURES[feature](choose)
     audit = choose.choice(AUDIT_SECONDS)
     return QueuePlan(name, 1, choose.choice((1.0, 3.0)), audit, options, chosen)

@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage, Message
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import DeadLetter
+from raftq.client.results import DeadLetter, MessageStatus
 from raftq.env import Environment
 from raftq.errors import (
     Busy,
@@ -207,6 +207,14 @@ class Workload:
         with self._monitor.recording():
             for receipt in receipts:
                 self.ledger.cancelled(Position(queue, receipt.partition, receipt.offset))
+
+    def check_cancelled(self, queue: str, count: int, statuses: Sequence[MessageStatus]) -> None:
+        """After a cancel has counted some messages, that many are cancelled or forgotten."""
+        cancelled = sum(status.reason == "cancelled" for status in statuses)
+        forgotten = sum(status.state == "unknown" for status in statuses)
+        if cancelled + forgotten < count:
+            with self._monitor.recording():
+                raise ViolationError(f"{count} messages of {queue} were cancelled, not {statuses}")
 
     def refused(self, body: bytes) -> None:
         with self._monitor.recording():
