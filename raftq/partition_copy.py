@@ -54,6 +54,7 @@ class PartitionCopy:
         self.last_pass_pieces = 0
         self._shift = 0
         self._target_level = 0
+        self._cancels_ready = False
         self._copied = 0
         """The end of the last imported batch. It is below `offset` if compacted batches follow."""
 
@@ -127,9 +128,10 @@ class PartitionCopy:
         while not self.is_verified:
             stream, shift = await self._copy_state()
             while not self.is_verified:
-                reply = await self._target(
-                    ops.VERIFY_IMPORT(stream=stream, shift=shift, **self._to)
-                )
+                request = ops.VERIFY_IMPORT(stream=stream, shift=shift, **self._to)
+                if self._cancels_ready:
+                    request["cancels_ready"] = True
+                reply = await self._target(request)
                 self.is_verified = reply["verified"]
                 if reply["stream"] != stream:
                     break
@@ -141,6 +143,7 @@ class PartitionCopy:
             before = await self._status()
             request = ops.EXPORT_STATE(stream=stream, position=position, **self._from)
             part = await self._source(request)
+            self._cancels_ready = part.get("cancels_ready", False)
             stream, position, data = part["stream"], part["position"], part["data"]
             after = await self._target(
                 ops.IMPORT_STATE(stream=stream, position=position, data=data, **self._to)

@@ -82,7 +82,7 @@ def test_released_entries_replay_to_the_released_digests(commit, notes, tmp_path
 @pytest.mark.parametrize(
     ("commit", "level"),
     [
-        pytest.param(each, level, marks=soak_if(each in (THIRD, FOURTH) and level < FEATURE_LEVEL))
+        pytest.param(each, level, marks=soak_if(each != SECOND and level < FEATURE_LEVEL))
         for each in since(SECOND)
         for level in sorted({LEVELS[each], FEATURE_LEVEL})
     ],

@@ -14,6 +14,7 @@ from raftq.federation.mirrors.following import _FIXED, _NOT_MIRRORED, _PARTITION
 from raftq.federation.mirrors.holds import hold_name, list_holds, remove_hold
 from raftq.federation.mirrors.mirror import Mirror, producer_name
 from raftq.limits import DELAY_MICROS_MAX
+from raftq.server.context import NodeConfig
 
 
 def run(scenario, outsiders="ab", **config):
@@ -287,6 +288,40 @@ async def test_a_mirror_follows_the_cancellation_of_ready_messages(world, a, b):
     await Mirror(a, b, "q").run(once=True)
     assert await audit(a, b) == {"matched": 3}
     assert bodies(await take_all(b)) == [b"kept"]
+
+
+def test_a_mirror_follows_a_cancellation_after_the_partition_has_moved(monkeypatch):
+    def config(*arguments, **options):
+        return NodeConfig(*arguments, **options | {"groups": 2})
+
+    async def scenario(world, a, b):
+        await a.create_queue("q")
+        unwanted, _ = await a.send_many("q", [b"unwanted", b"kept"])
+        await Mirror(a, b, "q").run(once=True)
+        assert await a.cancel("q", unwanted, ready=True) == 1
+        await a.cluster.move_partition("q", 0, 3 - unwanted.group)
+        await Mirror(a, b, "q").run(once=True)
+        assert bodies(await take_all(b)) == [b"kept"]
+
+    monkeypatch.setattr("federation_world.NodeConfig", config)
+    run(scenario)
+
+
+def test_a_target_below_level_6_keeps_a_ready_copy_and_gets_later_messages(monkeypatch):
+    def config(name, *rest, **options):
+        return NodeConfig(name, *rest, **options, max_feature_level=5 if name == "b" else 6)
+
+    async def scenario(world, a, b):
+        await a.create_queue("q")
+        copied = await a.send("q", b"copied")
+        await Mirror(a, b, "q").run(once=True)
+        uncopied, _ = await a.send_many("q", [b"uncopied", b"later"])
+        assert await a.cancel("q", [copied, uncopied], ready=True) == 2
+        await Mirror(a, b, "q").run(once=True)
+        assert bodies(await take_all(b)) == [b"copied", b"later"]
+
+    monkeypatch.setattr("federation_world.NodeConfig", config)
+    run(scenario)
 
 
 @on_two_clusters

@@ -20,10 +20,14 @@ class Cancellations:
     def __init__(self, source: PartitionClient, queue: str, partition: int) -> None:
         self.pending: set[int] = set()
         self.may_be_ready = False
-        """Whether somebody has opted in to cancelling ready messages in the source's group."""
+        """Whether the source may have cancelled messages that were ready, which needs an opt-in."""
         self._source = source
         self._request = ops.UNSETTLED(start=0, name=queue, partition=partition)
         self._known: set[range] = set()
+
+    def note(self, page: ops.Unsettled) -> None:
+        """Learn from any response to `unsettled` whether ready messages may have been cancelled."""
+        self.may_be_ready |= "withdrawn" in page
 
     async def find(self, start: int, stop: int, *, may_be_scheduled: bool = True) -> None:
         """Add the cancelled ones among these offsets to `pending`."""
@@ -43,7 +47,7 @@ class Cancellations:
 
     async def _fetch(self, start: int, stop: int, *, may_be_scheduled: bool) -> set[range]:
         def cancelled(page: ops.Unsettled) -> list[ops.OffsetRange]:
-            self.may_be_ready |= page.get("cancels_ready", False)
+            self.note(page)
             return page["cancelled"] if may_be_scheduled else page.get("withdrawn", [])
 
         pages = PagedRanges(cancelled, start, stop)

@@ -32,6 +32,7 @@ from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.member import ClusterClient, log
 from raftq.limits import DELAY_MICROS_MAX
+from raftq.wire import operations as ops
 
 Side = tuple[ClusterClient, QueueInfo]
 
@@ -92,9 +93,9 @@ class RepublishingCopy:
                 if duplicates and not self.target_queue.config.get("dedup_window_us"):
                     # The target cannot discard them itself.
                     self._cancellations.pending |= duplicates
-                if response:
+                has_delays = any(map(self._has_delays, response))
+                if has_delays or (response and self._cancellations.may_be_ready):
                     end = response[-1].base_offset + read_header(response[-1].data).count
-                    has_delays = any(map(self._has_delays, response))
                     await self._cancellations.find(
                         self.position, min(end, stop), may_be_scheduled=has_delays
                     )
@@ -120,10 +121,18 @@ class RepublishingCopy:
         header, options = read_header(stored.data), self.history.at(stored.base_offset)
         return bool(header.delay or header.flags & DUE or options.delay_us)
 
-    async def copy_cancellations(self, *, may_be_scheduled: bool = True) -> None:
-        """Cancel the copies of messages that the source has cancelled since."""
-        await self._cancellations.find_new(self.position, may_be_scheduled=may_be_scheduled)
-        await self._cancel_pending()
+    def note_source_state(self, page: ops.Unsettled) -> None:
+        """Take note of the source's response to `unsettled`. Call it before copying up to its end."""
+        self._cancellations.note(page)
+
+    async def copy_cancellations(self, *, may_be_scheduled: bool) -> None:
+        """Cancel the copies of messages that the source has cancelled since.
+
+        `may_be_scheduled` says whether the target has any delayed messages.
+        """
+        if may_be_scheduled or self._cancellations.may_be_ready:
+            await self._cancellations.find_new(self.position, may_be_scheduled=may_be_scheduled)
+            await self._cancel_pending()
 
     async def _cancel_pending(self) -> None:
         if pending := self._cancellations.pending:

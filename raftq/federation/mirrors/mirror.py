@@ -238,6 +238,8 @@ class Mirror:
             raise self._loop()
         await session.lineage.record(upstream)
         session.queue = queue
+        for copy, page in zip(copies, pages, strict=True):
+            copy.note_source_state(page)
         work = [
             (c, page) for c, page in zip(copies, pages, strict=True) if c.position < page["end"]
         ]

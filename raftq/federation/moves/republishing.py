@@ -234,6 +234,7 @@ class RepublishingMove:
         while True:
             page = await self._source.call(ops.UNSETTLED(start=copy.position, **of_partition))
             copy.history = OptionHistory.read(page, queue.config)
+            copy.note_source_state(page)
             ranges, more = page["ranges"], page["more"]
             if queue.config.get("retain") == "log":
                 ranges, more = [(first, page["end"])], False

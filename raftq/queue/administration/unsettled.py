@@ -93,34 +93,38 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
     if not levels.ORIGINS.at(level) and partition.version > 1:
         periods = [(end, None)]
     holds = [[name, *hold] for name, hold in partition.holds.items()]
-    return (
-        {
-            "ranges": ranges,
-            "more": next(needed, None) is not None,
-            "end": end,
-            "earliest": partition.earliest,
-            "discarded": list(islice(partition.void.covered(start, end), _PAGE_RANGES)),
-            "cancelled": list(islice(cancelled, _PAGE_RANGES)),
-            "repeated": list(islice(_recorded(partition, REPEATED, start), _PAGE_RANGES)),
-            "recorded_from": _recorded_from(partition, level),
-            "options": publish_options(partition.config),
-            "earlier_options": periods,
-            "lead": list(shared.lead),
-            "holds": holds if levels.MIRROR_HOLDS.at(level) else None,
-            "starts": [[each.name, each.start] for each in subscriptions],
-            "subscriptions": [[each.lowest_needed(), *each.spec] for each in subscriptions],
-        }
-        | _folded(partition, start)
-        | _withdrawn(partition, start, level)
-    )
+    page = {
+        "ranges": ranges,
+        "more": next(needed, None) is not None,
+        "end": end,
+        "earliest": partition.earliest,
+        "discarded": list(islice(partition.void.covered(start, end), _PAGE_RANGES)),
+        "cancelled": list(islice(cancelled, _PAGE_RANGES)),
+        "repeated": list(islice(_recorded(partition, REPEATED, start), _PAGE_RANGES)),
+        "recorded_from": _recorded_from(partition, level),
+        "options": publish_options(partition.config),
+        "earlier_options": periods,
+        "lead": list(shared.lead),
+        "holds": holds if levels.MIRROR_HOLDS.at(level) else None,
+        "starts": [[each.name, each.start] for each in subscriptions],
+        "subscriptions": [[each.lowest_needed(), *each.spec] for each in subscriptions],
+    }
+    return page | _folded(partition, start) | _withdrawn(partition, start, level)
+
+
+def may_have_ready_cancels(partition: Partition, level: int) -> bool:
+    """Whether a cancellation on record may be of a ready message, in a group at this level.
+
+    The records do not tell the two kinds apart, but only CANCEL_READY raises a log to its level.
+    """
+    return levels.READY_CANCELS.at(level) and any(_recorded(partition, CANCELLED, 0))
 
 
 def _withdrawn(partition: Partition, start: int, level: int) -> dict[str, Any]:
     """The cancellations on record, without the expired messages that "cancelled" lists for a log."""
-    ranges = list(islice(_recorded(partition, CANCELLED, start), _PAGE_RANGES))
-    if not ranges:
+    if not may_have_ready_cancels(partition, level):
         return {}
-    return {"withdrawn": ranges, "cancels_ready": levels.READY_CANCELS.at(level)}
+    return {"withdrawn": list(islice(_recorded(partition, CANCELLED, start), _PAGE_RANGES))}
 
 
 def _folded(partition: Partition, start: int) -> dict[str, Any]:

@@ -318,7 +318,6 @@ class Unsettled(TypedDict):
     lead: NotRequired[Annotated[list[int], "log_time, wall_time"]]
     holds: NotRequired[list[Annotated[tuple[str, int, str], "name, offset, target"]] | None]
     withdrawn: NotRequired[list[OffsetRange]]
-    cancels_ready: NotRequired[bool]
     folded: NotRequired[list[OffsetRange]]
     folded_below: NotRequired[int]
 
@@ -330,8 +329,8 @@ UNSETTLED = Operation(
 discarded duplicates, and is complete from `recorded_from` on. `options` are in microseconds and bytes;
 `earlier_options` gives them for older offsets, or null where they are unknown. `holds` is null below
 feature level 3. `folded` lists finished messages, all below `folded_below`, that may have been duplicates
-or cancelled. `withdrawn` is `cancelled` without a log's expired messages. `cancels_ready` says that the
-group has been asked to cancel ready messages. Release 0.2.0 has none of the optional fields."""
+or cancelled. `withdrawn` is `cancelled` without a log's expired messages. It is present only if
+ready messages of the partition may have been cancelled. Release 0.2.0 has none of the optional fields."""
 
 Undelivered = TypedDict("Undelivered", {"ranges": list[OffsetRange], "dropped": int})
 UNDELIVERED = Operation(
