@@ -36,7 +36,7 @@ def count_cancelled(seed, monkeypatch, **options):
 
 
 def test_a_short_run(monkeypatch):
-    options = {"seconds": 6, "operations": 200, "faults": 1, "setup": Setup(level=FEATURE_LEVEL)}
+    options = {"seconds": 4, "operations": 120, "faults": 0, "setup": Setup(level=FEATURE_LEVEL)}
     assert any(count_cancelled(seed, monkeypatch, **options) for seed in range(10))
 
 

@@ -32,8 +32,8 @@ class Origins:
 
     def __init__(self) -> None:
         self.since = 0
-        """The first offset that was published at feature level 3, and in an unfolded copy also lies
-        beyond all folded messages. Records may be missing below it."""
+        """The first offset that was published at feature level 3. Records may be missing below it, so
+        an unfolded copy raises it past all folded messages."""
         self.periods: list[tuple[int, list[int] | None]] = []
         """Earlier options, oldest first, each with the offset where it ends. None is unknown."""
         self.annulled = {CANCELLED: RangeSet(), REPEATED: RangeSet()}
