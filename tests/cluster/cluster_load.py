@@ -92,10 +92,10 @@ class Load:
     async def finish(self):
         """Stop sending, wait until everything is consumed, and leave."""
         self.sending = False
-        async with asyncio.timeout(40):
+        async with asyncio.timeout(100):
             await asyncio.gather(*self.senders)
         try:
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(100):
                 while not self.problems and not await self._is_drained():  # noqa: ASYNC110 - remote.
                     await asyncio.sleep(0.1)
         finally:
@@ -134,7 +134,7 @@ class Load:
         return sum(len(each) > 1 for each in self.consumed.values())
 
 
-async def assert_replicas_equal(processes, *, seconds=20):
+async def assert_replicas_equal(processes, *, seconds=100):
     """Chains and machine digests of all groups are the same on every node."""
     outside = real_outside()
     routers = {

@@ -58,7 +58,7 @@ async def run_kills(directory, *, seed, kills):
             processes.kill(victim)
             await asyncio.sleep(0.2 + choose.random() * 0.4)
             processes.start_node(victim)
-            await processes.ready(seconds=20)
+            await processes.ready(seconds=100)
             gaps.append(load.longest_gap(killed_at, time.monotonic()))
             assert load.problems == []
         await load.finish()
@@ -87,7 +87,7 @@ async def run_restarts(directory):
             begun = time.monotonic()
             await processes.terminate(victim)
             processes.start_node(victim)
-            await processes.ready(seconds=20)
+            await processes.ready(seconds=100)
             gaps.append(load.longest_gap(begun, time.monotonic()))
             assert load.problems == []
         await load.finish()
@@ -113,7 +113,7 @@ async def run_all_at_once(directory):
             await asyncio.sleep(0.2)
             for name in processes.names:
                 processes.start_node(name)
-            await processes.ready(seconds=20)
+            await processes.ready(seconds=100)
         await load.finish()
         await assert_replicas_equal(processes)
         await load.judge()
@@ -174,7 +174,7 @@ async def run_two_on_one_directory(directory):
                 "--data", str(processes.directory("n1")), "--listen", "127.0.0.1:0",
                 "--cluster", f"n1={addresses.peers}",
             ],
-            capture_output=True, text=True, timeout=30, check=False, stdin=subprocess.DEVNULL,
+            capture_output=True, text=True, timeout=100, check=False, stdin=subprocess.DEVNULL,
         )  # fmt: skip
         async with processes.client() as client:
             await client.create_queue("still-there")

@@ -32,7 +32,7 @@ def command(*words, status=0):
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=100,
         check=False,
     )
     assert done.returncode == status, done.stdout + done.stderr

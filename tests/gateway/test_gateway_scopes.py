@@ -108,7 +108,9 @@ OPTIONS = {
 
 
 @pytest.mark.usefixtures("hasty")
-@pytest.mark.parametrize(("seed", "partitions"), [(1, 1), (2, 1), (3, 4)])
+@pytest.mark.parametrize(
+    ("seed", "partitions"), [(1, 1), pytest.param(2, 1, marks=pytest.mark.soak), (3, 4)]
+)
 def test_random_sends_and_changes_match_a_model(site, seed, partitions):
     name = f"model-{seed}.fifo"
     with raftq.Client(site.url) as client:

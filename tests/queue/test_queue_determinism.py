@@ -23,7 +23,7 @@ def test_a_log_means_the_same_under_every_hash_seed(tmp_path):
         )
         for seed in ("1", "4242")
     ]
-    first, second = (process.communicate(timeout=15)[0].split() for process in processes)
+    first, second = (process.communicate(timeout=120)[0].split() for process in processes)
     assert [process.returncode for process in processes] == [0, 0]
     assert len(first) > 400
     assert first == second

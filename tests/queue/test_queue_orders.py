@@ -30,6 +30,8 @@ KINDS = {
     "drop oldest by key": {"max_messages": 25, "overflow": "drop_oldest", "ordering": "key"},
     "dead letters by level": {"max_messages": 20, "overflow": "dead_letter", "priorities": 3},
 }
+SIMPLER_KINDS = {"arrival", "key", "levels", "drop oldest"}
+"""Another kind has the options of each of these, and more."""
 
 
 def wish(random, judge):
@@ -75,7 +77,13 @@ def test_a_long_walk_is_lawful(kind, seed):
         judge.check()
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param(kind, marks=pytest.mark.soak) if kind in SIMPLER_KINDS else kind
+        for kind in KINDS
+    ],
+)
 def test_a_restored_machine_goes_on_as_if_nothing_had_been(kind):
     random = Random(kind)
     judge = Judge(**KINDS[kind])

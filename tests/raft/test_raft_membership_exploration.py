@@ -20,7 +20,7 @@ SPLITS = {
 
 @pytest.mark.campaign("seeds")
 @pytest.mark.parametrize("seeds", [range(10), range(10, 30)], ids=["first", "more"])
-@pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
+@pytest.mark.parametrize("size", [1, 2, 3, 4, pytest.param(5, marks=pytest.mark.soak)])
 def test_changing_groups_survive_random_worlds(size, seeds):
     for seed in seeds:
         ChangingExplorer(size, seed).run()

@@ -162,7 +162,9 @@ class Model:
         assert batches.first_after(*key, index, lambda at: entries.index_at(*at[:2])) == first
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(
+    "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(5, 20))]
+)
 def test_lookups_agree_with_a_list_after_random_changes(seed):
     model, unused = Model(seed), []
     model.contents.entries.on_patch_unused = unused.append

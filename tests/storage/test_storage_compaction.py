@@ -241,8 +241,11 @@ STEPS = {
 
 
 @pytest.mark.parametrize("kind", ["kill", "power"])
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize(
+    "step", [pytest.param("pack", marks=pytest.mark.soak), "release", "release what is packed"]
+)
 def test_a_crash_at_any_operation_costs_nothing(step, kind):
+    """The last step begins with a pack, so it also crashes at every operation of the first."""
     crash_at = 0
     while True:
         crash_at += 1

@@ -142,7 +142,9 @@ class Explorer:
         assert all(item.proved for item in found)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize(
+    "seed", [*range(20), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(20, 60))]
+)
 def test_a_random_life_agrees_with_the_model(seed):
     explorer = Explorer(seed)
     for _ in range(150):
