@@ -32,10 +32,10 @@ def test_a_case_with_its_own_nodes_refuses_a_cluster(run):
     assert "starts its own nodes" in result.stderr
 
 
-def test_an_unknown_case_is_a_usage_error():
-    done = raftq("bench", "features", "nothing")
-    assert done.returncode == 2
-    assert b"fifo" in done.stderr
+def test_an_unknown_case_is_a_usage_error(run):
+    result = run("bench", "features", "nothing")
+    assert result.exit_code == 2
+    assert "fifo" in result.stderr
 
 
 @pytest.mark.soak

@@ -8,6 +8,7 @@ import pytest
 import seaweed
 import typer
 
+from raftq.backup import credentials
 from raftq.backup.credentials import Protector, read_users
 from raftq.backup.manifest import Manifest
 from raftq.backup.repository import Repository
@@ -104,8 +105,9 @@ def test_an_unusual_space_is_part_of_the_text_and_gets_a_warning(tmp_path, form,
     [FORMS["PowerShell"](WORDS), b"horse \n", bytes(range(256))],
     ids=["UTF-16", "space", "binary"],
 )
-def test_a_backup_that_was_encrypted_under_raw_bytes_opens(tmp_path, content):
+def test_a_backup_that_was_encrypted_under_raw_bytes_opens(tmp_path, content, monkeypatch):
     pytest.importorskip("cryptography", reason="needs the extra security")
+    monkeypatch.setitem(credentials._SCRYPT, "n", 2)
     repository = Repository(DirectoryStore(tmp_path))
     protector = Protector(repository.store, os.fsdecode(content).rstrip("\r\n"), with_users=True)
     data, _ = protector.protect(b'{"users": {"ada": 1}, "queue_quotas": {}}', "c")

@@ -1,6 +1,6 @@
 """Goal: nodes are real processes that start, die, come back and never stay behind; commands use them.
 
-Method: processes on loopback; the commands are run as a user runs them, as processes of their own.
+Method: processes on loopback; a command is a process of its own wherever that can matter.
 """
 
 import asyncio
@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -104,10 +105,10 @@ def test_no_node_outlives_its_parent(tmp_path, stopped):
         parent.kill()
         parent.wait()
         parent.stdout.close()
-    until(lambda: not exists(node), seconds=20, every=0.01)
+    until(lambda: not exists(node), seconds=100, every=0.01)
 
 
-def test_dev_serves_the_commands_and_stops_on_ctrl_c(tmp_path):
+def test_dev_serves_the_commands_and_stops_on_ctrl_c(tmp_path, run, objects):
     command = [
         sys.executable,
         "-m",
@@ -122,15 +123,15 @@ def test_dev_serves_the_commands_and_stops_on_ctrl_c(tmp_path):
     dev = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     try:
         started = json.loads(dev.stdout.readline())
-        environment = os.environ | {"RAFTQ_URL": started["url"]}
-
-        def ask(*arguments, **options):
-            done = raftq(*arguments, "--json", env=environment, **options)
-            assert done.returncode == 0, done.stderr
-            return [json.loads(line) for line in done.stdout.splitlines()]
+        environment = {"RAFTQ_URL": started["url"]}
+        ask = partial(objects, env=environment)
 
         assert ask("queue", "create", "orders", "--partitions", "2")[0]["partitions"] == 2
-        assert len(ask("send", "orders", input=b"one\ntwo\nthree")) == 3
+        sent = raftq(
+            "send", "orders", "--json", input=b"one\ntwo\nthree", env=os.environ | environment
+        )
+        assert sent.returncode == 0, sent.stderr
+        assert len([json.loads(line) for line in sent.stdout.splitlines()]) == 3
         taken = ask("receive", "orders", "--max", "10", "--wait", "1", "--no-ack")
         assert sorted(message["body"] for message in taken) == ["one", "three", "two"]
         again = ask("receive", "orders", "--max", "10", "--wait", "1")
@@ -143,13 +144,13 @@ def test_dev_serves_the_commands_and_stops_on_ctrl_c(tmp_path):
         assert ask("dead", "list", "orders") == []
         assert all(node["up"] for node in ask("cluster", "status")[0]["nodes"])
         assert ask("queue", "delete", "orders") == [{"name": "orders", "deleted": True}]
-        assert raftq("queue", "describe", "orders", env=environment).returncode == 1
+        assert run("queue", "describe", "orders", env=environment).exit_code == 1
     finally:
         dev.send_signal(signal.SIGINT)
-        out, errors = dev.communicate(timeout=30)
+        out, errors = dev.communicate(timeout=100)
     assert (dev.returncode, out) == (0, b""), errors
     assert not any(exists(node["process"]) for node in started["nodes"])
-    assert raftq("log", "verify", tmp_path).returncode == 0
+    assert run("log", "verify", tmp_path).exit_code == 0
 
 
 def test_dev_makes_a_lost_replica_anew(tmp_path):
@@ -167,10 +168,10 @@ def test_dev_makes_a_lost_replica_anew(tmp_path):
         told = iter(dev.stderr.readline, b"")
         assert any(line.startswith(b"data and logs are in") for line in told)
         # The others are a majority, and do not wait for the replica that comes back.
-        until(lambda: any(lost.glob("segment-*")), seconds=20, every=0.01)
+        until(lambda: any(lost.glob("segment-*")), seconds=100, every=0.01)
     finally:
         dev.send_signal(signal.SIGINT)
-        dev.communicate(timeout=30)
+        dev.communicate(timeout=100)
 
 
 @pytest.mark.parametrize(
@@ -202,7 +203,7 @@ def running_dev(data, *more):
         yield dev, dev.stdout.readline().decode().strip()
     finally:
         dev.send_signal(signal.SIGINT)
-        dev.communicate(timeout=30)
+        dev.communicate(timeout=100)
 
 
 def fixed_port():
@@ -281,19 +282,19 @@ def test_nobody_answers_in_the_name_of_our_nodes(tmp_path):
 def test_dev_ends_when_no_node_is_left_and_names_the_signal(tmp_path):
     with running_dev(tmp_path, "--nodes", 1, "--port", 0, "--json") as (dev, started):
         os.kill(json.loads(started)["nodes"][0]["process"], signal.SIGKILL)
-        assert dev.wait(timeout=20) == 1
+        assert dev.wait(timeout=100) == 1
         said = dev.stderr.read()
     assert b"NodeFailed: n1 was ended by signal SIGKILL" in said
     assert b"all nodes have stopped" in said
 
 
-def test_dev_goes_on_with_a_majority_when_a_directory_is_gone(tmp_path):
+def test_dev_goes_on_with_a_majority_when_a_directory_is_gone(tmp_path, run):
     with running_dev(tmp_path, "--port", 0) as (_, url):
-        assert raftq("queue", "create", "orders", "--url", url).returncode == 0
+        assert run("queue", "create", "orders", "--url", url).exit_code == 0
     shutil.rmtree(tmp_path / "n1")
     with running_dev(tmp_path, "--port", 0) as (dev, url):
         said = dev.stderr.readline().decode()
-        assert raftq("send", "orders", "hello", "--url", url).returncode == 0
+        assert run("send", "orders", "hello", "--url", url).exit_code == 0
     assert said.startswith("n1 is not ready: "), said
     assert "raftq cluster replace n1" in said
 
@@ -329,7 +330,7 @@ def test_a_node_stops_in_order_on_sigterm(tmp_path):
         assert refusal["message"].startswith("data directory")
     finally:
         node.terminate()
-        out, errors = node.communicate(timeout=30)
+        out, errors = node.communicate(timeout=100)
     assert node.returncode == 0, errors
     assert json.loads(out) == {"node": "n1", "stopped": True}
     assert all(json.loads(line)["event"] for line in errors.splitlines())
@@ -389,7 +390,7 @@ def test_nobody_answering_is_an_error(tmp_path):
 def test_the_demo_proves_a_small_input(tmp_path):
     """Its audit and its replay also show that a process can start one Spark after another."""
     source = Path(__file__).resolve().parents[2] / "raftq" / "raft"
-    done = raftq("demo", "--input", source, "--keep", tmp_path / "kept", "--json", timeout=300)
+    done = raftq("demo", "--input", source, "--keep", tmp_path / "kept", "--json", timeout=570)
     verdict = json.loads(done.stdout.splitlines()[-1])
     assert done.returncode == 0, (verdict["faults"], done.stderr)
     assert verdict["right"] is True

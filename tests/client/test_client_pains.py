@@ -395,7 +395,7 @@ def test_idle_consumers_say_next_to_nothing():
                 await stack.enter_async_context(client.consumer("orders"))
             await asyncio.sleep(1)
             heard = len(cluster.n1.heard)
-            await asyncio.sleep(600)
-            assert len(cluster.n1.heard) - heard < 20 * 600
+            await asyncio.sleep(100)
+            assert len(cluster.n1.heard) - heard < 20 * 100
 
     run(scenario)

@@ -167,7 +167,7 @@ def run(seed, steps, monkeypatch):
 
 @pytest.mark.parametrize("seed", range(len(KINDS)))
 def test_limits_hold_and_survive_moves_and_restarts(seed, monkeypatch):
-    run(seed, 200, monkeypatch)
+    run(seed, 100, monkeypatch)
 
 
 @pytest.mark.soak

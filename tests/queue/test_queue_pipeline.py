@@ -180,9 +180,9 @@ class Pipeline:
 
 
 @pytest.mark.campaign("first")
-@pytest.mark.parametrize("first", range(0, 200, 10))
+@pytest.mark.parametrize("first", range(0, 200, 5))
 def test_what_was_admitted_is_applied(first):
-    for seed in range(first, first + 10):
+    for seed in range(first, first + 5):
         pipeline = Pipeline(seed)
         for _ in range(STEPS):
             pipeline.step()

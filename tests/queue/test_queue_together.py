@@ -46,8 +46,7 @@ class Publishers:
         return encode(bodies, queue=QUEUE, sequence=sequence, **where, **wishes)
 
 
-@pytest.mark.parametrize("options", QUEUES, ids=str)
-def test_an_entry_is_applied_like_its_commands(options, monkeypatch):
+def compare(options, entries, monkeypatch):
     monkeypatch.setattr("raftq.queue.structures.message_bytes.THINNED_MARKS", 16)
     monkeypatch.setattr("raftq.queue.structures.message_bytes.STRETCH_BYTES", 200)
     together = []
@@ -63,7 +62,7 @@ def test_an_entry_is_applied_like_its_commands(options, monkeypatch):
     client = Client(world)
     publishers = Publishers(draw)
     other = copy_of(world.machine)
-    for _ in range(300):
+    for _ in range(entries):
         index, now = world.index + 1, world.now
         entry = []
         for _ in range(draw.randrange(1, 12)):
@@ -88,3 +87,14 @@ def test_an_entry_is_applied_like_its_commands(options, monkeypatch):
         assert b"".join(drawn) == before
         assert other.digest() == world.machine.digest()
     assert options or max(together) > 5, "nothing was applied together"
+
+
+@pytest.mark.parametrize("options", QUEUES, ids=str)
+def test_an_entry_is_applied_like_its_commands(options, monkeypatch):
+    compare(options, 100, monkeypatch)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("options", QUEUES, ids=str)
+def test_many_entries_are_applied_like_their_commands(options, monkeypatch):
+    compare(options, 300, monkeypatch)

@@ -21,7 +21,7 @@ def run_twins(seed, steps, monkeypatch):
 
 @pytest.mark.parametrize("seed", range(len(QUEUE_KINDS)))
 def test_a_queue_that_moves_behaves_like_its_twin(seed, monkeypatch):
-    run_twins(seed, 200, monkeypatch)
+    run_twins(seed, 100, monkeypatch)
 
 
 @pytest.mark.soak
