@@ -9,7 +9,7 @@ import gc
 import itertools
 from typing import Final
 
-RUNS_FROZEN: Final = 50
+RUNS_FROZEN: Final = 200
 """After this many runs, all objects are unfrozen once, because some have become garbage."""
 
 _runs = itertools.count(1)
