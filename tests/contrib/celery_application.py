@@ -9,12 +9,12 @@ from celery import Celery
 import raftq.contrib.kombu  # noqa: F401
 
 
-def create(url):
+def create(url, visibility_seconds=3):
     app = Celery(broker=url, backend="rpc://", set_as_current=False)
     app.conf.update(
         task_acks_late=True,
         task_default_queue="jobs: é/1",
-        broker_transport_options={"visibility_timeout": 3},
+        broker_transport_options={"visibility_timeout": visibility_seconds},
         worker_proc_alive_timeout=60,
     )
 
@@ -31,4 +31,4 @@ def create(url):
 
 
 if "TEST_BROKER" in os.environ:
-    app = create(os.environ["TEST_BROKER"])
+    app = create(os.environ["TEST_BROKER"], int(os.environ.get("TEST_VISIBILITY", "3")))

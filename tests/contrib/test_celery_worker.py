@@ -24,10 +24,10 @@ def app(raftq_cluster):
 
 @pytest.fixture
 def worker(raftq_cluster, tmp_path, pool):
-    return lambda name: running(
+    return lambda name, **variables: running(
         *("celery", "-A", "celery_application", "worker", "-c", 2, "-n", f"{name}@test"),
         *POOLS[pool],
-        env={"TEST_BROKER": raftq_cluster.url, "PYTHONPATH": PYTHONPATH},
+        env={"TEST_BROKER": raftq_cluster.url, "PYTHONPATH": PYTHONPATH, **variables},
         cwd=tmp_path,
     )
 
@@ -65,14 +65,15 @@ def test_long_tasks_and_countdowns_run_once_even_through_a_warm_shutdown(
     app, worker, events, raftq_client, tmp_path
 ):
     record = app.tasks["record"]
-    with worker("only") as process:
+    # A shorter timeout would run out while a loaded machine stalls.
+    with worker("only", TEST_VISIBILITY="10") as process:
         record.apply_async(["tomorrow"], countdown=86_400)
         record.delay("long", until="go")
         until(events)
-        assert record.apply_async(["later"], countdown=4).get(timeout=60) == "later"
+        assert record.apply_async(["later"], countdown=11).get(timeout=60) == "later"
         app.backend.result_consumer.stop()
         process.terminate()
-        time.sleep(5)  # Longer than the visibility timeout.
+        time.sleep(12)  # Longer than the visibility timeout.
         assert raftq_client.receive(QUEUE) == []
         (tmp_path / "go").touch()
         assert process.wait(60) == 0
