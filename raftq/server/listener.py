@@ -22,6 +22,7 @@ from typing import Final, cast
 from raftq.env import Buffer, Listener, Transport
 from raftq.env.streams import write_vectors
 from raftq.errors import Busy, ProtocolError, RaftqError
+from raftq.ids import QueueId
 from raftq.limits import (
     CLIENT_BYTES_PER_SECOND_MIN,
     CONNECTION_WRITE_BUFFER_MAX,
@@ -40,6 +41,7 @@ from raftq.server.buffers.requests import SMALL_REQUEST_BYTES, Upload, is_exempt
 from raftq.server.buffers.responses import Recipient
 from raftq.server.compat import homes
 from raftq.server.compat.old_clients import ClientAge
+from raftq.server.compat.waits_for_memory import WaitsForMemory
 from raftq.server.connection_limit import MAX_PENDING, connection_limit
 from raftq.server.context import NodeContext
 from raftq.server.handlers.coalesce import PublishCoalescer
@@ -73,13 +75,23 @@ _UPLOAD_BYTES: Final = 16 * 1024
 _RECONNECT_ROUND_TRIPS: Final = 10
 """To notice the loss, connect with TLS and a login, find the leader and attach a session."""
 _SESSION_OPERATIONS = (ops.OPEN_SESSION.name, ops.ATTACH.name)
-_SESSION_OPERATION_BYTES_MAX = 512
-"""Session operations are short. Longer requests are decoded only once, by their handler."""
+_SHORT_OPERATION_BYTES_MAX = 512
+"""Session operations and leases are short. Longer requests are decoded only once, by their handler."""
 
 
 def error_frame(error: RaftqError) -> bytes:
     """The frame that refuses a whole connection."""
     return b"".join(encode_frame(FrameKind.ERROR, 0, errors.encode_error(error)))
+
+
+def _short_operation(frame: Frame) -> dict[str, object] | None:
+    """The fields of a CONTROL request, unless it is long or invalid."""
+    if len(frame.body) > _SHORT_OPERATION_BYTES_MAX:
+        return None
+    try:
+        return cbor.decode(frame.body)
+    except RaftqError:
+        return None  # The handler reports the error.
 
 
 class ConnectionRegistry:
@@ -294,6 +306,8 @@ class ClientConnection(BufferedProtocol):
         self._takes_alerts = False
         self._takes_checksums = False
         self.age = ClientAge()
+        self._waits: WaitsForMemory | None = None
+        """None if the client ends its own waits."""
         self.receiver: ConsumerActivity | None = None
         self._timer: TimerHandle | None = None
         self._started_at: int | None = None
@@ -577,6 +591,8 @@ class ClientConnection(BufferedProtocol):
         self._takes_alerts = handshake.ALERTS in hello.features
         self._takes_checksums = handshake.ROUTES in hello.features
         self._takes_reports = handshake.PROGRESS in hello.features
+        if handshake.CANCELS not in hello.features:
+            self._waits = WaitsForMemory(self._context.loop)
         welcome = handshake.Welcome(
             version=version,
             features=(
@@ -623,14 +639,16 @@ class ClientConnection(BufferedProtocol):
     def _request(self, frame: Frame) -> None:
         request = self._new_request(frame)
         self._router.admit(request)
+        if self._waits is not None:
+            self._waits.routed(request)
         if request.receives is not None:
             self._track_receive(frame.stream, request.receives, is_waiting=not request.is_answered)
 
     def _new_request(self, frame: Frame) -> Request:
         stream = frame.stream
-        session_operation = (
-            self._session_operation(frame) if frame.kind == FrameKind.CONTROL else None
-        )
+        fields = _short_operation(frame) if frame.kind == FrameKind.CONTROL else None
+        is_of_session = fields is not None and fields.get("do") in _SESSION_OPERATIONS
+        session_operation = fields if is_of_session else None
         hides_moves = self.age.ignores_moves and homes.is_affected(frame)
 
         def answer(kind: int, parts: tuple[Buffer, ...]) -> None:
@@ -673,7 +691,16 @@ class ClientConnection(BufferedProtocol):
         request.recipient = self._recipient
         if not self._policy.is_open:
             request.user_id, request.principal = self._guard.user_id, self._guard.user
+        if fields is not None and fields.get("do") == ops.LEASE.name:
+            self._track_lease(request, fields.get("queue"))
         return request
+
+    def _track_lease(self, request: Request, queue: object) -> None:
+        if not isinstance(queue, int):
+            return  # The handler reports the error.
+        self.age.receives_from(queue)
+        if self._waits is not None and self._context.metadata.has_several_groups(QueueId(queue)):
+            self._waits.limit_lease(request)
 
     def _track_receive(self, stream: int, receive: Receive, *, is_waiting: bool) -> None:
         if self.receiver is None:
@@ -683,18 +710,6 @@ class ClientConnection(BufferedProtocol):
         self.age.receives_from(receive.queue)
 
     # --- Sessions -----------------------------------------------------------------------------
-
-    def _session_operation(self, frame: Frame) -> dict[str, object] | None:
-        """The decoded request, if it opens or attaches a session. An old client's lease request is noted."""
-        if len(frame.body) > _SESSION_OPERATION_BYTES_MAX:
-            return None
-        try:
-            fields = cbor.decode(frame.body)
-        except RaftqError:
-            return None  # The handler reports the error.
-        if fields.get("do") == ops.LEASE.name:
-            self.age.receives_from(fields.get("queue"))
-        return fields if fields.get("do") in _SESSION_OPERATIONS else None
 
     def _track_session(self, fields: dict[str, object], parts: tuple[Buffer, ...]) -> None:
         reply = cbor.decode(memoryview(b"".join(parts)), max_bytes=MAX_ANSWER_BYTES)

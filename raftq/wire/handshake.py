@@ -63,6 +63,9 @@ PROGRESS: Final = "progress"
 ROOM: Final = "room"
 """The feature of nodes that know `wait_for_room`."""
 
+CANCELS: Final = "cancels"
+"""The feature of clients that cancel a request whose wait for the node's memory would do harm."""
+
 ROUTES: Final = "routes"
 """The feature of clients that take the `stream` field of a PONG as the checksum of the node's routes."""
 

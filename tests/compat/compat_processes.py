@@ -1,7 +1,9 @@
 """Runs nodes and scripts as processes of a chosen version: a tree that holds a `raftq` package."""
 
 import asyncio
+import importlib
 import os
+import re
 import subprocess
 import sys
 import time
@@ -125,3 +127,13 @@ class Nodes:
         """The content of a data directory, without its lock file."""
         paths = (self.root / name).rglob("*")
         return {path: path.read_bytes() for path in paths if path.is_file() and path.name != "lock"}
+
+
+def load_client(tree, package, directory, monkeypatch):
+    """The release's AsyncClient, imported under another package name."""
+    for source in (tree / "raftq").rglob("*.py"):
+        copy = directory / package / source.relative_to(tree / "raftq")
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_text(re.sub(r"(?m)^(\s*)from raftq\b", rf"\1from {package}", source.read_text()))
+    monkeypatch.syspath_prepend(directory)
+    return importlib.import_module(f"{package}.client.client").AsyncClient

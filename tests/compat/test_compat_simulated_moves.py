@@ -1,9 +1,7 @@
 """The released clients in a simulated cluster, through slow moves and leadership transfers."""
 
 import asyncio
-import importlib
 import random
-import re
 import sys
 from contextlib import suppress
 from itertools import count
@@ -12,7 +10,7 @@ from unittest.mock import patch
 
 import compat_running as pipeline
 import pytest
-from compat_processes import FIRST, SECOND, THIRD
+from compat_processes import FIRST, SECOND, THIRD, load_client
 
 from raftq.errors import RaftqError
 from raftq.partition_copy import PartitionCopy
@@ -23,16 +21,6 @@ from server_moves import groups_of
 from server_world import CLIENT_PORT, World
 
 pytestmark = pytest.mark.simulation
-
-
-def load_client(tree, package, directory, monkeypatch):
-    """The release's AsyncClient, imported under another package name."""
-    for source in (tree / "raftq").rglob("*.py"):
-        copy = directory / package / source.relative_to(tree / "raftq")
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        copy.write_text(re.sub(r"(?m)^(\s*)from raftq\b", rf"\1from {package}", source.read_text()))
-    monkeypatch.syspath_prepend(directory)
-    return importlib.import_module(f"{package}.client.client").AsyncClient
 
 
 async def move_all(admin, draw):

@@ -4,8 +4,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from compat_processes import FIRST, LAST_TWO, RELEASES
-from test_compat_simulated_moves import load_client
+from compat_processes import FIRST, LAST_TWO, RELEASES, load_client
 
 sys.path.append(str(Path(__file__).parents[1] / "server"))
 from server_world import CLIENT_PORT

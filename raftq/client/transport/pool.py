@@ -38,6 +38,7 @@ from raftq.errors import (
 from raftq.ids import ClusterId
 from raftq.wire.handshake import (
     ALERTS,
+    CANCELS,
     FORWARDED_REPLIES,
     GROWTH,
     PLACEMENT,
@@ -96,7 +97,7 @@ class ConnectionPool(ABC):
         self._servers = servers = servers.with_login()
         self._hello = Hello(
             VERSIONS,
-            (FORWARDED_REPLIES, GROWTH, ALERTS, PLACEMENT, PROGRESS, ROUTES, SKIPPED),
+            (FORWARDED_REPLIES, GROWTH, ALERTS, PLACEMENT, PROGRESS, ROUTES, SKIPPED, CANCELS),
             name,
             servers.user,
             servers.act_as,

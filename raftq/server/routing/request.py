@@ -16,6 +16,8 @@ from raftq.wire.frames import FrameKind
 from raftq.wire.requests import Receive
 
 Answer = Callable[[int, tuple[Buffer, ...]], None]
+Response = tuple[int, tuple[Buffer, ...]]
+"""A frame's kind, and the parts of its body."""
 
 _STORED_KINDS: Final = frozenset({FrameKind.PUBLISH, FrameKind.COMMIT})
 """Even small ones count, because many may wait for a disk or a link."""
@@ -140,19 +142,23 @@ class Request:
 
         self._answer = observed
 
-    def replace_error(self, replace: Callable[[errors.WireError], errors.WireError]) -> None:
-        """If the response is an error, send `replace(error)` instead."""
+    def replace_response(self, replace: Callable[[int, tuple[Buffer, ...]], Response]) -> None:
+        """Send what `replace` makes of the response's kind and parts."""
         answer = self._answer
         assert answer is not None, "the request has no response yet"
+        self._answer = lambda kind, parts: answer(*replace(kind, parts))
 
-        def replacing(kind: int, parts: tuple[Buffer, ...]) -> None:
+    def replace_error(self, replace: Callable[[errors.WireError], errors.WireError]) -> None:
+        """If the response is an error, send `replace(error)` instead."""
+
+        def replacing(kind: int, parts: tuple[Buffer, ...]) -> Response:
             if kind == FrameKind.ERROR:
                 error = errors.decode_error(b"".join(parts))
                 if (other := replace(error)) is not error:
                     parts = (errors.encode_error(other),)
-            answer(kind, parts)
+            return kind, parts
 
-        self._answer = replacing
+        self.replace_response(replacing)
 
     def cancel(self) -> None:
         """Cancel the request. If it is waiting for messages, it gets an empty response."""

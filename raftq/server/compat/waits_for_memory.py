@@ -1,0 +1,86 @@
+"""Ends waits for memory on behalf of clients that lack the feature `cancels`: those up to release 0.5.0.
+
+A current client cancels a request whose wait would do harm. For an older one the node does so, and the
+client repeats the request:
+
+1. A receive that later commands of its session have left far behind. The client's numbers may be at most
+   SESSION_REPLIES apart, so its acks would soon wait for that receive.
+2. A lease that has waited for nearly a second, if its queue has several groups. The client then goes on to
+   the next group without a word, so the lease would hide messages that nobody gets.
+"""
+
+from asyncio import AbstractEventLoop
+from typing import Final
+
+from raftq.errors import Busy
+from raftq.limits import SESSION_REPLIES
+from raftq.machine import Buffer
+from raftq.server.routing.request import Request, Response
+from raftq.wire import errors, requests
+from raftq.wire.frames import FrameKind
+
+_NUMBERED_KINDS: Final = frozenset({FrameKind.RECEIVE, FrameKind.SETTLE, FrameKind.COMMIT})
+_NUMBERS_BEHIND_MAX: Final = SESSION_REPLIES * 3 // 4
+
+_GRACE_SECONDS: Final = 0.1
+"""A busy session often leaves a receive behind, but only briefly."""
+
+_LEASE_SECONDS: Final = 0.9
+_NO_MESSAGES: Final = b"".join(requests.encode_delivered(requests.Delivered((), ())))
+
+
+class WaitsForMemory:
+    """The unanswered receives and leases of one such client."""
+
+    def __init__(self, loop: AbstractEventLoop) -> None:
+        self._loop = loop
+        self._receives: dict[Request, requests.CommandNumber] = {}
+        """Those that do not wait for messages, and have not been left behind yet."""
+
+    def routed(self, request: Request) -> None:
+        """Note a request that the router has seen (rule 1)."""
+        if request.kind not in _NUMBERED_KINDS:
+            return
+        command = requests.peek_command_number(request.body)
+        if command is None:
+            return
+        for receive, earlier in list(self._receives.items()):
+            if receive.is_answered:
+                del self._receives[receive]
+            elif _is_left_behind(earlier, by=command):
+                del self._receives[receive]
+                self._loop.call_later(_GRACE_SECONDS, _displace, receive)
+        decoded = request.receives
+        if decoded is not None and not decoded.wait_us and not request.is_answered:
+            self._receives[request] = command
+
+    def limit_lease(self, request: Request) -> None:
+        """Note a lease from a queue with several groups (rule 2)."""
+        timer = self._loop.call_later(_LEASE_SECONDS, request.cancel)
+        request.before_answer(lambda _: timer.cancel())
+
+
+def _is_left_behind(receive: requests.CommandNumber, *, by: requests.CommandNumber) -> bool:
+    is_same_session = by.group == receive.group and by.session == receive.session
+    return is_same_session and by.number - receive.number >= _NUMBERS_BEHIND_MAX
+
+
+def _displace(receive: Request) -> None:
+    if not receive.is_answered and not receive.is_cancelled:
+        receive.replace_response(_start_again_if_unserved)
+        receive.cancel()
+
+
+def _start_again_if_unserved(kind: int, parts: tuple[Buffer, ...]) -> Response:
+    """Only Moved makes the client repeat a receive with a new number.
+
+    After Busy it would keep the number, and an empty response would tell it that the queue is empty.
+    """
+    if kind == FrameKind.ERROR:
+        error = errors.decode_error(b"".join(parts))
+        is_unserved = isinstance(error, Busy) and error.outcome == "not_applied"
+    else:
+        is_unserved = list(parts) == [_NO_MESSAGES]
+    if is_unserved:
+        return FrameKind.ERROR, (errors.encode_error(errors.Moved()),)
+    return kind, parts
