@@ -37,7 +37,7 @@ from raftq.worker.dispatch import Job, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, Submit, clean_up_loop, run_loop
 from raftq.worker.hooks import Hooks
-from raftq.worker.jobs import JobOptions
+from raftq.worker.jobs import JobOptions, flush
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
@@ -233,8 +233,8 @@ class _Server:
         is_cancelled = await self._runner.time_out(message)
         if tracing.is_enabled and not is_cancelled:
             # This process is about to be killed. An exporter may block for longer than it is told.
-            flush = partial(tracing.flush, _FLUSH_SECONDS)
-            RealThread(flush, name="raftq-flush").join(_FLUSH_SECONDS)
+            flush_spans = partial(tracing.flush, _FLUSH_SECONDS)
+            RealThread(flush_spans, name="raftq-flush").join(_FLUSH_SECONDS)
         self._worker.send(channel.Alive(number, is_cancelled))
 
 
@@ -301,7 +301,7 @@ async def _serve(
         submit(begin)
         submit(partial(server.run_jobs, direct))
     await exiting.wait()
-    await runner.close(_CLEAN_UP_SECONDS)
+    await asyncio.gather(runner.close(_CLEAN_UP_SECONDS), flush(handler, _CLEAN_UP_SECONDS))
     await clean_up_loop(_CLEAN_UP_SECONDS)
 
 

@@ -21,6 +21,7 @@ from raftq.worker.jobs import (
     JobOptions,
     ProcessDied,
     SupervisedHandler,
+    flush,
     options_of,
     report_lost,
     runs_alone,
@@ -216,7 +217,11 @@ class JobDispatcher:
             self._is_stopping = True
             await cancel_all([*background, *self._running])
             seconds = self._deadline.closing_seconds()
-            await asyncio.gather(self._runner.close(seconds), self._close_consumers(seconds))
+            await asyncio.gather(
+                self._runner.close(seconds),
+                self._close_consumers(seconds),
+                flush(self._policy.supervised, seconds),
+            )
         if self._error is not None:
             raise self._error
 

@@ -18,7 +18,7 @@ from raftq.env.threads import is_patched
 from raftq.parsing import Duration
 from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
 from raftq.worker.hooks import Hooks, Lifespan
-from raftq.worker.jobs import Postponed
+from raftq.worker.jobs import Postponed, around_job
 from raftq.worker.loading import Handler, is_async
 from raftq.worker.logs import describe, enable_loggers, log
 from raftq.worker.shutdown import flush_output
@@ -194,6 +194,7 @@ class HandlerRunner:
             with _span(job.message) as span, ExitStack() as stack:
                 if span is not None:
                     self._thread_spans[job.message] = span
+                stack.enter_context(around_job(self._handler, job.message))
                 self._hooks.enter(stack, job.message)
                 stack.push(self._end_fork)
                 self._call_plain(job)

@@ -2,6 +2,7 @@
 
 import asyncio
 from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -35,7 +36,16 @@ class JobOptions(NamedTuple):
 
 
 class SupervisedHandler(ABC):
-    """Both methods run in the worker's own process, and must not settle the message."""
+    """A plain handler. The abstract methods run in the worker's own process. No method may settle."""
+
+    def around_job(self, message: BaseMessage) -> AbstractContextManager[None]:
+        """Entered on the handler's thread outside all middleware, and left before the job is settled."""
+        del message
+        return nullcontext()
+
+    def flush(self, seconds: float) -> None:
+        """Finish pending work in time. Called on a new thread in each process that stops."""
+        del seconds
 
     @abstractmethod
     def job_options(self, message: BaseMessage) -> JobOptions:
@@ -68,6 +78,15 @@ def runs_alone(handler: SupervisedHandler | None, message: BaseMessage) -> bool:
     if not message.source.suspicion:
         return False
     return must_run_alone(message) or options_of(handler, message).is_last_attempt
+
+
+def around_job(handler: object, message: BaseMessage) -> AbstractContextManager[None]:
+    return handler.around_job(message) if isinstance(handler, SupervisedHandler) else nullcontext()
+
+
+async def flush(handler: object, seconds: float) -> None:
+    if isinstance(handler, SupervisedHandler):
+        await run_on_thread(partial(handler.flush, seconds), name="raftq-flush")
 
 
 async def report_lost(handler: SupervisedHandler, message: BaseMessage, error: Exception) -> None:

@@ -19,8 +19,9 @@ from django_in_process import called, calls, receiving, working
 from waiting import until
 
 import raftq
-from raftq.contrib.django import declared, transactions
+from raftq.contrib.django import cache_writer, declared, transactions
 from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base, signals
+from raftq.worker import shutdown
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
 
@@ -358,6 +359,8 @@ def test_a_broken_cache_neither_fails_nor_repeats_a_task(
         raise ConnectionError
 
     monkeypatch.setattr(LocMemCache, "set", broken)
+    monkeypatch.setattr(cache_writer, "PATIENCE_SECONDS", 0.1)
+    monkeypatch.setattr(shutdown, "_CLOSE_SECONDS_MAX", 2.0)
     with configured(results="default"), working() as worker:
         for order in range(3):
             ship.enqueue(order)

@@ -14,6 +14,7 @@ schedules     recurring tasks from the settings
 running       the worker's handler and its middleware
 attempts      the signals and the result of one attempt
 results       results in a cache
+fates         asks the queue what has become of a task
 cache_writer  the thread that writes them
 logs          makes failures reach the log and `ADMINS`
 shared_loop   the event loop of async tasks

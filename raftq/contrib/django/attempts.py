@@ -15,6 +15,7 @@ from raftq.client.ports import SECOND_US
 from raftq.contrib.django.api import base, normalize_json, signals
 from raftq.contrib.django.backend import RaftqBackend
 from raftq.contrib.django.declared import UnknownTask, find_task
+from raftq.contrib.django.fates import Position
 from raftq.contrib.django.messages import Call, from_seconds
 from raftq.contrib.django.results import record_of, task_error
 
@@ -40,6 +41,10 @@ class Attempt:
         self._backend, self._call, self._message = backend, call, message
         self._began, self._time_limit = time.monotonic(), time_limit
         self._has_ended = False
+        self.is_lost = False
+        """The worker has given up on the handler, so no time limit applies to the report."""
+        self.return_value: object = None
+        """What the task has returned. It counts only once the middleware has ended too."""
         try:
             task = _variant(find_task(call.task), self._attributes())
         except Exception as error:
@@ -89,7 +94,8 @@ class Attempt:
     def start(self) -> None:
         self._report(signals.task_started)
 
-    def succeed(self, value: object) -> None:
+    def succeed(self) -> None:
+        value = self.return_value
         with suppress(TypeError, ValueError, RecursionError):
             value = normalize_json(value)
         self._end(status=base.TaskResultStatus.SUCCESSFUL, _return_value=value)
@@ -115,12 +121,23 @@ class Attempt:
         backend, message = self._backend, self._message
         options, record = backend.settings.of_call(self._call), record_of(self.result, self._call)
         record.delivery_count, time_left = message.delivery_count, None
+        target = message.source.target
+        if not backend.settings.federation:
+            record.position = Position(
+                queue=target.queue,
+                queue_id=target.queue_id,
+                partition=message.partition,
+                offset=message.offset,
+                subscription=target.subscription,
+            )
         if record.status == base.TaskResultStatus.FAILED:
             limits = options.delivery_limit, backend.cluster.delivery_limit(record.queue_name)
             if not any(is_last_attempt(message, limit) for limit in limits):
                 record.status, record.finished_at = str(base.TaskResultStatus.READY), None
-        elif seconds := options.max_handling_time or self._time_limit:
+        if seconds := options.max_handling_time or self._time_limit:
             time_left = self._began + seconds - time.monotonic()
+        if self.is_lost:
+            time_left = None
         backend.results.update(record, self._call.shared_id(message.offset), time_left=time_left)
 
 

@@ -11,7 +11,8 @@ from asgiref.sync import AsyncToSync, sync_to_async
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
-from raftq.contrib.django import declared, transactions
+from raftq.client.results import MessageStatus
+from raftq.contrib.django import declared, fates, transactions
 from raftq.contrib.django.api import (
     BaseTaskBackend,
     InvalidTask,
@@ -63,7 +64,11 @@ class RaftqBackend(BaseTaskBackend):
 
     @cached_property
     def results(self) -> ResultStore:
-        return ResultStore(self.alias, self.settings)
+        return ResultStore(self.alias, self.settings, self._status_at)
+
+    def _status_at(self, position: fates.Position) -> MessageStatus:
+        cluster = shared_queues(self.alias, self.options, timeout_max=fates.ASK_SECONDS)
+        return fates.status_at(cluster, position)
 
     @cached_property
     def _outbox_rows(self) -> OutboxRows:

@@ -1,23 +1,36 @@
-"""Writes to a cache on a thread of its own, so that one that fails or hangs holds up no task.
+"""Writes to a cache on a thread of its own, so that a caller can stop waiting for one that hangs.
 
 A database cache thereby also stays out of the caller's transaction.
+
+Rules:
+1. A caller waits for its write, so a slow cache slows it down instead of filling the backlog.
+2. Nobody waits behind a write that has already taken longer than they would wait. Otherwise a hung
+   cache would cost every task the whole wait.
+3. A write that fails is repeated for `PATIENCE_SECONDS`. Once one has been given up, the following ones
+   get a single try each until one succeeds, so a cache that is down does not stall the writer again.
 """
 
 import logging
 import os
 import queue
 import threading
+import time
 from collections.abc import Callable
 from functools import cache
 from typing import Final
 
 from django import db
 
+from raftq.backoff import Backoff
 from raftq.worker.logs import describe
 
 log: Final = logging.getLogger("raftq.django")
 
-_BACKLOG_MAX: Final = 2_000
+PATIENCE_SECONDS: Final = 10.0
+"""How long a worker waits for one write, and how long a failing write is repeated."""
+
+_BACKLOG_MAX: Final = 20_000
+_RETRY_SECONDS: Final = Backoff(first=0.01, limit=0.5)
 
 
 class CacheWriter:
@@ -26,7 +39,10 @@ class CacheWriter:
     def __init__(self, name: str) -> None:
         self._name = name
         self._writes = queue.Queue[tuple[Callable[[], object], threading.Event]](_BACKLOG_MAX)
-        self._overdue: threading.Event | None = None
+        self._write_began: float | None = None
+        """When the write in progress began; None while there is none."""
+        self._is_failing = False
+        self._last_submitted: threading.Event | None = None
         threading.Thread(target=self._serve, name="raftq-results", daemon=True).start()
 
     def submit(self, write: Callable[[], object]) -> threading.Event:
@@ -37,28 +53,52 @@ class CacheWriter:
         except queue.Full:
             log.warning("a task's result is not stored: the cache %r does not respond", self._name)
             done.set()
+        else:
+            self._last_submitted = done
         return done
 
     def wait(self, done: threading.Event, seconds: float) -> None:
-        """Nobody waits behind a write that has already outlasted a wait."""
-        if (self._overdue is None or self._overdue.is_set()) and not done.wait(seconds):
-            self._overdue = done
+        if self._stalled_seconds() < seconds and not done.wait(seconds):
             log.warning("the cache %r is slow, so the results of tasks are late", self._name)
+
+    def flush(self, seconds: float) -> None:
+        """Wait for the pending writes."""
+        last = self._last_submitted
+        if last is not None and not last.wait(seconds):
+            log.warning("stopping before the cache %r has stored all results", self._name)
+
+    def _stalled_seconds(self) -> float:
+        began = self._write_began
+        return 0.0 if began is None else time.monotonic() - began
 
     def _serve(self) -> None:
         while True:
             self._run(*self._writes.get())
 
     def _run(self, write: Callable[[], object], done: threading.Event) -> None:
-        try:
-            try:
-                write()
-            finally:
-                db.close_old_connections()
-        except Exception as error:
-            problem = describe(error)
+        self._write_began = time.monotonic()
+        for pause in _RETRY_SECONDS.pauses():
+            problem = _problem_of(write)
+            if problem is None or self._is_failing or self._stalled_seconds() >= PATIENCE_SECONDS:
+                break
+            time.sleep(pause)
+        self._is_failing = problem is not None
+        if problem is not None:
             log.warning("a task's result is not stored in the cache %r: %r", self._name, problem)
+        self._write_began = None
         done.set()
+
+
+def _problem_of(write: Callable[[], object]) -> str | None:
+    """Try a write, and describe its error if it fails."""
+    try:
+        try:
+            write()
+        finally:
+            db.close_old_connections()
+    except Exception as error:
+        return describe(error)
+    return None
 
 
 def writer_of(name: str) -> CacheWriter:

@@ -5,6 +5,8 @@ Rules:
 2. Writes of several processes can arrive in any order. That of `enqueue` has a key of its own, and
    only a success replaces a later delivery's state. Nothing replaces a success.
 3. A duplicate never runs, so its record points to a copy of the original's.
+4. The queue decides a task's status, and the record only adds detail. A record alone would miss an
+   expiry, a cancellation, a rejection by middleware and the death of a whole worker.
 """
 
 import json
@@ -12,6 +14,8 @@ import math
 import re
 import time
 import traceback
+from collections.abc import Callable
+from copy import copy
 from dataclasses import replace
 from datetime import datetime
 from itertools import islice
@@ -25,14 +29,17 @@ from django.db import DatabaseError
 
 from raftq.backoff import Backoff
 from raftq.client.producing.receipts import Receipt
+from raftq.client.results import MessageStatus
+from raftq.contrib.django import cache_writer
 from raftq.contrib.django.api import TaskResultDoesNotExist, base, normalize_json
 from raftq.contrib.django.cache_writer import writer_of
 from raftq.contrib.django.declared import UnknownTask, find_task
+from raftq.contrib.django.fates import Position, TaskEnded
 from raftq.contrib.django.messages import Call, from_seconds, to_seconds
 from raftq.contrib.django.options import Options
 
 _WAIT_SECONDS: Final = 1.0
-"""The longest wait for a write."""
+"""The longest wait for the write of an enqueue or a start."""
 
 _ERRORS_MAX: Final = 20
 _WRITES_MAX: Final = 30
@@ -59,6 +66,8 @@ class Record(msgspec.Struct, kw_only=True, weakref=True):
     return_value: Any = None
     delivery_count: int = 0
     original: str | None = None
+    position: Position | None = None
+    """None before the send, after one without an offset, and in the records of release 0.5.0."""
 
 
 _unwritten: Final = WeakValueDictionary[str, Record]()
@@ -68,7 +77,10 @@ _unwritten: Final = WeakValueDictionary[str, Record]()
 class ResultStore:
     """The results of one backend. Without `OPTIONS["results"]` it stores nothing."""
 
-    def __init__(self, alias: str, options: Options) -> None:
+    def __init__(
+        self, alias: str, options: Options, status_at: Callable[[Position], MessageStatus]
+    ) -> None:
+        self._status_at = status_at
         self._alias, self._options, self._cache = alias, options, options.results or ""
 
     def prepare(self, result: Any, call: Call) -> Record | None:
@@ -82,8 +94,15 @@ class ResultStore:
     def is_enabled(self) -> bool:
         return bool(self._cache)
 
-    def add_sent(self, record: Record, call: Call, receipt: Receipt) -> None:
-        """Store the record of a task that has been sent."""
+    def add_sent(self, record: Record, call: Call, receipt: Receipt, queue_id: int | None) -> None:
+        """Store the record of a task that has been sent, with its position if that is known."""
+        if queue_id is not None and receipt.offset >= 0:
+            record.position = Position(
+                queue=self._options.queue(record.queue_name),
+                queue_id=queue_id,
+                partition=receipt.partition,
+                offset=receipt.offset,
+            )
         record.original = call.shared_id(receipt.offset) if receipt.duplicate else None
         writer = writer_of(self._cache)
         done = writer.submit(lambda: self._write(f"{record.id}:enqueued", record))
@@ -93,29 +112,37 @@ class ResultStore:
         """Store the start or the end of an attempt. The wait comes out of the task's `time_left`."""
 
         def write() -> None:
-            merged = _merged(self._read(record.id), record)
+            merged = _merged(self._read(record.id), copy(record))  # The write may be repeated.
             for name in filter(None, (record.id, shared_id)):
                 self._write(name, merged)
 
         writer = writer_of(self._cache)
         done = writer.submit(write)
-        if time_left is None:
+        if record.status != base.TaskResultStatus.RUNNING:
+            patience = cache_writer.PATIENCE_SECONDS
+            writer.wait(done, patience if time_left is None else min(time_left / 2, patience))
+        elif time_left is None:
             writer.wait(done, _WAIT_SECONDS)
-        elif record.status == base.TaskResultStatus.RUNNING:
-            done.wait(min(time_left / 4, _WAIT_SECONDS / 50))
         else:
-            writer.wait(done, min(time_left / 4, _WAIT_SECONDS))
+            done.wait(min(time_left / 4, _WAIT_SECONDS / 50))
+
+    def flush(self, seconds: float) -> None:
+        """Wait for this process's pending writes."""
+        if self._cache:
+            writer_of(self._cache).flush(seconds)
 
     def get(self, result_id: object) -> Any:
         """Raises: TaskResultDoesNotExist, or the cache's error."""
-        name, record = str(result_id), None
-        if re.fullmatch(r"[\w.-]{1,64}", name, re.ASCII):
-            unwritten = _unwritten.get(self._key(name))
-            record = self._read(name) or self._read(f"{name}:enqueued") or unwritten
+        name = str(result_id)
+        record = self._find(name) if re.fullmatch(r"[\w.-]{1,64}", name, re.ASCII) else None
         if record is None:
             raise TaskResultDoesNotExist(result_id)
-        if record.original:
-            record = self._read(record.original) or record
+        if record.position is not None:
+            status = self._status_at(record.position)
+            if status.state in {"acked", "dead"} and record.finished_at is None:
+                # The worker may have stored the outcome and settled since the first read.
+                record = self._find(name) or record
+            record = _decided_by_queue(record, status)
         return self.result_of(record, name)
 
     def result_of(self, record: Record, name: str) -> Any:
@@ -124,6 +151,21 @@ class ResultStore:
             return _result_of(record, name, self._alias)
         except UnknownTask as error:
             raise TaskResultDoesNotExist(f"{name}: {error}") from None
+
+    def _find(self, name: str) -> Record | None:
+        """The latest record, with the sender's position if it has none of its own."""
+        unwritten = _unwritten.get(self._key(name))
+        latest = self._read(name)
+        if latest is not None and latest.position is not None:
+            return latest
+        enqueued = self._read(f"{name}:enqueued") or unwritten
+        if enqueued is None:
+            return latest
+        if latest is None and enqueued.original:
+            latest = self._read(enqueued.original)
+        record = copy(latest or enqueued)
+        record.position = record.position or enqueued.position
+        return record
 
     def _key(self, name: str) -> str:
         return f"raftq:result:{self._options.queue_prefix}:{name}"
@@ -134,7 +176,7 @@ class ResultStore:
 
     def _write(self, name: str, record: Record) -> None:
         deferred = 0 if record.finished_at else max((record.run_after or 0) - time.time(), 0)
-        text = json.dumps(msgspec.structs.asdict(record))
+        text = json.dumps(record, default=msgspec.structs.asdict)
         seconds = math.ceil(self._options.results_ttl + deferred)
         _store(caches[self._cache], self._key(name), text, seconds)
         _unwritten.pop(self._key(record.id), None)
@@ -200,6 +242,49 @@ def _merged(stored: Record | None, new: Record) -> Record:
         new.worker_ids = [*known, *new.worker_ids[len(known) : -1], *new.worker_ids[-1:]]
     new.started_at, new.errors = stored.started_at, [*stored.errors, *new.errors][-_ERRORS_MAX:]
     return new
+
+
+def _decided_by_queue(stored: Record, status: MessageStatus) -> Record:
+    """Apply rule 4."""
+    if status.state == "unknown":
+        return stored
+    record = copy(stored)
+    if status.state == "acked":
+        record.status = str(base.TaskResultStatus.SUCCESSFUL)
+    elif status.state in {"dead", "discarded"}:
+        record.status = str(base.TaskResultStatus.FAILED)
+        if not _tells_why_it_failed(stored, status):
+            record.errors = [*stored.errors, _queues_error(status)]
+    elif _is_current(stored, status):
+        return stored
+    else:
+        # A message in flight may only be prefetched, so it is RUNNING only once a worker says so.
+        record.status = str(base.TaskResultStatus.READY)
+        record.finished_at = None
+        return record
+    record.finished_at = stored.finished_at or stored.last_attempted_at or stored.enqueued_at
+    return record
+
+
+def _is_current(record: Record, status: MessageStatus) -> bool:
+    """Whether the record is of a delivery that the queue has not seen end."""
+    if status.state == "in_flight":
+        return record.delivery_count >= status.delivery_count
+    return record.delivery_count > status.delivery_count
+
+
+def _tells_why_it_failed(record: Record, status: MessageStatus) -> bool:
+    """Whether the record's last error is of the delivery that made the task a dead letter."""
+    has_failed = record.status in {base.TaskResultStatus.READY, base.TaskResultStatus.FAILED}
+    is_of_last_delivery = record.delivery_count >= status.delivery_count
+    was_failure = status.state == "dead" and status.reason != "expired"
+    return bool(record.errors) and has_failed and is_of_last_delivery and was_failure
+
+
+def _queues_error(status: MessageStatus) -> tuple[str, str]:
+    text = ": ".join(filter(None, (f"the task is {status.state}", status.reason, status.error)))
+    error = task_error(TaskEnded(text))
+    return error.exception_class_path, error.traceback
 
 
 def _result_of(record: Record, result_id: str, alias: str) -> Any:

@@ -56,7 +56,8 @@ class TaskHandler(SupervisedHandler):
             task_backends[alias] = task_backends.create_connection(alias)
         self.backend = task_backends[alias]
         self._worker_id = f"{socket.gethostname()[:50]}-{os.getpid()}"
-        self._attempts: dict[BaseMessage, Attempt] = {}
+        self._attempts: dict[BaseMessage, Attempt | None] = {}
+        """The jobs that have passed the middleware. One whose task cannot be loaded has None."""
         self.time_limits: dict[str, float] = {}
         """By queue, for tasks without their own. The wait for a cache stays within them."""
         import_tasks(self.backend.settings.imports)
@@ -65,7 +66,35 @@ class TaskHandler(SupervisedHandler):
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._alias, self._overrides), {"time_limits": self.time_limits}
 
+    @contextmanager
+    def around_job(self, message: BaseMessage) -> Iterator[None]:
+        """Report the outcome only here: a middleware can still fail the job, as by a failed commit."""
+        with database_connections(message):
+            try:
+                yield
+            except Postponed:
+                raise
+            except BaseException as error:
+                if message not in self._attempts:
+                    self._fail_unstarted(message, error)
+                elif (attempt := self._attempts[message]) is not None:
+                    attempt.fail(error)
+                raise
+            else:
+                if (attempt := self._attempts[message]) is not None:
+                    attempt.succeed()
+            finally:
+                self._attempts.pop(message, None)
+
+    def _fail_unstarted(self, message: BaseMessage, error: BaseException) -> None:
+        with suppress(MalformedTask, UnknownTask):
+            Attempt(self.backend, decode(message.body), message, self._worker_id).fail(error)
+
+    def flush(self, seconds: float) -> None:
+        self.backend.results.flush(seconds)
+
     def __call__(self, message: BlockingMessage) -> None:
+        self._attempts[message] = None
         try:
             call = decode(message.body)
         except MalformedTask as error:
@@ -80,10 +109,7 @@ class TaskHandler(SupervisedHandler):
         if problem := misfit_before_call(attempt.result.task, call):
             self._wait_for_newer_worker(call, message, problem)
         self._attempts[message] = attempt
-        try:
-            self._run(attempt, call, message)
-        finally:
-            del self._attempts[message]
+        self._run(attempt, call, message)
 
     def _wait_for_newer_worker(self, call: Call, message: BlockingMessage, problem: str) -> None:
         """Requeue the call and raise `Postponed`, unless it has waited long enough and must fail."""
@@ -105,13 +131,11 @@ class TaskHandler(SupervisedHandler):
         except BaseException as error:
             if is_abandoned(error):
                 raise Postponed from error
-            if os.getpid() == process:  # Otherwise the task's own fork is exiting.
-                if problem := misfit_behind(error, result.task, call):
-                    self._wait_for_newer_worker(call, message, problem)
-                attempt.fail(error)
+            is_fork_exiting = os.getpid() != process
+            if not is_fork_exiting and (problem := misfit_behind(error, result.task, call)):
+                self._wait_for_newer_worker(call, message, problem)
             raise
-        if os.getpid() == process:
-            attempt.succeed(value)
+        attempt.return_value = value
 
     def job_options(self, message: BaseMessage) -> JobOptions:
         try:
@@ -129,11 +153,11 @@ class TaskHandler(SupervisedHandler):
 
     def job_lost(self, message: BaseMessage, error: Exception) -> None:
         try:
-            with suppress(MalformedTask, UnknownTask):
-                attempt = self._attempts.get(message) or Attempt(
-                    self.backend, decode(message.body), message, self._worker_id
-                )
+            if (attempt := self._attempts.get(message)) is not None:
+                attempt.is_lost = True
                 attempt.fail(error)
+            else:
+                self._fail_unstarted(message, error)
         finally:
             db.connections.close_all()
 

@@ -24,7 +24,7 @@ from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.messages import level_of
 from raftq.contrib.django.queues import TaskQueues
 from raftq.contrib.django.reloading import WorkerReloader, follow_reloader
-from raftq.contrib.django.running import DatabaseHook, TaskHandler, database_connections
+from raftq.contrib.django.running import DatabaseHook, TaskHandler
 from raftq.contrib.django.schedules import read_schedules
 from raftq.contrib.django.time_limits import require_main_thread, tasks_on, time_limit_problems
 from raftq.env.service_output import buffer_output
@@ -149,7 +149,7 @@ def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = Fa
         concurrency=flags["concurrency"],
         federation=options.federation,
         cluster_options=options.cluster_options,
-        middleware=[database_connections, *map(hook, flags["middleware"] or ())],
+        middleware=[*map(hook, flags["middleware"] or ())],
         schedules=[*(each.schedule for each in recurring), *schedules],
         **arguments,
         **options.client,

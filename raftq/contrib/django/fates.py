@@ -1,0 +1,55 @@
+"""Asks the queue what has become of a task, because no worker sees every way in which one can end."""
+
+import time
+from typing import Final
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from raftq.client.blocking import Client
+from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
+from raftq.contrib.django.queues import TaskQueues
+from raftq.errors import RaftqError
+
+ASK_SECONDS: Final = 2.0
+"""The longest wait for the cluster."""
+
+_OUTAGE_SECONDS: Final = 5.0
+"""After a failed lookup, none is tried for this long. A page with many results would wait for each."""
+
+_UNKNOWN: Final = MessageStatus("unknown")
+_failed_at: Final = WeakKeyDictionary[TaskQueues, float]()
+
+
+class TaskEnded(Exception):
+    """The error in the result of a task that the queue has ended without a worker's report."""
+
+
+class Position(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a task's message is. `queue_id` tells its queue from a later one with the same name."""
+
+    queue: str
+    queue_id: int
+    partition: int
+    offset: int
+    subscription: str = DEFAULT_SUBSCRIPTION
+
+
+def status_at(cluster: TaskQueues, position: Position) -> MessageStatus:
+    """It is "unknown" in an outage, on older nodes and in a federation."""
+    failed_at = _failed_at.get(cluster)
+    is_down = failed_at is not None and time.monotonic() - failed_at < _OUTAGE_SECONDS
+    if is_down or not isinstance(cluster.client, Client):
+        return _UNKNOWN
+    try:
+        [status] = cluster.client.message_status(
+            position.queue,
+            [(position.partition, position.offset)],
+            subscription=position.subscription,
+            queue_id=position.queue_id,
+        )
+    except RaftqError as error:
+        if error.retriable:
+            _failed_at[cluster] = time.monotonic()
+        return _UNKNOWN
+    return status
