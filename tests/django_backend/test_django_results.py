@@ -3,31 +3,58 @@
 import json
 import threading
 from contextlib import contextmanager
+from functools import wraps
 
 import django_in_process as here
 import pytest
 from django.core.cache import cache
 from django.core.cache.backends.locmem import LocMemCache
-from django_in_process import working
+from django_in_process import receiving, working
 from waiting import until
 
 import raftq
-from raftq.contrib.django import cache_writer, declared
-from raftq.contrib.django.api import base
+from raftq.contrib.django import cache_writer, declared, fates
+from raftq.contrib.django.api import base, signals
 from raftq.contrib.django.fates import TaskEnded
+from raftq.worker import shutdown
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
 
 
+gate = threading.Event()
+
+
+def passing_on(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def with_context(context):
+    return context.attempt
+
+
+@passing_on
 def echo_function(word):
     if word == "rejected":
         raise LookupError
+    if word == "dropped":
+        raise EOFError
+    if word == "early":
+        here.calls.put("started")
+        gate.wait(60)
     return word
 
 
 @pytest.fixture
 def echo(monkeypatch, configured):
     monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    monkeypatch.setattr(fates, "ASK_SECONDS", 60)
+    monkeypatch.setattr(cache_writer, "PATIENCE_SECONDS", 60)
+    monkeypatch.setattr(cache_writer.writer_of("default"), "_is_failing", False)
+    cache.clear()
     with configured(results="default", queue_options={"delivery_limit": 2}):
         yield base.task(echo_function)
 
@@ -41,8 +68,13 @@ def queue(prefix):
 def guard(message):
     if b"refused" in message.body:
         raise PermissionError
+    if b"early" in message.body:
+        message.ack()
     try:
         yield
+    except EOFError:
+        message.ack()
+        raise
     except LookupError:
         message.nack(reject=True)
         raise
@@ -55,15 +87,61 @@ def seen(result):
     return result.status, *(error.exception_class for error in result.errors)
 
 
-def test_middleware_has_the_last_word(echo, client, queue):
-    results = [echo.enqueue(word) for word in ("refused", "rejected", "uncommitted")]
+def without_the_queue(monkeypatch, error):
+    def fail(*_, **__):
+        raise error
+
+    monkeypatch.setattr(raftq.Client, "message_status", fail)
+
+
+def test_middleware_has_the_last_word(echo, client, queue, monkeypatch):
+    results = [echo.enqueue(word) for word in ("dropped", "refused", "rejected", "uncommitted")]
     with working("--middleware", f"{__name__}:guard"):
         until(lambda: client.describe_queue(queue).dead == 3)
-    assert [seen(result) for result in results] == [
+    outcomes = [
+        ("FAILED", EOFError),
         ("FAILED", PermissionError, PermissionError),
         ("FAILED", LookupError),
         ("FAILED", OSError, OSError),
     ]
+    assert [seen(result) for result in results] == outcomes
+    client.redrive(queue)
+    assert [seen(result)[0] for result in results] == ["FAILED", "READY", "READY", "READY"]
+    without_the_queue(monkeypatch, raftq.UnsupportedVersion("old"))
+    assert [seen(result) for result in results] == outcomes
+
+
+def test_a_task_that_middleware_acknowledges_first_still_runs(echo, client, queue):
+    result = echo.enqueue("early")
+    gate.clear()
+    with working("--middleware", f"{__name__}:guard"):
+        here.called()
+        until(lambda: client.describe_queue(queue).settled and seen(result) == ("RUNNING",))
+        gate.set()
+    assert (*seen(result), result.return_value) == ("SUCCESSFUL", "early")
+
+
+def test_a_postponed_task_is_ready_and_ends_its_attempt(echo, monkeypatch):
+    result = echo.enqueue("x", language="de")
+    statuses = []
+
+    def note(task_result, **_):
+        statuses.append(task_result.status)
+
+    with receiving(signals.task_started, note), receiving(signals.task_finished, note), working():
+        until(lambda: statuses)
+    assert statuses[:2] == ["RUNNING", "READY"]
+    without_the_queue(monkeypatch, raftq.UnsupportedVersion("old"))
+    assert seen(result) == ("READY",)
+
+
+def test_a_task_with_a_context_leaves_prefetching_on(echo, client, queue):
+    base.task(takes_context=True)(with_context)
+    for _ in range(3):
+        echo.enqueue("x")
+    with working() as worker:
+        until(lambda: client.describe_queue(queue).settled == 3)
+    assert worker._policy.fetches_ahead
 
 
 def test_a_task_that_no_worker_sees_end(echo, client, queue):
@@ -98,19 +176,54 @@ def test_an_abandoned_task_of_an_older_worker_is_ready(echo, client, queue, pref
 
 @pytest.mark.parametrize("error", [raftq.Timeout("down"), raftq.UnsupportedVersion("old")])
 def test_the_record_serves_without_the_queue(echo, client, queue, monkeypatch, error):
-    def fail(*_, **__):
-        raise error
-
     result = echo.enqueue("x")
     with working():
         until(lambda: client.describe_queue(queue).settled)
-    monkeypatch.setattr(raftq.Client, "message_status", fail)
+    without_the_queue(monkeypatch, error)
+    assert (*seen(result), result.return_value) == ("SUCCESSFUL", "x")
+
+
+def test_a_reader_needs_no_url(echo, configured, monkeypatch):
+    result = echo.enqueue("x")
+    monkeypatch.delenv("RAFTQ_URL", raising=False)
+    with configured(results="default", url=None):
+        assert seen(result) == ("READY",)
+
+
+def test_a_value_that_the_cache_refuses_holds_nothing_up(echo, client, queue, monkeypatch):
+    store = LocMemCache.set
+    refused = []
+
+    def store_small(cache, key, value, seconds):
+        if '"return_value": "large"' in value:
+            refused.append(value)
+            raise OSError("too large")
+        store(cache, key, value, seconds)
+
+    monkeypatch.setattr(LocMemCache, "set", store_small)
+    large, small = echo.enqueue("large"), echo.enqueue("small")
+    with working():
+        until(lambda: client.describe_queue(queue).settled == 2)
+    assert len(refused) == cache_writer._REFUSALS_MAX
+    assert (*seen(large), large.return_value) == ("SUCCESSFUL", TaskEnded, None)
+    assert (*seen(small), small.return_value) == ("SUCCESSFUL", "small")
+
+
+def test_a_later_success_replaces_one_that_was_not_acknowledged(echo, client, queue, prefix):
+    result = echo.enqueue("x")
+    client.receive(queue, wait=60)[0].nack()
+    key = f"raftq:result:{prefix}:{result.id}"
+    success = {"status": "SUCCESSFUL", "return_value": "rolled back", "delivery_count": 1}
+    cache.set(key, json.dumps(json.loads(cache.get(f"{key}:enqueued")) | success))
+    assert seen(result) == ("READY",)
+    with working():
+        until(lambda: client.describe_queue(queue).settled)
     assert (*seen(result), result.return_value) == ("SUCCESSFUL", "x")
 
 
 @pytest.mark.parametrize("raises", [False, True])
 def test_a_locked_cache_loses_no_result(echo, client, queue, monkeypatch, raises):
-    results = [echo.enqueue(str(number)) for number in range(20)]
+    results = [echo.enqueue(str(number)) for number in range(5)]
     unlocked, store = threading.Event(), LocMemCache.set
 
     def store_once_unlocked(*given):
@@ -119,13 +232,12 @@ def test_a_locked_cache_loses_no_result(echo, client, queue, monkeypatch, raises
         store(*given)
 
     monkeypatch.setattr(LocMemCache, "set", store_once_unlocked)
-    monkeypatch.setattr(cache_writer.writer_of("default"), "_is_failing", False)
     with working():
         until(lambda: cache_writer.writer_of("default")._stalled_seconds() > 1.2)
         assert client.describe_queue(queue).settled == 0
         unlocked.set()
-        until(lambda: client.describe_queue(queue).settled == 20)
-    assert [result.refresh() or result.return_value for result in results] == [*map(str, range(20))]
+        until(lambda: client.describe_queue(queue).settled == 5)
+    assert [result.refresh() or result.return_value for result in results] == [*map(str, range(5))]
 
 
 def test_a_stop_writes_what_is_pending(echo, client, queue, monkeypatch):
@@ -133,6 +245,7 @@ def test_a_stop_writes_what_is_pending(echo, client, queue, monkeypatch):
     unlocked = threading.Event()
     monkeypatch.setattr(LocMemCache, "set", lambda *given: unlocked.wait(60) and store(*given))
     monkeypatch.setattr(cache_writer, "PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr(shutdown, "_CLOSE_SECONDS_MAX", 60.0)
     with working():
         until(lambda: client.describe_queue(queue).settled)
         (timer := threading.Timer(0.5, unlocked.set)).start()

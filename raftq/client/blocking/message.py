@@ -1,8 +1,10 @@
 """Messages whose ack, nack and extend block."""
 
-from collections.abc import Sequence
-from contextlib import nullcontext
-from typing import Protocol
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final, Protocol
 
 from raftq.client import tracing
 from raftq.client.blocking.bridge import Bridge
@@ -10,6 +12,29 @@ from raftq.client.blocking.wrappers import documented_by
 from raftq.client.consuming.settle import SettlerProxy
 from raftq.client.message import BaseMessage, Message, Settler
 from raftq.parsing import Duration
+
+
+@dataclass(slots=True)
+class Settlement:
+    """How the application has settled a message by itself, as a worker's middleware may."""
+
+    message: BaseMessage
+    is_acked: bool = False
+    is_rejected: bool = False
+
+
+_watched: Final = ContextVar[Settlement | None]("raftq_settlement", default=None)
+
+
+@contextmanager
+def watching_settlement(message: BaseMessage) -> Iterator[Settlement]:
+    """Note this thread's calls of the message's `ack` and `nack`."""
+    settlement = Settlement(message)
+    token = _watched.set(settlement)
+    try:
+        yield settlement
+    finally:
+        _watched.reset(token)
 
 
 class BlockingMessage(BaseMessage):
@@ -24,6 +49,8 @@ class BlockingMessage(BaseMessage):
                 own.bridge.run(own.settle_ack([self]))
         elif not (own.bridge.is_running and own.settler.ack_nowait(self)):
             own.bridge.run(own.settle_ack([self]))
+        if (settlement := _watched.get()) is not None and settlement.message is self:
+            settlement.is_acked = True
 
     @documented_by(Message.nack)
     def nack(
@@ -34,6 +61,8 @@ class BlockingMessage(BaseMessage):
         work = own.settle_nack([self], delay=delay, reason=reason, count=count, reject=reject)
         with tracing.settle_span("nack", self) if tracing.is_enabled else nullcontext():
             own.bridge.run(work)
+        if (settlement := _watched.get()) is not None and settlement.message is self:
+            settlement.is_rejected = reject
 
     @documented_by(Message.extend)
     def extend(self, seconds: Duration) -> None:

@@ -11,11 +11,11 @@ queues        the client of a process, which creates queues on first use
 messages      a task as a message, and its priority as a level
 declared      finds the task that a message names, and imports nothing else
 schedules     recurring tasks from the settings
-running       the worker's handler and its middleware
+running       the worker's handler
 attempts      the signals and the result of one attempt
 results       results in a cache
-fates         asks the queue what has become of a task
 cache_writer  the thread that writes them
+fates         asks the queue what has become of a task
 logs          makes failures reach the log and `ADMINS`
 shared_loop   the event loop of async tasks
 reloading     restarts the worker when code changes

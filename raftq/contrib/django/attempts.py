@@ -10,12 +10,13 @@ from typing import Any, Final
 
 from django.utils import timezone
 
+from raftq.client.blocking.message import Settlement
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.contrib.django.api import base, normalize_json, signals
 from raftq.contrib.django.backend import RaftqBackend
 from raftq.contrib.django.declared import UnknownTask, find_task
-from raftq.contrib.django.fates import Position
+from raftq.contrib.django.fates import position_of
 from raftq.contrib.django.messages import Call, from_seconds
 from raftq.contrib.django.results import record_of, task_error
 
@@ -43,6 +44,7 @@ class Attempt:
         self._has_ended = False
         self.is_lost = False
         """The worker has given up on the handler, so no time limit applies to the report."""
+        self.settlement = Settlement(message)
         self.return_value: object = None
         """What the task has returned. It counts only once the middleware has ended too."""
         try:
@@ -103,12 +105,16 @@ class Attempt:
     def fail(self, error: BaseException) -> None:
         self._end(status=base.TaskResultStatus.FAILED, errors=[task_error(error)])
 
+    def postpone(self) -> None:
+        """The task has started, and waits for a newer worker. That is no failure."""
+        self._end(status=base.TaskResultStatus.READY, finished_at=None)
+
     def _end(self, **changes: object) -> None:
         """A thread that has run out of time ends a second time, which does not count."""
         had_ended, self._has_ended = self._has_ended, True
         if not had_ended:
             # A result is frozen for its users. Django's own backends update it in the same way.
-            for name, value in {**changes, "finished_at": timezone.now()}.items():
+            for name, value in {"finished_at": timezone.now(), **changes}.items():
                 object.__setattr__(self.result, name, value)
             self._report(signals.task_finished)
 
@@ -120,24 +126,19 @@ class Attempt:
     def _store(self) -> None:
         backend, message = self._backend, self._message
         options, record = backend.settings.of_call(self._call), record_of(self.result, self._call)
-        record.delivery_count, time_left = message.delivery_count, None
-        target = message.source.target
+        record.delivery_count = message.delivery_count
+        record.is_acked_early = self.settlement.is_acked
         if not backend.settings.federation:
-            record.position = Position(
-                queue=target.queue,
-                queue_id=target.queue_id,
-                partition=message.partition,
-                offset=message.offset,
-                subscription=target.subscription,
-            )
-        if record.status == base.TaskResultStatus.FAILED:
+            record.position = position_of(message)
+        may_be_retried = not (self.settlement.is_acked or self.settlement.is_rejected)
+        if record.status == base.TaskResultStatus.FAILED and may_be_retried:
             limits = options.delivery_limit, backend.cluster.delivery_limit(record.queue_name)
             if not any(is_last_attempt(message, limit) for limit in limits):
                 record.status, record.finished_at = str(base.TaskResultStatus.READY), None
-        if seconds := options.max_handling_time or self._time_limit:
-            time_left = self._began + seconds - time.monotonic()
-        if self.is_lost:
-            time_left = None
+        time_limit = options.max_handling_time or self._time_limit
+        time_left = None
+        if time_limit and not self.is_lost:
+            time_left = self._began + time_limit - time.monotonic()
         backend.results.update(record, self._call.shared_id(message.offset), time_left=time_left)
 
 

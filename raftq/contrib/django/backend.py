@@ -67,7 +67,10 @@ class RaftqBackend(BaseTaskBackend):
         return ResultStore(self.alias, self.settings, self._status_at)
 
     def _status_at(self, position: fates.Position) -> MessageStatus:
-        cluster = shared_queues(self.alias, self.options, timeout_max=fates.ASK_SECONDS)
+        try:
+            cluster = shared_queues(self.alias, self.options, timeout_max=fates.ASK_SECONDS)
+        except RaftqError:  # A process that only reads results may have no URL or credentials.
+            return fates.UNKNOWN
         return fates.status_at(cluster, position)
 
     @cached_property

@@ -8,6 +8,8 @@ Rules:
    cache would cost every task the whole wait.
 3. A write that fails is repeated for `PATIENCE_SECONDS`. Once one has been given up, the following ones
    get a single try each until one succeeds, so a cache that is down does not stall the writer again.
+4. A write that keeps failing while the cache takes others is given up early. Otherwise each value that
+   is too large for the cache would hold up all tasks of the process for `PATIENCE_SECONDS`.
 """
 
 import logging
@@ -20,6 +22,7 @@ from functools import cache
 from typing import Final
 
 from django import db
+from django.core.cache import caches
 
 from raftq.backoff import Backoff
 from raftq.worker.logs import describe
@@ -30,6 +33,7 @@ PATIENCE_SECONDS: Final = 10.0
 """How long a worker waits for one write, and how long a failing write is repeated."""
 
 _BACKLOG_MAX: Final = 20_000
+_REFUSALS_MAX: Final = 5
 _RETRY_SECONDS: Final = Backoff(first=0.01, limit=0.5)
 
 
@@ -43,18 +47,19 @@ class CacheWriter:
         """When the write in progress began; None while there is none."""
         self._is_failing = False
         self._last_submitted: threading.Event | None = None
+        self._submitting = threading.Lock()
         threading.Thread(target=self._serve, name="raftq-results", daemon=True).start()
 
     def submit(self, write: Callable[[], object]) -> threading.Event:
         """The event is set once the write has ended, well or not."""
         done = threading.Event()
         try:
-            self._writes.put_nowait((write, done))
+            with self._submitting:
+                self._writes.put_nowait((write, done))
+                self._last_submitted = done
         except queue.Full:
             log.warning("a task's result is not stored: the cache %r does not respond", self._name)
             done.set()
-        else:
-            self._last_submitted = done
         return done
 
     def wait(self, done: threading.Event, seconds: float) -> None:
@@ -77,16 +82,29 @@ class CacheWriter:
 
     def _run(self, write: Callable[[], object], done: threading.Event) -> None:
         self._write_began = time.monotonic()
-        for pause in _RETRY_SECONDS.pauses():
-            problem = _problem_of(write)
-            if problem is None or self._is_failing or self._stalled_seconds() >= PATIENCE_SECONDS:
-                break
-            time.sleep(pause)
+        problem = self._repeat(write)
         self._is_failing = problem is not None
         if problem is not None:
             log.warning("a task's result is not stored in the cache %r: %r", self._name, problem)
         self._write_began = None
         done.set()
+
+    def _repeat(self, write: Callable[[], object]) -> str | None:
+        """Apply rules 3 and 4, and describe the last error if the write is given up."""
+        pauses = _RETRY_SECONDS.pauses()
+        refusals = 0
+        while (problem := _problem_of(write)) is not None:
+            if self._is_failing or self._stalled_seconds() >= PATIENCE_SECONDS:
+                break
+            if self._takes_writes():
+                refusals += 1
+            if refusals >= _REFUSALS_MAX:
+                break
+            time.sleep(next(pauses))
+        return problem
+
+    def _takes_writes(self) -> bool:
+        return _problem_of(lambda: caches[self._name].set("raftq:probe", "", 1)) is None
 
 
 def _problem_of(write: Callable[[], object]) -> str | None:

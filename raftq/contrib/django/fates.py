@@ -7,6 +7,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from raftq.client.blocking import Client
+from raftq.client.message import BaseMessage
 from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
 from raftq.contrib.django.queues import TaskQueues
 from raftq.errors import RaftqError
@@ -17,7 +18,7 @@ ASK_SECONDS: Final = 2.0
 _OUTAGE_SECONDS: Final = 5.0
 """After a failed lookup, none is tried for this long. A page with many results would wait for each."""
 
-_UNKNOWN: Final = MessageStatus("unknown")
+UNKNOWN: Final = MessageStatus("unknown")
 _failed_at: Final = WeakKeyDictionary[TaskQueues, float]()
 
 
@@ -35,12 +36,23 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     subscription: str = DEFAULT_SUBSCRIPTION
 
 
+def position_of(message: BaseMessage) -> Position:
+    target = message.source.target
+    return Position(
+        queue=target.queue,
+        queue_id=target.queue_id,
+        partition=message.partition,
+        offset=message.offset,
+        subscription=target.subscription,
+    )
+
+
 def status_at(cluster: TaskQueues, position: Position) -> MessageStatus:
-    """It is "unknown" in an outage, on older nodes and in a federation."""
+    """The status is "unknown" in an outage, on older nodes and in a federation."""
     failed_at = _failed_at.get(cluster)
     is_down = failed_at is not None and time.monotonic() - failed_at < _OUTAGE_SECONDS
     if is_down or not isinstance(cluster.client, Client):
-        return _UNKNOWN
+        return UNKNOWN
     try:
         [status] = cluster.client.message_status(
             position.queue,
@@ -51,5 +63,5 @@ def status_at(cluster: TaskQueues, position: Position) -> MessageStatus:
     except RaftqError as error:
         if error.retriable:
             _failed_at[cluster] = time.monotonic()
-        return _UNKNOWN
+        return UNKNOWN
     return status

@@ -3,10 +3,12 @@
 Rules:
 1. Only reading raises a cache's errors.
 2. Writes of several processes can arrive in any order. That of `enqueue` has a key of its own, and
-   only a success replaces a later delivery's state. Nothing replaces a success.
+   only a success replaces a later delivery's state. Only a later success replaces a success.
 3. A duplicate never runs, so its record points to a copy of the original's.
 4. The queue decides a task's status, and the record only adds detail. A record alone would miss an
    expiry, a cancellation, a rejection by middleware and the death of a whole worker.
+5. An ack by middleware is no sign of success: it can precede the task, or drop one that has failed.
+   The record then decides.
 """
 
 import json
@@ -44,6 +46,12 @@ _WAIT_SECONDS: Final = 1.0
 _ERRORS_MAX: Final = 20
 _WRITES_MAX: Final = 30
 _TIMES: Final = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
+_FINAL_STATUSES: Final = {
+    "acked": str(base.TaskResultStatus.SUCCESSFUL),
+    "dead": str(base.TaskResultStatus.FAILED),
+    "discarded": str(base.TaskResultStatus.FAILED),
+}
+"""The status of a task whose message has ended, by the message's state."""
 
 
 class Record(msgspec.Struct, kw_only=True, weakref=True):
@@ -67,7 +75,9 @@ class Record(msgspec.Struct, kw_only=True, weakref=True):
     delivery_count: int = 0
     original: str | None = None
     position: Position | None = None
-    """None before the send, after one without an offset, and in the records of release 0.5.0."""
+    """It is None before the send, in a federation, and in the records of older releases."""
+    is_acked_early: bool = False
+    """Middleware has acknowledged the message; see rule 5."""
 
 
 _unwritten: Final = WeakValueDictionary[str, Record]()
@@ -137,11 +147,14 @@ class ResultStore:
         record = self._find(name) if re.fullmatch(r"[\w.-]{1,64}", name, re.ASCII) else None
         if record is None:
             raise TaskResultDoesNotExist(result_id)
-        if record.position is not None:
-            status = self._status_at(record.position)
-            if status.state in {"acked", "dead"} and record.finished_at is None:
-                # The worker may have stored the outcome and settled since the first read.
-                record = self._find(name) or record
+        if record.position is None or record.is_acked_early:
+            return self.result_of(record, name)
+        status = self._status_at(record.position)
+        final_status = _FINAL_STATUSES.get(status.state)
+        if final_status is not None and final_status != record.status:
+            # The worker may have stored the outcome and settled since the first read.
+            record = self._find(name) or record
+        if not record.is_acked_early:
             record = _decided_by_queue(record, status)
         return self.result_of(record, name)
 
@@ -233,11 +246,22 @@ def _merged(stored: Record | None, new: Record) -> Record:
         return new
     succeeded, running = base.TaskResultStatus.SUCCESSFUL, base.TaskResultStatus.RUNNING
     before, now = ((each.delivery_count, each.status != running) for each in (stored, new))
-    if stored.status == succeeded or (now <= before and new.status != succeeded):
+    # A dead letter that is sent again has another position, and counts its deliveries anew.
+    is_sent_again = stored.position is not None and stored.position != new.position
+    if new.status == succeeded:
+        is_newer = stored.status != succeeded or now > before or is_sent_again
+    else:
+        is_newer = stored.status != succeeded and now > before
+    if not is_newer:
         return stored
     known = stored.worker_ids
     if new.delivery_count == stored.delivery_count:
         new.last_attempted_at, new.worker_ids = stored.last_attempted_at, known
+        new.is_acked_early |= stored.is_acked_early
+        if new.is_acked_early and new.status == base.TaskResultStatus.READY:
+            # The worker that reports a killed handler process does not know of that one's ack.
+            new.status = str(base.TaskResultStatus.FAILED)
+            new.finished_at = time.time()
     else:
         new.worker_ids = [*known, *new.worker_ids[len(known) : -1], *new.worker_ids[-1:]]
     new.started_at, new.errors = stored.started_at, [*stored.errors, *new.errors][-_ERRORS_MAX:]
@@ -249,20 +273,16 @@ def _decided_by_queue(stored: Record, status: MessageStatus) -> Record:
     if status.state == "unknown":
         return stored
     record = copy(stored)
-    if status.state == "acked":
-        record.status = str(base.TaskResultStatus.SUCCESSFUL)
-    elif status.state in {"dead", "discarded"}:
-        record.status = str(base.TaskResultStatus.FAILED)
-        if not _tells_why_it_failed(stored, status):
-            record.errors = [*stored.errors, _queues_error(status)]
-    elif _is_current(stored, status):
-        return stored
-    else:
-        # A message in flight may only be prefetched, so it is RUNNING only once a worker says so.
-        record.status = str(base.TaskResultStatus.READY)
-        record.finished_at = None
+    if status.state not in _FINAL_STATUSES:
+        if not _is_current(stored, status):
+            # A message in flight may only be prefetched, so it is RUNNING only once a worker says so.
+            record.status = str(base.TaskResultStatus.READY)
+            record.finished_at = None
         return record
+    record.status = _FINAL_STATUSES[status.state]
     record.finished_at = stored.finished_at or stored.last_attempted_at or stored.enqueued_at
+    if not _tells_how_it_ended(stored, status):
+        record.errors = [*stored.errors, _queues_error(status)]
     return record
 
 
@@ -273,8 +293,10 @@ def _is_current(record: Record, status: MessageStatus) -> bool:
     return record.delivery_count > status.delivery_count
 
 
-def _tells_why_it_failed(record: Record, status: MessageStatus) -> bool:
-    """Whether the record's last error is of the delivery that made the task a dead letter."""
+def _tells_how_it_ended(record: Record, status: MessageStatus) -> bool:
+    """Whether the record has the return value, or the error that made the task a dead letter."""
+    if status.state == "acked":
+        return bool(record.status == base.TaskResultStatus.SUCCESSFUL)
     has_failed = record.status in {base.TaskResultStatus.READY, base.TaskResultStatus.FAILED}
     is_of_last_delivery = record.delivery_count >= status.delivery_count
     was_failure = status.state == "dead" and status.reason != "expired"
@@ -283,6 +305,8 @@ def _tells_why_it_failed(record: Record, status: MessageStatus) -> bool:
 
 def _queues_error(status: MessageStatus) -> tuple[str, str]:
     text = ": ".join(filter(None, (f"the task is {status.state}", status.reason, status.error)))
+    if status.state == "acked":
+        text = "the task is acknowledged, but its return value is not in the cache"
     error = task_error(TaskEnded(text))
     return error.exception_class_path, error.traceback
 

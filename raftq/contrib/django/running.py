@@ -1,7 +1,7 @@
 """Runs the task of a message.
 
 The handler is a plain function for async tasks too. Django runs each of those on an event loop, and
-its database calls on the handler's thread, whose connections the middleware looks after.
+its database calls on the handler's thread, whose connections `around_job` looks after.
 """
 
 import inspect
@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
@@ -18,7 +19,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.apps import apps
 
-from raftq.client.blocking.message import BlockingMessage
+from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
 from raftq.client.message import BaseMessage
 from raftq.contrib.django.api import base, task_backends
 from raftq.contrib.django.arguments import misfit_before_call, misfit_behind
@@ -39,6 +40,16 @@ from raftq.worker.jobs import JobOptions, Postponed, SupervisedHandler
 from raftq.worker.logs import escape, log
 
 
+@dataclass(slots=True)
+class _Job:
+    """A message on its way through the middleware and the task."""
+
+    settlement: Settlement
+    has_passed_middleware: bool = False
+    attempt: Attempt | None = None
+    """It is None until the task starts."""
+
+
 class TaskHandler(SupervisedHandler):
     """The handler of one backend's worker. Creating it prepares the process to run tasks.
 
@@ -56,8 +67,7 @@ class TaskHandler(SupervisedHandler):
             task_backends[alias] = task_backends.create_connection(alias)
         self.backend = task_backends[alias]
         self._worker_id = f"{socket.gethostname()[:50]}-{os.getpid()}"
-        self._attempts: dict[BaseMessage, Attempt | None] = {}
-        """The jobs that have passed the middleware. One whose task cannot be loaded has None."""
+        self._jobs: dict[BaseMessage, _Job] = {}
         self.time_limits: dict[str, float] = {}
         """By queue, for tasks without their own. The wait for a cache stays within them."""
         import_tasks(self.backend.settings.imports)
@@ -69,32 +79,39 @@ class TaskHandler(SupervisedHandler):
     @contextmanager
     def around_job(self, message: BaseMessage) -> Iterator[None]:
         """Report the outcome only here: a middleware can still fail the job, as by a failed commit."""
-        with database_connections(message):
+        with database_connections(), watching_settlement(message) as settlement:
+            job = self._jobs[message] = _Job(settlement)
             try:
                 yield
             except Postponed:
+                if job.attempt is not None:
+                    job.attempt.postpone()
                 raise
             except BaseException as error:
-                if message not in self._attempts:
-                    self._fail_unstarted(message, error)
-                elif (attempt := self._attempts[message]) is not None:
-                    attempt.fail(error)
+                if job.attempt is not None:
+                    job.attempt.fail(error)
+                elif not job.has_passed_middleware:
+                    self._fail_unstarted(settlement, error)
                 raise
             else:
-                if (attempt := self._attempts[message]) is not None:
-                    attempt.succeed()
+                if job.attempt is not None:
+                    job.attempt.succeed()
             finally:
-                self._attempts.pop(message, None)
+                del self._jobs[message]
 
-    def _fail_unstarted(self, message: BaseMessage, error: BaseException) -> None:
+    def _fail_unstarted(self, settlement: Settlement, error: BaseException) -> None:
+        message = settlement.message
         with suppress(MalformedTask, UnknownTask):
-            Attempt(self.backend, decode(message.body), message, self._worker_id).fail(error)
+            attempt = Attempt(self.backend, decode(message.body), message, self._worker_id)
+            attempt.settlement = settlement
+            attempt.fail(error)
 
     def flush(self, seconds: float) -> None:
         self.backend.results.flush(seconds)
 
     def __call__(self, message: BlockingMessage) -> None:
-        self._attempts[message] = None
+        job = self._jobs[message]
+        job.has_passed_middleware = True
         try:
             call = decode(message.body)
         except MalformedTask as error:
@@ -108,7 +125,8 @@ class TaskHandler(SupervisedHandler):
             raise
         if problem := misfit_before_call(attempt.result.task, call):
             self._wait_for_newer_worker(call, message, problem)
-        self._attempts[message] = attempt
+        attempt.settlement = job.settlement
+        job.attempt = attempt
         self._run(attempt, call, message)
 
     def _wait_for_newer_worker(self, call: Call, message: BlockingMessage, problem: str) -> None:
@@ -130,6 +148,7 @@ class TaskHandler(SupervisedHandler):
             value = _completed(returned)
         except BaseException as error:
             if is_abandoned(error):
+                self._jobs[message].attempt = None  # An abandoned task sends no signal.
                 raise Postponed from error
             is_fork_exiting = os.getpid() != process
             if not is_fork_exiting and (problem := misfit_behind(error, result.task, call)):
@@ -152,12 +171,13 @@ class TaskHandler(SupervisedHandler):
         )
 
     def job_lost(self, message: BaseMessage, error: Exception) -> None:
+        job = self._jobs.get(message) or _Job(Settlement(message))
         try:
-            if (attempt := self._attempts.get(message)) is not None:
-                attempt.is_lost = True
-                attempt.fail(error)
+            if job.attempt is not None:
+                job.attempt.is_lost = True
+                job.attempt.fail(error)
             else:
-                self._fail_unstarted(message, error)
+                self._fail_unstarted(job.settlement, error)
         finally:
             db.connections.close_all()
 
@@ -181,7 +201,7 @@ async def _awaited(value: Awaitable[object]) -> object:
 
 
 @contextmanager
-def database_connections(_message: object) -> Iterator[None]:
+def database_connections() -> Iterator[None]:
     """Treat a job as Django treats a request, and test a kept connection before its first query.
 
     The test does not depend on `CONN_HEALTH_CHECKS`. Without it, each connection that the server
@@ -213,7 +233,7 @@ class DatabaseHook:
         return type(self), self._arguments
 
     def __call__(self) -> object:
-        with database_connections(None):
+        with database_connections():
             result = self._hook()
         return self._finish(result) if inspect.isawaitable(result) else result
 
