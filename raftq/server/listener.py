@@ -22,7 +22,6 @@ from typing import Final, cast
 from raftq.env import Buffer, Listener, Transport
 from raftq.env.streams import write_vectors
 from raftq.errors import Busy, ProtocolError, RaftqError
-from raftq.ids import QueueId
 from raftq.limits import (
     CLIENT_BYTES_PER_SECOND_MIN,
     CONNECTION_WRITE_BUFFER_MAX,
@@ -699,7 +698,7 @@ class ClientConnection(BufferedProtocol):
         if not isinstance(queue, int):
             return  # The handler reports the error.
         self.age.receives_from(queue)
-        if self._waits is not None and self._context.metadata.has_several_groups(QueueId(queue)):
+        if self._waits is not None:
             self._waits.limit_lease(request)
 
     def _track_receive(self, stream: int, receive: Receive, *, is_waiting: bool) -> None:

@@ -184,10 +184,6 @@ class MetadataView:
         row = self._queues.get(queue)
         return row.groups[partition] if row and 0 <= partition < len(row.groups) else None
 
-    def has_several_groups(self, queue: QueueId) -> bool:
-        row = self._queues.get(queue)
-        return row is not None and len(set(row.groups)) > 1
-
     def closed_error(self, queue: QueueId) -> QueueNotFound | Busy:
         if queue in self._departed:
             return QueueNotFound(f"queue {queue} has moved to another cluster")

@@ -67,7 +67,8 @@ def test_acks_pass_the_receives_that_wait(released, through, receives):
         finish(world, scenario(leader if through == "leader" else follower))
 
 
-def test_a_lease_that_it_has_given_up_hides_nothing(released):
+@pytest.mark.parametrize("groups", [1, 2])
+def test_a_lease_that_it_has_given_up_hides_nothing(released, groups):
     async def scenario():
         async with connect(world, released, "n1") as client:
             for key in range(20):
@@ -75,14 +76,33 @@ def test_a_lease_that_it_has_given_up_hides_nothing(released):
             async with full_memory(world):
                 with pytest.raises(TimeoutError, match="short of buffer memory"):
                     await client.lease("q")
-                await asyncio.sleep(1)
+                await asyncio.sleep(5.1)  # The node cannot tell sooner.
             await asyncio.sleep(5)  # The client skips a group for a while after a failure.
             counts = []
             while leased := await client.lease("q", max_messages=10):
                 counts += [each.message.delivery_count for each in leased]
             assert counts == [1] * 20
 
-    with World(groups=2) as world:
+    with World(groups=groups) as world:
         queue = world.connect().create("q", partitions=2)
-        assert len({each["group"] for each in queue["partitions"]}) == 2
+        assert len({each["group"] for each in queue["partitions"]}) == groups
+        finish(world, scenario())
+
+
+def test_a_lease_keeps_its_place_in_line_for_seconds(released):
+    async def scenario():
+        pools = [node.context.buffers.responses for node in world.nodes.values()]
+        async with connect(world, released, "n1") as client:
+            for key in range(20):
+                await client.send("q", b"small", key=b"%d" % key)
+            async with full_memory(world):
+                leasing = asyncio.ensure_future(client.lease("q"))
+                await asyncio.sleep(0.5)
+                for _ in range(100):
+                    await asyncio.sleep(0.04)  # Less than the client's pause before a retry.
+                    assert sum(pool.waiting for pool in pools) == 1
+            assert await leasing
+
+    with World(groups=2) as world:
+        world.connect().create("q", partitions=2)
         finish(world, scenario())

@@ -2,7 +2,7 @@
 
 import pytest
 import server_moves
-from relay_world import Caller, move
+from relay_world import Caller, fenced, move
 from secured_world import SecuredWorld
 from server_world import Session, World, bodies_of, read_bodies
 
@@ -487,6 +487,14 @@ def test_old_groups_lease_and_purge_each_message_once(caller, client):
     with pytest.raises(Moved):
         lease(caller, home % 3 + 1, "t", placement=1)
     assert lease_call(caller, "purge_leases", home) == {"purged": 2, "found": 2}
+
+
+def test_a_lease_at_a_long_fence_does_not_report_an_empty_queue(caller, client):
+    caller.queue = queue = client.create("fenced-alone")
+    home = queue["partitions"][0]["group"]
+    client.publish(queue, [b"a"])
+    with fenced(client, queue, home % 3 + 1), pytest.raises(Busy):
+        lease(caller, home, "r")
 
 
 def test_a_client_that_polls_two_homes_gets_a_lease_once(caller):

@@ -5,8 +5,8 @@ client repeats the request:
 
 1. A receive that later commands of its session have left far behind. The client's numbers may be at most
    SESSION_REPLIES apart, so its acks would soon wait for that receive.
-2. A lease that has waited for nearly a second, if its queue has several groups. The client then goes on to
-   the next group without a word, so the lease would hide messages that nobody gets.
+2. A lease that has waited for five seconds. The client does not say when it gives up on one, and that
+   lease would hide messages that nobody gets.
 """
 
 from asyncio import AbstractEventLoop
@@ -25,7 +25,11 @@ _NUMBERS_BEHIND_MAX: Final = SESSION_REPLIES * 3 // 4
 _GRACE_SECONDS: Final = 0.1
 """A busy session often leaves a receive behind, but only briefly."""
 
-_LEASE_SECONDS: Final = 0.9
+_LEASE_SECONDS: Final = 5.0
+"""A repeated lease starts at the end of the line, so a short limit would starve these clients. It must
+also outlast a relay's wait at a fence, which a cancellation would end with an empty response.
+"""
+
 _NO_MESSAGES: Final = b"".join(requests.encode_delivered(requests.Delivered((), ())))
 
 
@@ -55,7 +59,7 @@ class WaitsForMemory:
             self._receives[request] = command
 
     def limit_lease(self, request: Request) -> None:
-        """Note a lease from a queue with several groups (rule 2)."""
+        """Note a lease (rule 2)."""
         timer = self._loop.call_later(_LEASE_SECONDS, request.cancel)
         request.before_answer(lambda _: timer.cancel())
 
