@@ -54,7 +54,6 @@ class PartitionCopy:
         self.last_pass_pieces = 0
         self._shift = 0
         self._target_level = 0
-        self._cancels_ready = False
         self._copied = 0
         """The end of the last imported batch. It is below `offset` if compacted batches follow."""
 
@@ -128,10 +127,9 @@ class PartitionCopy:
         while not self.is_verified:
             stream, shift = await self._copy_state()
             while not self.is_verified:
-                request = ops.VERIFY_IMPORT(stream=stream, shift=shift, **self._to)
-                if self._cancels_ready:
-                    request["cancels_ready"] = True
-                reply = await self._target(request)
+                reply = await self._target(
+                    ops.VERIFY_IMPORT(stream=stream, shift=shift, **self._to)
+                )
                 self.is_verified = reply["verified"]
                 if reply["stream"] != stream:
                     break
@@ -143,7 +141,6 @@ class PartitionCopy:
             before = await self._status()
             request = ops.EXPORT_STATE(stream=stream, position=position, **self._from)
             part = await self._source(request)
-            self._cancels_ready = part.get("cancels_ready", False)
             stream, position, data = part["stream"], part["position"], part["data"]
             after = await self._target(
                 ops.IMPORT_STATE(stream=stream, position=position, data=data, **self._to)

@@ -3,6 +3,7 @@
 from typing import Final
 
 _MARKER_PREFIXES: Final = (
+    "raftq-cancels-ready",
     "raftq-first-pass",
     "raftq-mirror-",
     "raftq-mirrored-from",
@@ -12,7 +13,7 @@ _MARKER_PREFIXES: Final = (
     "raftq-slot-",
     "raftq-unfolded-",
 )
-RESERVED_PREFIXES: Final = ("raftq-pending-", "raftq-skipped-")
+RESERVED_PREFIXES: Final = ("raftq-cancels-ready", "raftq-pending-", "raftq-skipped-")
 """Of the markers that only nodes write. Clients neither see nor change them."""
 READS_ALL_PREFIX: Final = "raftq-pending-all-"
 """Of the marker that says that a cursor's reader reads all partitions."""

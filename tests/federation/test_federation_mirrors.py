@@ -307,6 +307,20 @@ def test_a_mirror_follows_a_cancellation_after_the_partition_has_moved(monkeypat
     run(scenario)
 
 
+def test_a_mirror_knows_of_a_cancellation_in_the_queues_former_cluster():
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"])
+        unwanted, _ = await client.send_many("q", [b"unwanted", b"kept"])
+        assert await client.cancel("q", unwanted, ready=True) == 1
+        await client.move_queue("q", "b")
+        async with world.direct("b") as b, world.direct("c") as c:
+            await Mirror(b, c, "q").run(once=True)
+            assert bodies(await take_all(c)) == [b"kept"]
+            assert not [name for name in await b.cursors("q") if "cancel" in name]
+
+    simulate(scenario, members="ab", outsiders="c")
+
+
 def test_a_target_below_level_6_keeps_a_ready_copy_and_gets_later_messages(monkeypatch):
     def config(name, *rest, **options):
         return NodeConfig(name, *rest, **options, max_feature_level=5 if name == "b" else 6)

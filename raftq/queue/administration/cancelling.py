@@ -4,6 +4,7 @@ Sessions store their errors as replies. Those texts are therefore snapshot data,
 """
 
 from collections.abc import Iterator
+from typing import Final
 
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.offsets import Cancel
@@ -14,6 +15,16 @@ from raftq.queue.state.origins import CANCELLED
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
 from raftq.queue.structures.ranges import RangeSet, union
+
+READY_CANCELS_MARKER: Final = "raftq-cancels-ready"
+"""The cursor that says that a ready message of this partition has been cancelled.
+
+Without it, a mirror looks only for cancellations of scheduled messages, and would deliver the copy.
+It is a cursor because moves, backups and standbys keep those, at every feature level.
+"""
+
+_MARKER_OFFSET: Final = 1 << 62
+"""It is past every message, so that an older node does not take the marker for a reader that lags."""
 
 
 def cancel(state: State, _: Meta, command: Cancel) -> Result[Purged]:
@@ -27,7 +38,8 @@ def cancel(state: State, _: Meta, command: Cancel) -> Result[Purged]:
             _discard(state, partition, start, stop)
     if command.ready:
         for start, stop in _waiting_everywhere(partition, union(command.ranges)):
-            _discard(state, partition, start, stop)
+            if _discard(state, partition, start, stop):
+                partition.cursors[READY_CANCELS_MARKER] = _MARKER_OFFSET
     cancelled = RangeSet()
     for subscription in partition.subscriptions.values():
         recorded = subscription.discarded_ranges.get(CANCELLED, RangeSet())
@@ -38,11 +50,15 @@ def cancel(state: State, _: Meta, command: Cancel) -> Result[Purged]:
     return Applied(Purged(cancelled.count_below(partition.next_offset)), partition.freed)
 
 
-def _discard(state: State, partition: Partition, start: int, stop: int) -> None:
+def _discard(state: State, partition: Partition, start: int, stop: int) -> bool:
+    """Returns whether any of these messages was waiting."""
+    has_discarded = False
     for subscription in partition.subscriptions.values():
         for span in state.withdraw(partition, subscription, start, stop):
             partition.discard(subscription, span.start, span.stop, CANCELLED)
             partition.annul(span.start, span.stop)
+            has_discarded = True
+    return has_discarded
 
 
 def _waiting_everywhere(partition: Partition, chosen: RangeSet) -> list[tuple[int, int]]:

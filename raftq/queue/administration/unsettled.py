@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Any, Final
 
 from raftq import levels
+from raftq.queue.administration.cancelling import READY_CANCELS_MARKER
 from raftq.queue.administration.operations import PURGED_DEAD
 from raftq.queue.config import BY_KEY, BY_TIME, DEAD_LETTER
 from raftq.queue.state.dead_letters import DELIVERY_LIMIT, FORWARDED, OVERFLOW, REJECTED
@@ -109,20 +110,12 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
         "starts": [[each.name, each.start] for each in subscriptions],
         "subscriptions": [[each.lowest_needed(), *each.spec] for each in subscriptions],
     }
-    return page | _folded(partition, start) | _withdrawn(partition, start, level)
+    return page | _folded(partition, start) | _withdrawn(partition, start)
 
 
-def may_have_ready_cancels(partition: Partition, level: int) -> bool:
-    """Whether a cancellation on record may be of a ready message, in a group at this level.
-
-    The records do not tell the two kinds apart, but only CANCEL_READY raises a log to its level.
-    """
-    return levels.READY_CANCELS.at(level) and any(_recorded(partition, CANCELLED, 0))
-
-
-def _withdrawn(partition: Partition, start: int, level: int) -> dict[str, Any]:
+def _withdrawn(partition: Partition, start: int) -> dict[str, Any]:
     """The cancellations on record, without the expired messages that "cancelled" lists for a log."""
-    if not may_have_ready_cancels(partition, level):
+    if READY_CANCELS_MARKER not in partition.cursors or not any(_recorded(partition, CANCELLED, 0)):
         return {}
     return {"withdrawn": list(islice(_recorded(partition, CANCELLED, start), _PAGE_RANGES))}
 

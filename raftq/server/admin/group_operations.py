@@ -74,17 +74,16 @@ async def _propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
             _check_partition_count(call.machine, fields)
             return {"count": 0}
     await activate_expiry(call, fields["header"])
-    if fields["header"] and fields["header"][0] == layout.CANCEL_READY:
-        await activate_ready_cancels(call)
+    await _activate_ready_cancels(call, fields["header"])
     reply = await _apply(call, fields)
     # Not getattr: every reply is a tuple, and has a `count` method.
     return {"count": reply.count if isinstance(reply, Purged | Redriven) else 0}
 
 
-async def activate_ready_cancels(call: ServerCall) -> None:
-    """Raise the group's level to that of CANCEL_READY. Until then, released tools can replay its log."""
+async def _activate_ready_cancels(call: ServerCall, header: bytes) -> None:
+    """Raise the group's level before its first CANCEL_READY. Until then, released tools can replay its log."""
     rule = levels.READY_CANCELS
-    if not rule.at(call.machine.level):
+    if header and header[0] == layout.CANCEL_READY and not rule.at(call.machine.level):
         # This leader may hear of the agreed level later than the node that accepted the request.
         require(call.context, rule, call.context.host.identity.level)
         await call.propose(encode_activate_level(rule.level))

@@ -11,7 +11,6 @@ from raftq.ids import GroupId, Micros, Offset, Partition, QueueId
 from raftq.limits import KIB
 from raftq.partition_copy import FRAGMENT_BYTES
 from raftq.queue.administration.skipped import skipped
-from raftq.queue.administration.unsettled import may_have_ready_cancels
 from raftq.queue.commands import move
 from raftq.queue.moving import pieces, state_stream
 from raftq.queue.moving.guests import origin_of
@@ -117,7 +116,7 @@ class PartitionExport:
 
     @serves(ops.EXPORT_STATE)
     async def _state(self, call: ServerCall, fields: ops.ExportState) -> ops.ExportedState:
-        command = move_command(call, fields, is_source=True)
+        move_command(call, fields, is_source=True)
         if (export := _fenced(call.group, fields)) is None:
             raise InvalidArgument(f"move {fields['move']} has not fenced this partition")
         key = (call.group.group, fields["queue"], fields["partition"])
@@ -131,16 +130,13 @@ class PartitionExport:
             number = call.context.environment.entropy.bits(63) + 1
             stream = self._streams[key] = _StateStream(call.group, number, export)
         position, (data, done) = stream.position, stream.read()
-        reply = ops.ExportedState(
-            stream=stream.number,
-            position=position,
-            data=data,
-            done=done,
-            log_time=call.group.raft.log_time(),
-        )
-        if not command.is_external and may_have_ready_cancels(export.partition, call.machine.level):
-            reply["cancels_ready"] = True
-        return reply
+        return {
+            "stream": stream.number,
+            "position": position,
+            "data": data,
+            "done": done,
+            "log_time": call.group.raft.log_time(),
+        }
 
 
 def _fenced(group: Group, fields: ops.InMove) -> Export | None:

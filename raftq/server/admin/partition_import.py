@@ -14,7 +14,6 @@ from raftq.queue.commands import move
 from raftq.queue.moving import pieces, state_stream
 from raftq.queue.state.transit import COPYING, GONE, VERIFIED, Transit
 from raftq.raft import Command
-from raftq.server.admin.group_operations import activate_ready_cancels
 from raftq.server.admin.move_steps import move_command
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.dispatcher import serves
@@ -130,9 +129,6 @@ class PartitionImport:
         command = move_command(call, fields, is_source=False)
         if (transit := _transit(call, command)) is not None:
             await activate_for(call, command, transit.parts)
-            # Mirrors follow the cancellation of a ready message only if its group has that level.
-            if fields.get("cancels_ready"):
-                await activate_ready_cancels(call)
         is_quick = transit is None or transit.loaded or transit.size <= _VERIFIED_AT_ONCE_BYTES
         action = move.VERIFY if is_quick else move.LOAD
         command = command._replace(action=action, stream=fields["stream"], shift=fields["shift"])

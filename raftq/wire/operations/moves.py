@@ -204,7 +204,6 @@ class ExportedState(TypedDict):
     data: bytes
     done: bool
     log_time: int
-    cancels_ready: NotRequired[bool]
 
 
 EXPORT_STATE = Operation(
@@ -262,15 +261,13 @@ IMPORT_STATE = Operation(
 class VerifyImport(InMove):
     stream: int
     shift: TimeShift
-    cancels_ready: NotRequired[bool | None]
 
 
 VERIFY_IMPORT = Operation(
     "verify_import", VerifyImport, ImportProgress, "admin", "group leader", audit="first read"
 )
 """Decodes a part of the complete state. Repeat it until `verified`. Fails with Corrupted if the state is
-damaged or a needed message is missing. `cancels_ready` is that of `export_state`: within a cluster, a partition
-whose ready messages may have been cancelled raises its new group's log to feature level 6."""
+damaged or a needed message is missing."""
 
 GetLoads = TypedDict("GetLoads", {"start": int, "stop": int | None})
 
