@@ -80,6 +80,8 @@ def guard(message):
         raise
     if b"uncommitted" in message.body:
         raise OSError
+    if b"vetoed" in message.body:
+        message.nack(reject=True)
 
 
 def seen(result):
@@ -95,18 +97,20 @@ def without_the_queue(monkeypatch, error):
 
 
 def test_middleware_has_the_last_word(echo, client, queue, monkeypatch):
-    results = [echo.enqueue(word) for word in ("dropped", "refused", "rejected", "uncommitted")]
+    words = "dropped", "refused", "rejected", "uncommitted", "vetoed"
+    results = [echo.enqueue(word) for word in words]
     with working("--middleware", f"{__name__}:guard"):
-        until(lambda: client.describe_queue(queue).dead == 3)
+        until(lambda: client.describe_queue(queue).dead == 4)
     outcomes = [
         ("FAILED", EOFError),
         ("FAILED", PermissionError, PermissionError),
         ("FAILED", LookupError),
         ("FAILED", OSError, OSError),
+        ("FAILED", TaskEnded),
     ]
     assert [seen(result) for result in results] == outcomes
     client.redrive(queue)
-    assert [seen(result)[0] for result in results] == ["FAILED", "READY", "READY", "READY"]
+    assert [seen(result)[0] for result in results] == ["FAILED", *["READY"] * 4]
     without_the_queue(monkeypatch, raftq.UnsupportedVersion("old"))
     assert [seen(result) for result in results] == outcomes
 

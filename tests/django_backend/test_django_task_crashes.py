@@ -21,7 +21,8 @@ pytestmark = [
 ]
 
 JOBS = """
-import os, time
+import os, threading, time
+from raftq.contrib.django import cache_writer
 from raftq.contrib.django.api import base
 
 @base.task(delivery_limit=2, backoff="10ms")
@@ -35,6 +36,15 @@ def fatal(): os.kill(os.getpid(), 9)
 
 @base.task(delivery_limit=1)
 def healthy(): time.sleep(0.5)
+
+@base.task
+def outruns_the_cache():
+    writer, stopping = cache_writer.writer_of("default"), threading.Event()
+    flush = writer.flush
+    writer.flush = lambda seconds: (stopping.set(), flush(seconds))
+    writer.submit(lambda: (stopping.wait(), time.sleep(0.5)))
+    cache_writer.PATIENCE_SECONDS = 0.01
+    return "written late"
 
 def outcomes(*ids):
     results = map(hung.get_backend().get_result, ids)
@@ -82,6 +92,15 @@ def test_a_killed_task_has_its_own_attempts_and_a_result(site, tmp_path, raftq_c
         ["FAILED", "TimeoutError"],
         ["FAILED", "ProcessDied", "ProcessDied"],
     ]
+
+
+def test_a_handler_process_writes_what_is_pending_when_it_stops(site, tmp_path, raftq_client):
+    result = site.outruns_the_cache.enqueue()
+    with running("django", "raftq_worker", "--processes=1", env=ENV, cwd=tmp_path) as worker:
+        until(lambda: raftq_client.describe_queue("default").settled)
+        stop(worker)
+    result.refresh()
+    assert (result.errors, result.return_value) == ([], "written late")
 
 
 @pytest.mark.soak  # The test of its neighbors checks the same.

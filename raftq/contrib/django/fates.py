@@ -23,7 +23,7 @@ _failed_at: Final = WeakKeyDictionary[TaskQueues, float]()
 
 
 class TaskEnded(Exception):
-    """The error in the result of a task that the queue has ended without a worker's report."""
+    """The error in the result of a task that has ended without an error of its own, as by expiry."""
 
 
 class Position(msgspec.Struct, frozen=True, kw_only=True):

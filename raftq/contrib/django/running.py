@@ -30,6 +30,7 @@ from raftq.contrib.django.attempts import (
     unknown_task_delay,
 )
 from raftq.contrib.django.declared import UnknownTask, import_tasks
+from raftq.contrib.django.fates import TaskEnded
 from raftq.contrib.django.logs import prepare_logging
 from raftq.contrib.django.messages import Call, MalformedTask, decode
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
@@ -94,7 +95,9 @@ class TaskHandler(SupervisedHandler):
                     self._fail_unstarted(settlement, error)
                 raise
             else:
-                if job.attempt is not None:
+                if job.attempt is not None and settlement.is_rejected:
+                    job.attempt.fail(TaskEnded("the task is dead: middleware has rejected it"))
+                elif job.attempt is not None:
                     job.attempt.succeed()
             finally:
                 del self._jobs[message]
