@@ -144,3 +144,25 @@ def test_an_older_node_is_named_as_such(world, monkeypatch):
             await client.message_status("old", [(0, 0)])
 
     world.carry_out(scenario)
+
+
+def test_a_receipt_gets_past_damage_on_the_leader():
+    body, receipts = b"a body that rots", []
+
+    async def send(client):
+        await client.create_queue("rots", partitions=1)
+        receipts.append(await client.send("rots", body))
+
+    async def ask(client):
+        assert await states(client, "rots", receipts) == ["ready"]
+
+    with World(groups=1) as world:
+        world.carry_out(send)
+        world.run(1)
+        name = world.leader(1)
+        disk, log = world.machines[name].disk, world.group(name, 1).log
+        [path] = [each for each in disk.paths() if body in disk.contents(each)]
+        disk.flip_bit(path, disk.contents(path).index(body))
+        world.carry_out(ask)
+        assert log.damage
+        assert world.failures == []

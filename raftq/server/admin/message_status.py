@@ -5,7 +5,7 @@ It does name a log entry, and every entry of the earlier queue precedes those of
 that comparison, an old receipt would get the status of another message.
 """
 
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import Corrupted, InvalidArgument, RaftqError, ReplicaDamaged
 from raftq.ids import GroupId, Offset
 from raftq.metadata.history import known_queues
 from raftq.queue.administration.statuses import UNKNOWN, Status, statuses
@@ -60,18 +60,24 @@ def _row(status: Status, lead: int) -> ops.StatusRow:
 def _first_own_index(
     call: ServerCall, name: str, partition: Partition, group: GroupId, start: int
 ) -> int:
-    """The index in `group` from which a receipt for an offset from `start` on is of this queue."""
+    """The index in `group` from which a receipt for an offset from `start` on is of this queue.
+
+    Raises: ReplicaDamaged, which clients retry on the next leader.
+    """
     if partition.arrival:
         return _first_index_after_namesakes(call, name, group)
     if group != call.group.group:
         return _NO_INDEX
-    batches = call.group.log.batches(
-        partition.queue,
-        partition.number,
-        Offset(max(start, partition.released)),
-        Offset(partition.next_offset),
-        max_bytes=1,
-    )
+    try:
+        batches = call.group.log.batches(
+            partition.queue,
+            partition.number,
+            Offset(max(start, partition.released)),
+            Offset(partition.next_offset),
+            max_bytes=1,
+        )
+    except (Corrupted, OSError) as error:
+        raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error
     return batches[0].index if batches else _NO_INDEX
 
 
