@@ -109,6 +109,9 @@ JUMP_ALL_ONE_IN = 6
 MOVES_ONE_IN = 3
 """Of runs that draw from all kinds, this share moves partitions throughout the faults."""
 
+READY_CANCELS_ONE_IN = 3
+"""Of full-length runs that draw from all kinds, this share cancels ready messages and asks for statuses."""
+
 
 @dataclass(frozen=True, slots=True)
 class Result:
@@ -216,6 +219,10 @@ def run_plan(seed: int, plan: Plan, *, table: bool = False) -> Result:
         return replace(result, pairs=frozenset(run.crossings.judge.pairs if run.crossings else ()))
 
 
+def has_ready_cancels(seed: int) -> bool:
+    return generator(seed, "has ready cancels").randrange(READY_CANCELS_ONE_IN) == 0
+
+
 def _has_old_messages(seed: int, plan: Plan) -> bool:
     is_drawn = plan.scenario is None and plan.tuning is None and plan.faults > 0
     return plan.old_messages or (is_drawn and has_small_budgets(seed))
@@ -291,6 +298,7 @@ class _Run:
         )
         self.initial_nodes = len(self.cluster.nodes)
         self.availability = Availability(bound=Micros(UNAVAILABLE_SECONDS_MAX * MICROS))
+        draws_cancels = draws_all and plan.features is None and plan.seconds >= SECONDS
         self.workload = Workload(
             self.cluster,
             seed,
@@ -300,6 +308,7 @@ class _Run:
             availability=self.availability,
             features=plan.features,
             limits=plan.limits,
+            ready_cancels=draws_cancels and has_ready_cancels(seed),
             pace=CROSSING_PACE if plan.crossing else 1.0,
         )
         self.nemesis = Nemesis(loop, self.cluster, generator(seed, "nemesis"))
@@ -474,6 +483,7 @@ class _Run:
             **dict(sorted(self.kept_faults.counters.items())),
             **dict(sorted(self.scaler.counters.items())),
             **dict(sorted(self.shuffler.counters.items())),
+            **self.workload.status_calls.counters,
             **dict(sorted(self.workload.outcomes.items())),
             **dict(sorted(self.crossings.counters.items() if self.crossings else ())),
         }

@@ -1,12 +1,15 @@
-"""Cancelling ready messages beside consumers, through faults, moves, folding and an upgrade."""
+"""Cancelling ready messages and asking for statuses beside consumers, through faults, moves, folding and an upgrade."""
 
 import pytest
 
 from raftq.limits import FEATURE_LEVEL
-from raftq.sim.deployment.setup import Setup
-from raftq.sim.run import Plan, run_plan
+from raftq.server.admin import message_status
+from raftq.sim.checks.coverage import ON_A_COPY
+from raftq.sim.checks.status_calls import CANCELLED, CHECKED, FOLDED
+from raftq.sim.crossing import draw_crossing
+from raftq.sim.deployment.setup import Setup, draw_setup
+from raftq.sim.run import Plan, has_ready_cancels, run_plan, simulate
 from raftq.sim.workloads.queues import READY_CANCELS
-from raftq.sim.workloads.workload import Workload
 
 pytestmark = pytest.mark.simulation
 
@@ -17,30 +20,54 @@ COMPANIONS = (
     ("limits", "ids", "priorities"),
     ("times",),
 )
+SHORT = {"seconds": 4, "operations": 120, "faults": 0, "setup": Setup(level=FEATURE_LEVEL)}
 
 
-def count_cancelled(seed, monkeypatch, **options):
-    """Run a seed, and return how many messages a client saw cancelled."""
-    seen, check = [], Workload.check_cancelled
-
-    def watched(workload, queue, count, statuses):
-        seen.extend(each for each in statuses if each.reason == "cancelled")
-        check(workload, queue, count, statuses)
-
+def run(seed, **options):
     features = (READY_CANCELS, *COMPANIONS[seed % len(COMPANIONS)])
     plan = Plan(nodes=3, features=features, moves=True, old_messages=True, **options)
-    with monkeypatch.context() as patch:
-        patch.setattr(Workload, "check_cancelled", watched)
-        assert run_plan(seed, plan).violations == ()
-    return len(seen)
+    return run_plan(seed, plan)
 
 
-def test_a_short_run(monkeypatch):
-    options = {"seconds": 4, "operations": 120, "faults": 0, "setup": Setup(level=FEATURE_LEVEL)}
-    assert any(count_cancelled(seed, monkeypatch, **options) for seed in range(10))
+def counters_of(result):
+    assert result.violations == ()
+    return result.counters
+
+
+def test_a_short_run():
+    runs = (counters_of(run(seed, **SHORT)) for seed in range(10))
+    assert any(0 < counters.get(CANCELLED, 0) < counters.get(CHECKED, 0) for counters in runs)
+
+
+def test_an_outdated_status_is_a_violation(monkeypatch):
+    current, first_answers = message_status.statuses, {}
+
+    def outdated(partition, subscription, offsets):
+        found = zip(offsets, current(partition, subscription, offsets), strict=True)
+        return [first_answers.setdefault((partition.queue, at), status) for at, status in found]
+
+    monkeypatch.setattr(message_status, "statuses", outdated)
+    plan = Plan(nodes=1, groups=1, features=(READY_CANCELS,), **SHORT)
+    for seed in range(10):
+        first_answers.clear()
+        if "but during the call it had" in " ".join(run_plan(seed, plan).violations):
+            return
+    pytest.fail("no run has noticed it")
+
+
+def test_a_campaign_draws_them_with_every_copy_and_with_upgrades():
+    seeds = filter(has_ready_cancels, range(1, 301))
+    met = {(draw_crossing(seed).action, draw_setup(seed).needs_upgrade) for seed in seeds}
+    assert met >= {(action, upgrades) for action in ON_A_COPY for upgrades in (False, True)}
+
+
+@pytest.mark.soak
+def test_an_ordinary_seed_cancels_and_asks_about_folded_messages():
+    runs = (counters_of(simulate(seed)) for seed in filter(has_ready_cancels, range(1, 100)))
+    assert any(counters.get(CANCELLED) and counters[FOLDED] for counters in runs)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(20))
-def test_a_run(seed, monkeypatch):
-    count_cancelled(seed, monkeypatch)
+def test_a_run(seed):
+    assert counters_of(run(seed))[CHECKED]

@@ -7,6 +7,7 @@ majority.py         the time that calls may take during faults
 buffers.py          what a node's connections hold, against its budget for buffers
 prefetch.py         the messages in flight to one consumer
 register.py         linearizability of queue creation and deletion
+status_calls.py     linearizability of `message_status`
 copies.py           a restored, promoted or recovered queue, against a committed prefix of its original
 queue_model.py      the reference model of the queue state machine, which uses
                     partition_model.py, key_order.py, lateness.py and delivery_limits.py

@@ -8,7 +8,7 @@ Rules
 2. Readers, subscriptions, dead letters, `read_key` and the versions show nothing but that prefix.
 3. A log has every retained message of it, and another queue every message that it still owes.
 4. A subscription delivers each message that it owes once, or still counts it as waiting.
-5. The default subscription delivers nothing that it had settled, and none delivers during a pause.
+5. The default subscription delivers nothing that was settled or cancelled, and none delivers during a pause.
 
 A thorough check has two more rules, which take further calls:
 
@@ -382,7 +382,9 @@ class CopyCheck:
             raise ViolationError(f"{where} has delivered {min(early)!r:.200} before it was due")
         again = expected.settled & set(self.delivered)
         if again and subscription == DEFAULT_SUBSCRIPTION:
-            raise ViolationError(f"{where} has delivered {min(again)!r:.200}, which it had settled")
+            raise ViolationError(
+                f"{where} has delivered {min(again)!r:.200}, which it had settled or cancelled"
+            )
         for partition in described.partitions:
             lacking = self._undelivered(subscription, described, partition.partition)
             counts = partition.subscriptions[subscription]

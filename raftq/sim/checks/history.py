@@ -220,6 +220,8 @@ class _Fates:
         has_ended_before = ended_at < self._window.first
         if ended == "settled" and has_ended_before:
             self.settled.add(record)
+        if offset in model.withdrawn_at and model.withdrawn_at[offset] < self._window.first:
+            self.settled.add(record)
         may_leave = is_transient or self._forwards or model.was_swept
         if ended == "rejected" and has_ended_before and not may_leave:
             self.dead.add(record)

@@ -101,6 +101,8 @@ class PartitionModel:
         self.expiries: dict[int, int] = {}
         self.undeliverable: dict[int, str] = {}
         """Offsets that must not be delivered, and why."""
+        self.withdrawn_at: dict[int, int] = {}
+        """The virtual time at which a cancel with `ready` has certainly ended each message."""
         self.redriven: dict[int, bool] = {}
         """Redriven dead letters. They no longer expire, and may follow later messages of their key."""
         self.delay_changed_at = 0

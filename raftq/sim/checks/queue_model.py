@@ -492,6 +492,7 @@ class QueueModel:
                 for offset in offsets
                 if offset not in waiting and partition.may_wait_everywhere(offset)
             ]
+            partition.withdrawn_at |= dict.fromkeys(waiting, self.now)
         # Earlier cancellations count too, as long as the state machine remembers them.
         if not len(waiting) <= reply.count <= len(waiting) + before + len(uncertain):
             raise ViolationError(f"{where}: {reply.count} of {waiting} were cancelled")

@@ -7,12 +7,15 @@ from typing import Any, Final
 from raftq.client.client import AsyncClient
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
+from raftq.client.results import MessageStatus
 from raftq.errors import ProducerFenced, RaftqError, UnsupportedVersion
+from raftq.sim.checks.status_calls import WatchedMessage
 from raftq.sim.workloads.queues import READY_CANCELS, QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import Workload
 
 ATTEMPTS_MAX: Final = 3
+EARLIER_MESSAGES: Final = 5
 
 
 class Synchronous(WorkloadWorker):
@@ -156,8 +159,9 @@ class DelayedSender(Bulk):
 
 
 class ReadyCanceller(Bulk):
-    """Races the consumers to cancel the messages that it has just sent, and then asks for their status.
+    """Races the consumers to cancel some messages that it has just sent, and then asks for the status of all.
 
+    Both calls also name earlier messages, which may have moved or been folded since.
     Only the queue model can judge their deliveries, because a requeued message may be cancelled.
     """
 
@@ -165,17 +169,41 @@ class ReadyCanceller(Bulk):
     share = 0.2
     needs = (READY_CANCELS,)
 
+    def __init__(self, workload: Workload, client: AsyncClient, host: str) -> None:
+        super().__init__(workload, client, host)
+        self._sent: dict[str, list[Receipt]] = {plan.name: [] for plan in self.plans}
+
     async def work(self) -> None:
         plan, count = self.queue(), self.choose.randint(1, 6)
         receipts = await self.send_batch(plan, count, self.delivery_options(plan, count))
         if not receipts:
             return
+        sent = self._sent[plan.name]
+        earlier = self.choose.sample(sent, min(len(sent), EARLIER_MESSAGES))
+        sent += receipts
+        wanted = self.choose.randint(1, count)
+        chosen = receipts[:wanted] + earlier[:1]
+        spared = receipts[wanted:] + earlier[1:]
         await asyncio.sleep(self.choose.choice((0.0, 0.0, 0.02, 0.5)))
-        cancelling = self.client.cancel(plan.name, receipts, ready=True)
+        cancelling = self.client.cancel(plan.name, chosen, ready=True)
         cancelled = await self.call("cancel ready", cancelling, (UnsupportedVersion,))
-        statuses = await self.call("status", self.client.message_status(plan.name, receipts))
+        statuses = await self._ask(plan, chosen + spared)
         if cancelled and statuses:
-            self.workload.check_cancelled(plan.name, cancelled, statuses)
+            self.workload.check_cancelled(plan.name, cancelled, statuses[: len(chosen)])
+
+    async def _ask(self, plan: QueuePlan, receipts: list[Receipt]) -> list[MessageStatus] | None:
+        """Name the messages by their receipts or by their positions, and have the answer checked."""
+        queue = self.workload.queue_ids[plan.name]
+        has_receipts = bool(self.choose.randrange(2))
+        positions = [(each.partition, each.offset) for each in receipts]
+        messages = [WatchedMessage(queue, partition, offset) for partition, offset in positions]
+        self.workload.status_calls.begin(messages)
+        asking = self.client.message_status(plan.name, receipts if has_receipts else positions)
+        statuses = await self.call("status", asking)
+        # A leader recognizes a receipt by its batch, which compaction may remove after the audit retention.
+        may_forget = has_receipts and self.workload.may_have_gaps(plan)
+        self.workload.status_answered(messages, statuses, may_forget=may_forget)
+        return statuses
 
 
 class DedupSender(WorkloadWorker):

@@ -124,7 +124,7 @@ SQS: Final = "sqs"
 """A further feature: `LeaseConsumer` gives the queue SQS semantics while it is in use."""
 SQS_ONE_IN: Final = 4
 READY_CANCELS: Final = "ready_cancels"
-"""A further feature, which only a plan can ask for: `ReadyCanceller` cancels messages that are ready."""
+"""A further feature: `ReadyCanceller` cancels messages that are ready, and asks for their status."""
 THROTTLES: Final = "throttles"
 """A further feature: fairness, delivery limits and pauses, which `LimitChanger` changes."""
 _LIMITS: Final[dict[str, tuple[object, ...]]] = {
@@ -174,6 +174,11 @@ def with_limits(plans: tuple[QueuePlan, ...], choose: random.Random) -> tuple[Qu
         for plan in (*plans[1:], shared)
     ]
     return plans[0], *limited
+
+
+def with_ready_cancels(plans: tuple[QueuePlan, ...]) -> tuple[QueuePlan, ...]:
+    """The plain queue gets the feature too, because a call can span its partitions and their groups."""
+    return tuple(plan._replace(features=(*plan.features, READY_CANCELS)) for plan in plans)
 
 
 def _with_sqs(plan: QueuePlan) -> QueuePlan:

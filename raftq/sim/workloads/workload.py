@@ -40,12 +40,19 @@ from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.sim.checks.ledger import ATTEMPT_SEPARATOR, Availability, Delivery, Ledger, Position
 from raftq.sim.checks.register import NameHistory
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.status_calls import StatusCalls, WatchedMessage
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.users import EVERYTHING, Grants
 from raftq.sim.environment.clock import EPOCH
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import MICROS
-from raftq.sim.workloads.queues import QueuePlan, draw_queues, with_limits
+from raftq.sim.workloads.queues import (
+    READY_CANCELS,
+    QueuePlan,
+    draw_queues,
+    with_limits,
+    with_ready_cancels,
+)
 
 SUBSCRIPTION = "default"
 SEPARATOR = b" "
@@ -86,6 +93,7 @@ class Workload:
         availability: Availability,
         features: tuple[str, ...] | None = None,
         limits: bool = False,
+        ready_cancels: bool = False,
         pace: float = 1.0,
     ) -> None:
         """`pace` stretches the workers' pauses, except while the run is behind schedule."""
@@ -94,6 +102,11 @@ class Workload:
         self.queues = draw_queues(generator(seed, "queues"), features)
         if limits:
             self.queues = with_limits(self.queues, generator(seed, "limits"))
+        if ready_cancels:
+            self.queues = with_ready_cancels(self.queues)
+        self.status_calls = StatusCalls()
+        if any(READY_CANCELS in plan.features for plan in self.queues):
+            cluster.monitor.observers.append(self.status_calls.applied)
         self.ledger = Ledger(expiring_ids=[plan.name for plan in self.queues if plan.ids_expire])
         self.availability = availability
         self.operations = 0
@@ -207,6 +220,16 @@ class Workload:
         with self._monitor.recording():
             for receipt in receipts:
                 self.ledger.cancelled(Position(queue, receipt.partition, receipt.offset))
+
+    def status_answered(
+        self,
+        messages: Sequence[WatchedMessage],
+        statuses: Sequence[MessageStatus] | None,
+        *,
+        may_forget: bool,
+    ) -> None:
+        with self._monitor.recording():
+            self.status_calls.end(messages, statuses, may_forget=may_forget)
 
     def check_cancelled(self, queue: str, count: int, statuses: Sequence[MessageStatus]) -> None:
         """After a cancel has counted some messages, that many are cancelled or forgotten."""
