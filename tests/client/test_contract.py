@@ -390,7 +390,7 @@ def test_a_dropped_client_is_closed_after_its_last_message(kind, run, queue, nod
 
 
 PRELUDE = """
-import asyncio, inspect, os, sys, raftq
+import asyncio, inspect, os, sys, time, raftq
 kind, url, queue = getattr(raftq, sys.argv[1]), *sys.argv[2:]
 async def call(result):
     return await result if inspect.iscoroutine(result) else result
@@ -412,8 +412,10 @@ def run_program(source, kind, node, queue):
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_an_unclosed_client_sends_its_messages_and_acks_at_exit(kind, node, queue, observer):
-    source = """
+@pytest.mark.parametrize("stall", [0, 0.02])
+def test_an_unclosed_client_sends_its_messages_and_acks_at_exit(kind, node, queue, observer, stall):
+    """After a stall, timers create tasks in the loop's last iteration, and those never start."""
+    source = f"""
         kept = []
         async def main():
             client = kind(url)
@@ -431,6 +433,7 @@ def test_an_unclosed_client_sends_its_messages_and_acks_at_exit(kind, node, queu
                 await asyncio.sleep(0)
             await call(busy.submit(b"buffered"))
             await call(message.ack())
+            time.sleep({stall})
         asyncio.run(main())
     """
     run_program(source, kind, node, queue)

@@ -132,6 +132,11 @@ class GroupAcks:
 
     async def settle(self) -> None:
         """Wait until the acks so far are committed. Raises: RaftqError."""
+        if self._is_starting and self._requests[-1].cancelled():
+            # The end of `asyncio.run` has cancelled the request before its first step, so it could not
+            # clean up. Waiting for it would lose the buffered acks.
+            self._requests.pop()
+            self._is_starting = False
         self._waiters += 1
         try:
             if self._requests:
