@@ -9,6 +9,7 @@ import sys
 import threading
 
 import pytest
+from waiting import until
 
 import raftq
 from raftq.embedded import Cluster, Node
@@ -51,13 +52,20 @@ def test_a_single_node_starts_although_its_stored_peer_port_is_taken(tmp_path):
 
 
 def test_ready_names_the_missing_members(tmp_path):
+    def creation_error():
+        with api.client(timeout=1) as client, pytest.raises(raftq.RaftqError) as caught:
+            client.create_queue("q")
+        return caught.value
+
     members = dict(zip(["api", "billing", "mail"], addresses(3), strict=True))
     api, billing, mail = (Node(name, data=tmp_path / name, members=members) for name in members)
     with api:
         with pytest.raises(raftq.NoQuorum, match="billing, mail"):
             api.ready(seconds=0.1)
-        with api.client(timeout=1) as client, pytest.raises(raftq.Busy, match="billing, mail"):
-            client.create_queue("q")
+        # A call ends in a bare Timeout if its last attempt begins just before the deadline.
+        refusal = until(creation_error, holds=lambda error: not isinstance(error, raftq.Timeout))
+        assert isinstance(refusal, raftq.Busy)
+        assert "billing, mail" in str(refusal)
         with billing, mail:
             api.ready()
 

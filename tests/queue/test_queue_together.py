@@ -91,7 +91,8 @@ def compare(options, entries, monkeypatch):
 
 @pytest.mark.parametrize("options", QUEUES, ids=str)
 def test_an_entry_is_applied_like_its_commands(options, monkeypatch):
-    compare(options, 100, monkeypatch)
+    # The plain queue needs more entries before a long run of publishes is certain.
+    compare(options, 100 if options else 300, monkeypatch)
 
 
 @pytest.mark.soak
