@@ -110,6 +110,7 @@ CHECKED_BYTES: Final = HEADER_BYTES - 8
 CODEC_AT: Final = 5
 FLAGS_AT: Final = 6
 _LENGTH: Final = Struct("<I")
+_QUEUE_AND_CHECKSUM: Final = Struct("<16xI100xQ")
 _COPIED_BYTES: Final = 1_024
 """Up to this size, a copy costs less than a memoryview."""
 
@@ -378,6 +379,11 @@ def _optional_columns_agree(view: memoryview, header: Header) -> bool:
 
 def _bounds(values: Sequence[int]) -> tuple[int, int]:
     return min(filter(None, values), default=0), max(values)
+
+
+def queue_and_checksum(data: Buffer) -> tuple[QueueId, int]:
+    """Two fields of a valid batch's header, for less than `read_header` costs."""
+    return _QUEUE_AND_CHECKSUM.unpack_from(data)
 
 
 def with_queue(data: Buffer, queue: int) -> bytes:

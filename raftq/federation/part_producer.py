@@ -106,7 +106,7 @@ class PartProducer(Producer):
         batch.is_bounded = True
         await batch.wait(self._loop)
         if batch.error is None or (result := await self._confirm(batch)) is batch.error:
-            return Receipts([batch.result()]), position
+            return Receipts.of_batch(batch), position
         if isinstance(result, RaftqError):
             raise result
         return result, position
@@ -166,6 +166,6 @@ class PartProducer(Producer):
             await batch.wait(self._loop)
         finally:
             outbox.close()
-        receipts = MovedReceipts([batch.result()])
+        receipts = MovedReceipts.of_batch(batch)
         receipts.cluster = arrival.cluster
         return receipts

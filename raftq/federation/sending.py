@@ -57,7 +57,9 @@ class FederatedReceipts(Sequence[FederatedReceipt]):
         for share, receipts in self._shares:
             at = bisect_left(share.positions, position)
             if at < len(share.positions) and share.positions[at] == position:
-                receipt = FederatedReceipt(*receipts[at])
+                original = receipts[at]
+                receipt = FederatedReceipt(*original)
+                receipt.sent_batch = original.sent_batch
                 receipt.cluster = share.cluster
                 return receipt
         raise AssertionError("every message has a receipt")

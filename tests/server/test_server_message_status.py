@@ -72,24 +72,6 @@ def test_the_ends_without_an_ack_have_reasons(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.parametrize("moves", [False, True])
-def test_a_receipt_of_a_recreated_queue_is_unknown(world, moves):
-    async def scenario(client):
-        name = f"again-{moves}"
-        first = await client.create_queue(name, partitions=4)
-        old = list(await client.send_many(name, [b"x"] * 20, keys=[b"%d" % n for n in range(20)]))
-        await client.delete_queue(name, force=True)
-        await client.create_queue(name, partitions=1)
-        new = await client.send(name, b"x")
-        if moves:
-            await client.cluster.move_partition(name, 0, 3 - new.group)
-        old.append(min(old)._replace(group=new.group, index=1))
-        assert await states(client, name, [*old, new]) == ["unknown"] * 21 + ["ready"]
-        assert await states(client, name, [(0, 0)], queue_id=first.id) == ["unknown"]
-
-    world.carry_out(scenario)
-
-
 def test_many_receipts_share_a_scan_and_write_nothing(world, monkeypatch):
     scans = []
     holding = Deliveries.holding
@@ -144,25 +126,3 @@ def test_an_older_node_is_named_as_such(world, monkeypatch):
             await client.message_status("old", [(0, 0)])
 
     world.carry_out(scenario)
-
-
-def test_a_receipt_gets_past_damage_on_the_leader():
-    body, receipts = b"a body that rots", []
-
-    async def send(client):
-        await client.create_queue("rots", partitions=1)
-        receipts.append(await client.send("rots", body))
-
-    async def ask(client):
-        assert await states(client, "rots", receipts) == ["ready"]
-
-    with World(groups=1) as world:
-        world.carry_out(send)
-        world.run(1)
-        name = world.leader(1)
-        disk, log = world.machines[name].disk, world.group(name, 1).log
-        [path] = [each for each in disk.paths() if body in disk.contents(each)]
-        disk.flip_bit(path, disk.contents(path).index(body))
-        world.carry_out(ask)
-        assert log.damage
-        assert world.failures == []

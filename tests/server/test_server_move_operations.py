@@ -98,6 +98,9 @@ OPERATIONS = {
     "open-producer": open_producer,
     "message-states": message_states,
     "message-status": message_status,
+    "holds-batch": lambda client, name, _: call(
+        client, ops.HOLDS_BATCH(name=name, partition=0, base_offset=0, sent_to=1, checksum=0)
+    ),
     "unsettled": unsettled,
     "find-original": lambda client, name, _: call(
         client, ops.FIND_ORIGINAL(name=name, partition=0, dedup_hash=bytes(16))

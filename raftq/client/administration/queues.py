@@ -8,6 +8,7 @@ from typing import Any, Unpack
 
 from raftq import levels
 from raftq.batch import Batch
+from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.existing import (
     check_encryption,
@@ -16,6 +17,7 @@ from raftq.client.administration.existing import (
     log_differences,
 )
 from raftq.client.administration.message_status import StatusLookup
+from raftq.client.administration.positions import locate, read_references
 from raftq.client.administration.stats import (
     QueueStats,
     queue_stats_of,
@@ -71,9 +73,6 @@ from raftq.wire.operations import Status
 
 Place = tuple[int, int]
 """Partition and offset of a message."""
-
-_CANCELLED_TOGETHER = 1_000
-"""A group applies each request in one step, which more offsets would make too long."""
 
 
 class Administration:
@@ -396,8 +395,8 @@ class Administration:
             name: The name of the queue.
             receipts: Receipts of the sends, or (partition, offset) pairs.
             subscription: The name of the subscription.
-            queue_id: The queue's `id` at the time of the sends. Without it, a pair means the message
-                at that position of the present queue.
+            queue_id: The `queue_id` of the receipts that the pairs come from. Without it, a pair means
+                the message at that position of the present queue.
 
         Raises:
             InvalidArgument: The subscription does not exist, or a receipt has no offset.
@@ -406,8 +405,8 @@ class Administration:
         """
         check_queue_name(name)
         check_subscription(subscription)
-        lookup = StatusLookup(self._router, self._seconds, name, subscription, queue_id)
-        return await lookup.run([receipts] if isinstance(receipts, Receipt) else receipts)
+        lookup = StatusLookup(self._router, self._seconds, name, subscription)
+        return await lookup.run(read_references(receipts), queue_id)
 
     async def purge_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> int:
         """Discard a subscription's ready and delayed messages. Returns how many.
@@ -454,7 +453,7 @@ class Administration:
         """Cancel scheduled messages, and with `ready` all that are waiting.
 
         Returns how many of them are cancelled, including by earlier calls. A message that is in flight
-        or finished is not affected.
+        or finished is not affected. A receipt of an earlier queue with this name cancels nothing.
 
         Args:
             name: The name of the queue.
@@ -468,19 +467,8 @@ class Administration:
             UnsupportedVersion: `ready` is set, and the cluster is below feature level 6.
         """
         check_queue_name(name)
-        chosen = _pairs([receipts] if isinstance(receipts, Receipt) else receipts)
-        cancelled = 0
-        for begin in range(0, len(chosen), _CANCELLED_TOGETHER):
-            some = chosen[begin : begin + _CANCELLED_TOGETHER]
-            request = ops.CANCEL(name=name, offsets=some, ready=True if ready else None)
-            try:
-                reply = await self._call(request.without_nulls())
-            except InvalidArgument as error:
-                if older_nodes.lacks_field(error, "ready"):
-                    raise older_nodes.too_old(levels.READY_CANCELS.requirement) from error
-                raise
-            cancelled += reply["cancelled"]
-        return cancelled
+        cancellation = Cancellation(self._router, self._seconds, name, ready=ready)
+        return await cancellation.run(read_references(receipts))
 
     async def subscribe(
         self,
@@ -635,7 +623,10 @@ class Administration:
             InvalidArgument: An argument is invalid.
             QueueNotFound: The queue does not exist.
         """
-        chosen = None if offsets is None else _pairs(offsets)
+        chosen = None
+        if offsets is not None:
+            located = await locate(self._router, self._seconds, name, read_references(offsets))
+            chosen = located.pairs()
         if chosen == []:
             return Redriven(0, {})  # A request without offsets would select all.
         request = ops.REDRIVE(
@@ -798,17 +789,3 @@ def _letter(queue: str, letter: ops.Letter, open_body: Open | None) -> DeadLette
         letter["delivery_count"], letter["reason"], problem, letter["died_at"] / SECOND_US,
         tuple(letter["history"]),
     )  # fmt: skip
-
-
-def _pairs(positions: Iterable[Receipt | Place]) -> list[list[int]]:
-    """Convert receipts or pairs to [partition, offset] lists. A receipt starts with those two
-    fields.
-
-    Raises: InvalidArgument.
-    """
-    try:
-        return [[int(partition), int(offset)] for partition, offset, *_ in positions]
-    except (TypeError, ValueError) as error:
-        raise InvalidArgument(
-            "expected a list of receipts, or of pairs (partition, offset)"
-        ) from error

@@ -147,4 +147,4 @@ async def collect(batches: list[OutgoingBatch], positions: list[list[int]] | Non
     if problem is not None:
         problem.failed = tuple(sorted(failed))
         raise problem
-    return Receipts(published, positions)
+    return Receipts(published, positions, [batch.sent for batch in batches])

@@ -404,7 +404,7 @@ class Outbox:
                     self._acknowledged = last
                 if self._router.ledger is not None:
                     self._router.ledger.record(batch.data, published)
-                batch.resolve(published)
+                batch.resolve(published, self._router.cluster)
                 self._done(batch)
         elif isinstance(reply, SessionExpired):
             # This attempt was refused, whatever its outcome says. Earlier ones are tracked here.

@@ -7,10 +7,10 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import Headers, dedup_hash, encode, encode_one
+from raftq.batch import Headers, dedup_hash, encode, encode_one, queue_and_checksum
 from raftq.client.options import NOTHING, PLAIN, Extras, Shared
 from raftq.errors import RaftqError
-from raftq.ids import Partition, ProducerId, QueueId
+from raftq.ids import ClusterId, Offset, Partition, ProducerId, QueueId
 from raftq.limits import MAX_BATCH_MESSAGES
 from raftq.wire.requests import Published
 
@@ -72,14 +72,31 @@ class Messages(NamedTuple):
         return Messages(*columns)
 
 
+class SentBatch(NamedTuple):
+    """Tells a stored batch from every other. Receipts hold it, so pickles name this class and its fields."""
+
+    cluster: ClusterId
+    queue: QueueId
+    partition: Partition
+    base_offset: Offset
+    checksum: int
+
+
+def sent_batch(cluster: ClusterId, data: bytes, published: Published) -> SentBatch:
+    queue, checksum = queue_and_checksum(data)
+    # This runs for every batch, so it avoids the Python-level call in the NamedTuple's constructor.
+    fields = (cluster, queue, published.partition, published.base_offset, checksum)
+    return tuple.__new__(SentBatch, fields)
+
+
 class OutgoingBatch:
     """Messages for one partition that share their `Shared` options."""
 
     __slots__ = (
         "_waiters", "bodies", "count", "data", "dedup", "due", "epoch", "error", "expire", "full",
         "headers", "is_bounded", "is_done", "is_plain", "is_unknown",
-        "keys", "priorities", "producer", "published", "sent_us", "sequence", "shared", "size",
-        "submitted", "time", "times", "unanswered", "until",
+        "keys", "priorities", "producer", "published", "sent", "sent_us", "sequence", "shared",
+        "size", "submitted", "time", "times", "unanswered", "until",
     )  # fmt: skip
 
     def __init__(
@@ -118,6 +135,7 @@ class OutgoingBatch:
         self.is_unknown = False
         """Whether an attempt has ended with an unknown outcome."""
         self.published: Published | None = None
+        self.sent: SentBatch | None = None
         self.error: RaftqError | None = None
         self.submitted = False
         """Whether it holds messages from `submit`, so that `flush` must report its failure."""
@@ -223,8 +241,9 @@ class OutgoingBatch:
         )
         return self.data
 
-    def resolve(self, published: Published) -> None:
+    def resolve(self, published: Published, cluster: ClusterId) -> None:
         self.published = published
+        self.sent = sent_batch(cluster, self.data, published)
         self._end()
 
     def fail(self, error: RaftqError) -> None:

@@ -263,7 +263,7 @@ class Producer:
         batch, position = self._add(body, key, headers, options)
         batch.is_bounded = True
         await batch.wait(self._loop)
-        return receipt_of(batch.result(), position)
+        return receipt_of(batch.result(), position, batch.sent)
 
     async def submit(
         self,
@@ -357,7 +357,7 @@ class Producer:
         for number, batch in enumerate(batches):
             await batch.wait(self._loop)
             some = positions[number] if positions else range(start, start + batch.count)
-            results.append((some, batch.error or Receipts([batch.result()])))
+            results.append((some, batch.error or Receipts.of_batch(batch)))
             start += batch.count
         return results
 

@@ -4,14 +4,25 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Sequence
 from itertools import accumulate
-from typing import Any, NamedTuple, overload
+from typing import Any, NamedTuple, Self, overload
 
-from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.outgoing import OutgoingBatch, SentBatch
 from raftq.ids import GroupId, Index, Offset, Partition, Term
 from raftq.wire.requests import ACKS_NAMES, NO_OFFSET, Published
 
 
-class Receipt(NamedTuple):
+class _ReceiptFields(NamedTuple):
+    partition: Partition
+    offset: Offset
+    term: Term
+    index: Index  # type: ignore[assignment]  # Shadows tuple.index.
+    chain: bytes
+    acks: str
+    duplicate: bool
+    group: GroupId
+
+
+class Receipt(_ReceiptFields):
     """The position of a published message.
 
     Attributes:
@@ -26,17 +37,16 @@ class Receipt(NamedTuple):
         group: The Raft group that stores the partition.
     """
 
-    partition: Partition
-    offset: Offset
-    term: Term
-    index: Index  # type: ignore[assignment]  # Shadows tuple.index.
-    chain: bytes
-    acks: str
-    duplicate: bool
-    group: GroupId
+    sent_batch: SentBatch | None = None
+    """Internal. It is no field, because programs unpack receipts. One that a program has built lacks it."""
+
+    @property
+    def queue_id(self) -> int | None:
+        """The `id` of the queue that stored the message. None in a receipt that was built from its fields."""
+        return None if self.sent_batch is None else self.sent_batch.queue
 
 
-def receipt_of(published: Published, position: int) -> Receipt:
+def receipt_of(published: Published, position: int, sent: SentBatch | None = None) -> Receipt:
     """The receipt of the message at `position` of a batch."""
     group, partition, base, _, acks, _, term, index, chain, repeated = published
     offset, duplicate = -1 if base == NO_OFFSET else base + position, False
@@ -46,7 +56,9 @@ def receipt_of(published: Published, position: int) -> Receipt:
             offset, duplicate = repeated[at][1], True
     # Avoids the Python-level call in the NamedTuple's constructor.
     fields = (partition, offset, term, index, chain, ACKS_NAMES[acks], duplicate, group)
-    return tuple.__new__(Receipt, fields)
+    receipt = tuple.__new__(Receipt, fields)
+    receipt.sent_batch = sent
+    return receipt
 
 
 class PendingReceipt:
@@ -68,7 +80,7 @@ class PendingReceipt:
         Raises:
             RaftqError: The send failed.
         """
-        return receipt_of(self._batch.result(), self._position)
+        return receipt_of(self._batch.result(), self._position, self._batch.sent)
 
     def when_done(self, callback: Callable[[], None]) -> None:
         """Internal: call `callback` on the loop once `done` is true."""
@@ -82,10 +94,17 @@ class PendingReceipt:
 class Receipts(Sequence[Receipt]):
     """One receipt per message, in the order of the messages."""
 
-    __slots__ = ("_batches", "_ends", "_places", "_positions")
+    __slots__ = ("_batches", "_ends", "_places", "_positions", "sent_batches")
 
-    def __init__(self, batches: list[Published], positions: list[list[int]] | None = None) -> None:
+    def __init__(
+        self,
+        batches: list[Published],
+        positions: list[list[int]] | None = None,
+        sent_batches: Sequence[SentBatch | None] = (),
+    ) -> None:
         self._batches = batches
+        self.sent_batches = sent_batches or [None] * len(batches)
+        """Internal: one for each of `batches`."""
         self._positions = positions
         """The messages in each batch; None if the batches are in input order."""
         self._ends = (
@@ -94,6 +113,18 @@ class Receipts(Sequence[Receipt]):
             else list(accumulate(each.count for each in batches))
         )
         self._places: dict[int, tuple[int, int]] | None = None
+
+    @classmethod
+    def of_batch(cls, batch: OutgoingBatch) -> Self:
+        """Internal. Raises: the batch's error."""
+        return cls([batch.result()], None, [batch.sent])
+
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        # The pickles of older releases have no `sent_batches`.
+        _, slots = state
+        self.sent_batches = [None] * len(slots["_batches"])
+        for name, value in slots.items():
+            setattr(self, name, value)
 
     @property
     def batches(self) -> list[Published]:
@@ -126,13 +157,13 @@ class Receipts(Sequence[Receipt]):
         if isinstance(position, slice):
             return [self[each] for each in range(*position.indices(len(self)))]
         if self._positions is None and self._ends and 0 <= position < self._ends[0]:
-            return receipt_of(self._batches[0], position)
+            return receipt_of(self._batches[0], position, self.sent_batches[0])
         if position < 0:
             position += len(self)
         if not 0 <= position < len(self):
             raise IndexError("no such receipt")
         number, within = self._place(position)
-        return receipt_of(self._batches[number], within)
+        return receipt_of(self._batches[number], within, self.sent_batches[number])
 
     def __repr__(self) -> str:
         return f"<{len(self)} receipts>"

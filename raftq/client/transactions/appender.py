@@ -118,7 +118,7 @@ class Appender:
                     return
                 _fail(members, error)
             else:
-                _resolve(members, receipts.batches[0])
+                _resolve(members, receipts)
                 return
 
 
@@ -133,13 +133,15 @@ def _merged(members: list[_Member]) -> Append:
     return merged
 
 
-def _resolve(members: list[_Member], first: Published) -> None:
+def _resolve(members: list[_Member], receipts: Receipts) -> None:
+    first = receipts.batches[0]
     group, partition, offset = first[:3]
     rest = first[4:]
     for append, future in members:
         count = len(append.bodies)
         if not future.done():
-            future.set_result(Receipts([Published(group, partition, offset, count, *rest)]))
+            published = Published(group, partition, offset, count, *rest)
+            future.set_result(Receipts([published], None, receipts.sent_batches))
         offset = Offset(offset + count)
 
 

@@ -43,6 +43,7 @@ from raftq.client.message import AnyMessage, BaseMessage, DeliveryReceipt
 from raftq.client.options import MessageOptions, visibility_us
 from raftq.client.ports import Outside
 from raftq.client.producing.many import as_bytes
+from raftq.client.producing.outgoing import sent_batch
 from raftq.client.producing.receipts import Receipts
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transactions.append import Append, prepare_append
@@ -515,19 +516,19 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                 await deadline.after(ConnectionFailed(str(error)))
             except TransactionAborted as error:
                 raise _aborted(runs, error.failed or all_ranges, deadline.full) from error
-        self._receipts = Receipts(
-            [
-                requests.Published(
-                    reply.group or through, each.partition, each.base_offset, each.count,
-                    requests.ACKS_QUORUM, False, reply.term, reply.index, reply.chain,
-                )
-                for each in reply.batches
-            ],
-            positions,
-        )  # fmt: skip
-        if self._router.ledger is not None:
-            for data, published in zip(batches, self._receipts.batches, strict=True):
+        stored = [
+            requests.Published(
+                reply.group or through, each.partition, each.base_offset, each.count,
+                requests.ACKS_QUORUM, False, reply.term, reply.index, reply.chain,
+            )
+            for each in reply.batches
+        ]  # fmt: skip
+        sent = []
+        for data, published in zip(batches, stored, strict=True):
+            sent.append(sent_batch(self._router.cluster, data, published))
+            if self._router.ledger is not None:
                 self._router.ledger.record(data, published)
+        self._receipts = Receipts(stored, positions, sent)
 
     async def _abort_split(self, group: GroupId) -> TransactionAborted:
         """Requeue the messages that were received before their partition moved to `group`."""

@@ -62,8 +62,7 @@ class OutgoingTask:
             error.add_note(f"while enqueueing the task {call.task}, id {call.id}")
             raise
         if record is not None:
-            queue_id = self._cluster.known_id(record.queue_name)
-            self._results.add_sent(record, call, receipt, queue_id)
+            self._results.add_sent(record, call, receipt)
 
 
 def new_result(alias: str, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -125,11 +125,6 @@ class TaskQueues:
         values = queue.config if queue else self._options.given_for(queue_name)
         return values.get(option, OPTIONS[option].default)
 
-    def known_id(self, queue_name: str) -> int | None:
-        """The id that the queue had when it was last seen. A federation's queues have none."""
-        queue = self._queues.get(queue_name)
-        return None if queue is None or self._options.federation else queue.id
-
     def delivery_limit(self, queue_name: str) -> int:
         """0 means none. An outage does not make it raise."""
         self._refresh(queue_name)

@@ -104,9 +104,11 @@ class ResultStore:
     def is_enabled(self) -> bool:
         return bool(self._cache)
 
-    def add_sent(self, record: Record, call: Call, receipt: Receipt, queue_id: int | None) -> None:
+    def add_sent(self, record: Record, call: Call, receipt: Receipt) -> None:
         """Store the record of a task that has been sent, with its position if that is known."""
-        if queue_id is not None and receipt.offset >= 0:
+        queue_id = receipt.queue_id
+        # A federated client has no `message_status`.
+        if queue_id is not None and receipt.offset >= 0 and not self._options.federation:
             record.position = Position(
                 queue=self._options.queue(record.queue_name),
                 queue_id=queue_id,

@@ -80,7 +80,7 @@ async def _unsubscribe(call: ServerCall, fields: ops.OfSubscription) -> ops.Empt
 
 @serves(ops.CANCEL)
 async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
-    queue = call.queue(fields["name"])
+    queue = known_queue(call, ops.KnownQueue(name=fields["name"], id=fields.get("id")))
     chosen: dict[Partition, list[int]] = {}
     for partition, offset in fields["offsets"]:
         chosen.setdefault(Partition(partition), []).append(offset)

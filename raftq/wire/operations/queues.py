@@ -19,7 +19,6 @@ from raftq.wire.operations.declaration import (
     U32_MAX,
     Empty,
     Field,
-    GroupNumber,
     Operation,
     PageRequest,
     PageStart,
@@ -514,12 +513,14 @@ REDRIVE = Operation("redrive", Redrive, Redriven, "manage", "all group leaders")
 class Cancel(QueueRequest):
     offsets: Annotated[list[Position], Field(high=MAX_ACK_RANGES)]
     ready: NotRequired[bool | None]
+    id: NotRequired[Annotated[QueueId, Field(low=1, high=U32_MAX)] | None]
 
 
 Cancelled = TypedDict("Cancelled", {"cancelled": int})
 CANCEL = Operation("cancel", Cancel, Cancelled, "send", "all group leaders")
 """Returns how many of these scheduled messages will not be delivered. With `ready`, it also cancels those
-that wait in every subscription; that needs feature level 6, and the receive permission too."""
+that wait in every subscription; that needs feature level 6, and the receive permission too. With `id`, it
+fails with QueueNotFound if the queue was deleted and created again."""
 
 
 class KnownQueue(QueueRequest, total=False):
@@ -532,10 +533,7 @@ STATUSES_MAX = 500
 
 class GetMessageStatus(OfSubscription):
     partition: PartitionNumber
-    messages: Annotated[
-        list[Annotated[list[int], "offset, index"]], Field(low=1, high=STATUSES_MAX)
-    ]
-    receipt_group: NotRequired[GroupNumber | None]
+    offsets: Annotated[list[Position], Field(low=1, high=STATUSES_MAX)]
     id: NotRequired[Annotated[QueueId, Field(low=1, high=U32_MAX)] | None]
 
 
@@ -544,9 +542,20 @@ MessageStatuses = TypedDict("MessageStatuses", {"statuses": list[StatusRow]})
 MESSAGE_STATUS = Operation(
     "message_status", GetMessageStatus, MessageStatuses, "send", "partition leader"
 )
-"""A linearizable read of each message's status. Each pair in `messages` is an offset and the `index` of its
-receipt, which counts only with the receipts' group in `receipt_group`. A message is "unknown" if its receipt,
-or `id`, is of an earlier queue with this name. `until` is as in `message_states`."""
+"""A linearizable read of the status of messages, which must all be in `partition`. They are "unknown" if the
+queue has another `id`. `until` is as in `message_states`."""
+
+
+class FindBatch(QueueRequest):
+    partition: PartitionNumber
+    base_offset: int
+    sent_to: Annotated[QueueId, Field(low=1, high=U32_MAX)]
+    checksum: int
+
+
+BatchPresence = TypedDict("BatchPresence", {"holds": bool})
+HOLDS_BATCH = Operation("holds_batch", FindBatch, BatchPresence, "send", "partition leader")
+"""Whether the batch at `base_offset` is a copy of one that had this `checksum` in the queue with the id `sent_to`."""
 
 
 class ReadKey(KnownQueue):

@@ -128,9 +128,7 @@ class Relay:
         call = decode(body)
         receipt = self._cluster.send(row.queue_name, call, body, key, is_repeatable=True)
         if self._results.is_enabled:
-            record = record_of_row(row)
-            queue_id = self._cluster.known_id(record.queue_name)
-            self._results.add_sent(record, call, receipt, queue_id)
+            self._results.add_sent(record_of_row(row), call, receipt)
 
     def _refuse(self, row: Any, error: Exception) -> None:
         pause = _REFUSAL_SECONDS.pause(row.refusals)

@@ -1,0 +1,65 @@
+"""The requests of one call of `cancel`."""
+
+from typing import Final
+
+from raftq import levels
+from raftq.client.administration.positions import Located, Reference, locate
+from raftq.client.compat import older_nodes
+from raftq.client.transport.routing import Router
+from raftq.errors import InvalidArgument, QueueNotFound
+from raftq.ids import QueueId
+from raftq.wire import operations as ops
+
+_CANCELLED_TOGETHER: Final = 1_000
+"""A group applies each request in one step, which more offsets would make too long."""
+
+
+class Cancellation:
+    """Cancels the messages in whichever queue has the name, if it is theirs or a copy of it."""
+
+    def __init__(self, router: Router, seconds: float, name: str, *, ready: bool) -> None:
+        self._router = router
+        self._seconds = seconds
+        self._name = name
+        self._ready = ready
+
+    async def run(self, references: list[Reference]) -> int:
+        """Returns how many of the messages are cancelled."""
+        while True:
+            located = await locate(self._router, self._seconds, self._name, references)
+            try:
+                return await self._cancel_all(located)
+            except QueueNotFound:
+                if located.queue_id is None:
+                    raise
+                present = await self._router.current_queue(self._name, self._seconds)
+                if present.id == located.queue_id:
+                    raise
+
+    async def _cancel_all(self, located: Located) -> int:
+        pairs = located.pairs()
+        cancelled = 0
+        for start in range(0, len(pairs), _CANCELLED_TOGETHER):
+            page = pairs[start : start + _CANCELLED_TOGETHER]
+            cancelled += await self._cancel(page, located.queue_id)
+        return cancelled
+
+    async def _cancel(self, pairs: list[list[int]], queue_id: QueueId | None) -> int:
+        """Raises: QueueNotFound, also if the name now belongs to a queue with another id."""
+        request = ops.CANCEL(
+            name=self._name, offsets=pairs, id=queue_id, ready=True if self._ready else None
+        )
+        try:
+            reply = await self._router.call(request.without_nulls(), self._seconds)
+        except InvalidArgument as error:
+            if older_nodes.lacks_field(error, "ready"):
+                raise older_nodes.too_old(levels.READY_CANCELS.requirement) from error
+            if not older_nodes.lacks_field(error, "id"):
+                raise
+            # This node cannot compare the ids, so the client does. It must not need the metadata leader,
+            # which a cancellation has never needed.
+            present = await self._router.recent_queue(self._name, self._seconds)
+            if present.id != queue_id:
+                raise QueueNotFound(f"queue {self._name!r} was deleted and recreated") from error
+            return await self._cancel(pairs, None)
+        return reply["cancelled"]

@@ -1,0 +1,111 @@
+"""Finds the messages that receipts and (partition, offset) pairs stand for in a queue.
+
+A queue that is deleted and created again reuses its offsets, so the position in an old receipt may now
+belong to another message. But a queue with another id may also be a copy of the receipt's queue, made by
+a restore, a standby or a move between clusters, and there the position is still right. So a receipt of
+another queue counts only if the present queue holds the very batch that the receipt was given for.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from raftq.client.compat import older_nodes
+from raftq.client.producing.outgoing import SentBatch
+from raftq.client.producing.receipts import Receipt
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.routing import Router
+from raftq.errors import InvalidArgument, ProtocolError
+from raftq.ids import QueueId
+from raftq.wire import operations as ops
+
+Named = Receipt | tuple[int, int]
+"""A message as a caller names it."""
+
+
+class Position(NamedTuple):
+    """Where a message is in its queue."""
+
+    partition: int
+    offset: int
+
+
+class Reference(NamedTuple):
+    """A message as its caller named it. Only a receipt has a `batch`."""
+
+    position: Position
+    batch: SentBatch | None
+
+
+class Located(NamedTuple):
+    """The position of each message in the queue with `queue_id`, or None if it is not there.
+
+    Without a `queue_id`, the caller gave only pairs, which mean whichever queue has the name.
+    """
+
+    queue_id: QueueId | None
+    positions: list[Position | None]
+
+    def pairs(self) -> list[list[int]]:
+        """The messages that are there, as a request lists them."""
+        return [list(position) for position in self.positions if position is not None]
+
+
+def read_references(messages: Receipt | Iterable[Named]) -> list[Reference]:
+    """Raises: InvalidArgument."""
+    if isinstance(messages, Receipt):
+        messages = [messages]
+    try:
+        return list(map(_read_reference, messages))
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument(
+            "expected a list of receipts, or of pairs (partition, offset)"
+        ) from error
+
+
+def _read_reference(message: Named) -> Reference:
+    partition, offset, *_ = message
+    position = Position(partition=int(partition), offset=int(offset))
+    return Reference(position, message.sent_batch if isinstance(message, Receipt) else None)
+
+
+async def locate(router: Router, seconds: float, name: str, references: list[Reference]) -> Located:
+    """Raises: QueueNotFound."""
+    batches = dict.fromkeys(each.batch for each in references if each.batch is not None)
+    if not batches:
+        return Located(None, [each.position for each in references])
+    queue = await router.queue(name, seconds)
+    if not all(_was_sent_to(router, queue, batch) for batch in batches):
+        queue = await router.current_queue(name, seconds)
+    absent = {
+        batch
+        for batch in batches
+        if not _was_sent_to(router, queue, batch)
+        and not await _holds_copy(router, seconds, queue, batch)
+    }
+    positions = [None if each.batch in absent else each.position for each in references]
+    return Located(queue.id, positions)
+
+
+def _was_sent_to(router: Router, queue: QueueInfo, batch: SentBatch) -> bool:
+    # Every cluster numbers its queues from 1, so the id alone could be a coincidence.
+    return batch.queue == queue.id and batch.cluster == router.cluster
+
+
+async def _holds_copy(router: Router, seconds: float, queue: QueueInfo, batch: SentBatch) -> bool:
+    if batch.partition >= len(queue.groups):
+        return False
+    request = ops.HOLDS_BATCH(
+        name=queue.name,
+        partition=batch.partition,
+        base_offset=batch.base_offset,
+        sent_to=batch.queue,
+        checksum=batch.checksum,
+    )
+    try:
+        reply = await router.call(request, seconds, group=queue.groups[batch.partition])
+    except ProtocolError as error:
+        if older_nodes.lacks_operation(error):
+            # Programs cancel and redrive by receipt after a failover, and must go on doing so.
+            return True
+        raise
+    return reply["holds"]
