@@ -21,15 +21,14 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from raftq.batch import PUBLISH, read_stamp
-from raftq.ids import Offset
-from raftq.past.moves import EVERYTHING, Guests, Transitions
+from raftq.past.moves import Guests, Transitions, state_of
 from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.administration.queries import DELAYED, IN_FLIGHT, READY, Standing, standings
 from raftq.queue.commands import layout
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.move import FENCE
 from raftq.queue.commands.reader import decode
-from raftq.queue.journal import Change
+from raftq.queue.journal import DEPARTED, REMOVED, WAITING, Change
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Published
 from raftq.queue.state.partition import Partition as PartitionState
@@ -64,6 +63,8 @@ DECLARED: Final = {"commit_publish": "published", "commit_ack": "acked"}
 
 _RENAMED: Final = {"rejected": "nacked", "released": "requeued", "interrupted": "requeued"}
 """The kinds of change in the journal that have another name as events."""
+_FOR_WAITS: Final = frozenset((WAITING, REMOVED, DEPARTED))
+"""The kinds of change in the journal that only `raftq.past.waits` needs."""
 
 
 class LogEvent(NamedTuple):
@@ -85,6 +86,10 @@ class LogEvent(NamedTuple):
     """None if the replay began after the publish."""
     transaction: int | None = None
     """If a transaction caused the event, the position of its COMMIT within the entry."""
+    due_at: int | None = None
+    """When the messages are ready, if the event makes them wait. See `raftq.past.waits`."""
+    move: int = 0
+    """With `index`, it orders a subscription's events across the groups that have had its partition."""
 
     @property
     def stop(self) -> int:
@@ -92,7 +97,7 @@ class LogEvent(NamedTuple):
 
 
 def events_of_steps(
-    replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]
+    replay: Replay[QueueMachine], steps: Iterable[AppliedCommand], *, for_waits: bool = False
 ) -> Iterator[LogEvent]:
     """The events in log order, beginning with the deliveries that are open at the start.
 
@@ -103,7 +108,7 @@ def events_of_steps(
     """
     machine = replay.machine
     guests = Guests()
-    for event in chain(open_deliveries(replay), changes(machine, steps)):
+    for event in chain(open_deliveries(replay), changes(machine, steps, for_waits=for_waits)):
         if not event.session:
             yield event
             continue
@@ -113,15 +118,35 @@ def events_of_steps(
 
 def open_deliveries(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
     """A `delivered` event for each range that is in flight, with the replay's current index."""
-    machine = replay.machine
-    for queue, partition, _version in machine.partitions():
-        template = LogEvent(
-            "delivered", queue, partition, offset=0, count=0, index=replay.index, log_time=0
-        )
-        yield from _in_flight(template, machine.standings(queue, partition, Offset(0), EVERYTHING))
+    for partition in partitions_in_service(replay.machine):
+        template = partition_event("delivered", partition, index=replay.index, log_time=0)
+        yield from _in_flight(template, standings(partition))
 
 
-def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[LogEvent]:
+def partitions_in_service(machine: QueueMachine) -> Iterator[PartitionState]:
+    for queue, number, _version in machine.partitions():
+        partition = state_of(machine, queue, number)
+        assert partition is not None, "the state machine has listed it"
+        yield partition
+
+
+def partition_event(kind: str, partition: PartitionState, *, index: int, log_time: int) -> LogEvent:
+    """An event for all the messages that a partition has had."""
+    return LogEvent(
+        kind,
+        queue=partition.queue,
+        partition=partition.number,
+        offset=0,
+        count=partition.next_offset,
+        index=index,
+        log_time=log_time,
+        move=partition.last_move,
+    )
+
+
+def changes(
+    machine: QueueMachine, steps: Iterable[AppliedCommand], *, for_waits: bool = False
+) -> Iterator[LogEvent]:
     """The events of the steps. Unlike in `events_of_steps`, a guest session keeps its own id."""
     journal = machine.keep_journal()
     transitions = Transitions(machine)
@@ -146,6 +171,8 @@ def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[
             if transition is not None and transition.command.action != FENCE:
                 yield from _arrived(transition.partition, step)
         for change in step_changes:
+            if not for_waits and change.kind in _FOR_WAITS:
+                continue
             # A TICK ends a delivery only because time has run out, even if the journal calls that
             # an interruption.
             timed_out = kind == layout.TICK and change.kind == "interrupted"
@@ -165,6 +192,8 @@ def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[
                 change.session or None,
                 change.delivery_count or None,
                 transaction=transaction.start if meta.position in transaction else None,
+                due_at=change.due,
+                move=change.move,
             )
             if event.event in KINDS:
                 yield from publish_times.attach(event)
@@ -174,15 +203,7 @@ def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[
 
 def _arrived(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEvent]:
     """The state with which a move puts a partition into service."""
-    event = LogEvent(
-        ARRIVED,
-        queue=partition.queue,
-        partition=partition.number,
-        offset=0,
-        count=partition.next_offset,
-        index=step.meta.index,
-        log_time=step.meta.log_time,
-    )
+    event = partition_event(ARRIVED, partition, index=step.meta.index, log_time=step.meta.log_time)
     yield event
     by_subscription = standings(partition)
     yield from _in_flight(event._replace(event=HELD), by_subscription)

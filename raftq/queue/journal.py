@@ -1,6 +1,13 @@
 """Message events, recorded only while a log is replayed for inspection. Nodes keep no journal."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+WAITING: Final = "waiting"
+"""The messages begin to wait in the subscription, or their due time has changed."""
+REMOVED: Final = "removed"
+"""The messages were unfinished when their subscription or partition was deleted, or left the cluster."""
+DEPARTED: Final = "departed"
+"""The move with the number `move` has taken the partition out of this group."""
 
 
 class Change(NamedTuple):
@@ -16,3 +23,7 @@ class Change(NamedTuple):
     delivery: int = 0
     session: int = 0
     delivery_count: int = 0
+    due: int | None = None
+    """If a delivery has ended and its messages wait again, the log time from which they are ready."""
+    move: int = 0
+    """The partition's `last_move`, which orders its changes across the groups that have had it."""

@@ -4,6 +4,7 @@
     engines.py   whether an audit runs in Spark tasks or in this process
     source.py    the data source; tables.py has its schemas, and options.py parses its options
     usage.py     adds up usage records
+    analysis/    the table `attempts`, and what is computed from it
     audits/      audits data directories
     files/       the data source's reads of data directories and backups
     pipeline/    the live source, the sink, export and replay

@@ -164,7 +164,7 @@ _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
         "queue_name": StringType(),
         **dict.fromkeys(("queue", "partition", "offset", "count"), LongType()),
         "subscription": StringType(),
-        **dict.fromkeys(("log_time", "published_at"), TimestampType()),
+        **dict.fromkeys(("log_time", "published_at", "due_at"), TimestampType()),
         **dict.fromkeys(("delivery", "delivery_count", "session"), LongType()),
         "reason": StringType(),
         **dict.fromkeys(("group", "index", "transaction"), LongType()),
@@ -174,11 +174,17 @@ _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
 
 _ON_REQUEST: Final = frozenset(
     {"batches", "body", "body_hash", "digest", "headers", "run_count", "run_digest", "run_offset"}
+    | {"due_at"}
     | _COPY.keys()
 )
 """Left out by default. Most of them cost a pass over the bodies, or Python work for each message."""
 
 TABLES: Final = tuple(_COLUMNS)
+
+WAITS: Final = StructType(
+    [StructField(name, kind) for name, kind in (_COLUMNS[EVENTS] | {"move": LongType()}).items()]
+)
+"""The input of `raftq.spark.analysis`: `events` with the rows that `raftq.past.waits` adds."""
 
 
 def columns_of(table: str) -> tuple[str, ...]:
@@ -186,6 +192,11 @@ def columns_of(table: str) -> tuple[str, ...]:
 
     Raises: InvalidArgument.
     """
+    if table == "attempts":
+        raise InvalidArgument(
+            "the table 'attempts' is built with Spark SQL, which a data source cannot run; "
+            "call raftq.spark.analysis.attempts.attempts(spark, source) instead"
+        )
     if table not in _COLUMNS:
         raise InvalidArgument(f"there is no table {table!r}; choose one of {', '.join(TABLES)}")
     return tuple(_COLUMNS[table])

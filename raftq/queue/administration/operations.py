@@ -189,6 +189,7 @@ def drop(state: State, meta: Meta, command: Drop) -> Result[Dropped | DropWaits]
         if left := _messages_left(partition):
             return Applied(DropWaits(left), tuple(dict.fromkeys(effects)))
     for subscription in partition.subscriptions.values():
+        partition.record_removal(subscription, QUEUE_DELETED)
         state.forget_deliveries(subscription)
     state.count_deleted(DELETED_QUEUES, QUEUE_DELETED, left)
     state.close_partition(partition)
@@ -408,6 +409,7 @@ def end_subscription(
     left = subscription.unfinished + subscription.dead.messages
     state.count_deleted(partition.queue, reason, left)
     state.touch(partition)
+    partition.record_removal(subscription, reason)
     state.forget_deliveries(subscription)
     if state.has(levels.ORIGINS):
         partition.origins.inherit(subscription)

@@ -20,6 +20,7 @@ from raftq.limits import SECOND
 from raftq.queue.config import BY_KEY, QueueConfig
 from raftq.queue.consuming.receive_limit import return_dead_letters
 from raftq.queue.effects import Effect
+from raftq.queue.journal import WAITING
 from raftq.queue.ordering.message_groups import MessageGroups
 from raftq.queue.ordering.per_key import ENCODED_FIELDS
 from raftq.queue.state.group import State
@@ -68,6 +69,8 @@ def apply_to_backlog(
             _derive_arrivals(partition, old, now)
         if is_fifo and config.delay_us != old.delay_us:
             _change_delay(partition, old.delay_us, now)
+            if partition.journal is not None:
+                _record_scheduled(partition)
         return_dead_letters(partition, now)
     state.watch_schedules(partition)
     return partition.available
@@ -148,6 +151,14 @@ def _change_delay(partition: Partition, old_delay: int, now: int) -> None:
             if (first := max(start, subscription.start)) < stop:
                 subscription.ready_queue.delay(first, stop)
                 subscription.delayed_messages += stop - first
+
+
+def _record_scheduled(partition: Partition) -> None:
+    """Tell the journal that the delayed messages may have new due times."""
+    for subscription in partition.subscriptions.values():
+        for part in partition.scheduled.waiting.covered(subscription.start, partition.next_offset):
+            for start, stop in subscription.finished.missing(*part):
+                partition.record(WAITING, subscription, start, stop)
 
 
 def _delivered_or_finished(partition: Partition) -> RangeSet:

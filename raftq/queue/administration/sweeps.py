@@ -40,6 +40,7 @@ from raftq.queue.commands.sweep import (
 from raftq.queue.consuming import eviction, receive_limit
 from raftq.queue.consuming.settle import RETENTION, dead_letter
 from raftq.queue.effects import Effect, Ended, Result
+from raftq.queue.journal import WAITING
 from raftq.queue.replies import SweepStep, Swept
 from raftq.queue.state import sweeps
 from raftq.queue.state.dead_letters import QUEUE_DELETED, DeadSpan
@@ -235,6 +236,7 @@ class _Step:
             subscription.forget_discarded(low, high, SETTLED_BEFORE)
             partition.reopen(subscription, low, high)
             partition.revive(subscription, Span(low, high, 0, 0, ()))
+            partition.record(WAITING, subscription, low, high)
         self._effects += subscription.available
 
     def _evict(self) -> None:

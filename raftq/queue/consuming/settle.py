@@ -448,8 +448,6 @@ def requeue(
     # With per-key ordering, finishing a message may unblock others.
     revived, first_due = bool(partition.freed), False
     for start, stop, delivery_count, failures, history in taken:
-        ended = (delivery, flight.session, delivery_count)
-        partition.record(ending.outcome, subscription, start, stop, ending.error, ended)
         failures += ending.counts
         if is_sqs and len(history) >= HISTORY_ATTEMPTS:
             # SQS reports the time of the first receive.
@@ -459,11 +457,15 @@ def requeue(
         span = Span(start, stop, delivery_count, failures, history)
         subscription.in_flight_messages -= stop - start
         if ending.reject or (ending.counts and limit and failures >= limit):
+            if partition.journal is not None:
+                _record_end(partition, subscription, span, attempt, due=None)
             dead.append(span)
             continue
         due = ending.due
         if not due and ending.counts and partition.config.backoff_us:
             due = now + _backoff(partition, span)
+        if partition.journal is not None:
+            _record_end(partition, subscription, span, attempt, due=max(due, now))
         for piece in _still_deliverable(partition, subscription, span, now, dead_lettered):
             if due > now:
                 first_due |= subscription.delay(due, piece)
@@ -481,6 +483,15 @@ def requeue(
         subscription.ready_queue.end(span.start, span.stop)
     partition.trim()
     return [*(subscription.available if revived else ()), *dict.fromkeys(dead_lettered)]
+
+
+def _record_end(
+    partition: Partition, subscription: Subscription, span: Span, attempt: Attempt, due: int | None
+) -> None:
+    ended = (attempt.delivery, attempt.session, span.delivery_count)
+    partition.record(
+        attempt.outcome, subscription, span.start, span.stop, attempt.error, ended, due
+    )
 
 
 def _backoff(partition: Partition, span: Span) -> int:

@@ -5,6 +5,7 @@ from raftq.ids import SessionId
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.move import Move
 from raftq.queue.effects import Fenced, Result
+from raftq.queue.journal import DEPARTED, Change
 from raftq.queue.moving import losses
 from raftq.queue.moving.guests import guest_id, new_guest
 from raftq.queue.replies import MoveStep, Received, no_partition
@@ -104,7 +105,19 @@ def depart(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
         record.passed = transit.passed
         record.audit_us = transit.export.partition.config.audit_retention_us
         state.put_transit(record)
+        if state.journal is not None:
+            _record_departure(state.journal, transit.export.partition, command)
     return Applied(MoveStep(GONE))
+
+
+def _record_departure(journal: list[Change], partition: Partition, command: Move) -> None:
+    if command.destination:
+        partition.journal = journal  # It has none if it was fenced before the journal began.
+        for subscription in partition.subscriptions.values():
+            partition.record_removal(subscription, "moved")
+    journal.append(
+        Change(DEPARTED, command.queue, command.partition, "", start=0, stop=0, move=command.move)
+    )
 
 
 def forget(state: State, _: Meta, command: Move) -> Result[MoveStep]:

@@ -20,7 +20,7 @@ from raftq.ids import QueueId
 from raftq.queue.config import BY_KEY, BY_TIME, REJECT, QueueConfig
 from raftq.queue.delivery_limits import limits_of
 from raftq.queue.effects import Available
-from raftq.queue.journal import Change
+from raftq.queue.journal import REMOVED, WAITING, Change
 from raftq.queue.ordering.by_time import ByTime
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.message_groups import MessageGroups
@@ -236,11 +236,19 @@ class Partition:
         stop: int,
         reason: str = "",
         attempt: tuple[int, int, int] = (0, 0, 0),
+        due: int | None = None,
     ) -> None:
         """Add to the journal, if one is kept. `attempt` is (delivery, session, delivery count)."""
         if self.journal is not None:
             where = (self.queue, self.number, subscription.name)
-            self.journal.append(Change(kind, *where, start, stop, reason, *attempt))
+            change = Change(kind, *where, start, stop, reason, *attempt, due, self.last_move)
+            self.journal.append(change)
+
+    def record_removal(self, subscription: Subscription, reason: str) -> None:
+        """Add the unfinished messages of a subscription that is about to vanish to the journal."""
+        if self.journal is not None:
+            for start, stop in subscription.finished.missing(subscription.start, self.next_offset):
+                self.record(REMOVED, subscription, start, stop, reason)
 
     @property
     def takes_plain(self) -> bool:
@@ -475,6 +483,7 @@ class Partition:
                 subscription.note_discarded(start, stop, SETTLED_BEFORE)
         for start, stop in finished.missing(first, self.next_offset):
             self.enqueue(subscription, start, stop, sorts_later=sorts_later)
+            self.record(WAITING, subscription, start, stop)
         self.add(subscription)
 
     def enqueue(

@@ -58,7 +58,7 @@ from raftq.spark.shuffle import Output, Shuffle
 from raftq.spark.tasks import Tasks
 from raftq.version import VERSION
 
-_FORMAT: Final = f"raftq-audit-summary 3 {VERSION}".encode()
+_FORMAT: Final = f"raftq-audit-summary 4 {VERSION}".encode()
 """This is hashed into a summary's checksum, so that another release's summary fails it (rule 2)."""
 _CHECKSUM_BYTES: Final = 16
 _AUDITS_OF_NODES: Final = ("replicas", "released")

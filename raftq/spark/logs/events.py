@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 import numpy as np
@@ -9,6 +10,7 @@ import pyarrow as pa
 
 from raftq.errors import Corrupted
 from raftq.past import directory as directories
+from raftq.past import waits
 from raftq.past.events import KINDS, LogEvent, events_of_steps
 from raftq.past.record import BEGINNING, Start
 from raftq.past.replay import AppliedCommand, Replay
@@ -20,8 +22,10 @@ from raftq.spark.logs.rows import entry_rows
 _ROWS_AT_ONCE: Final = 20_000
 
 
-def group_events(members: Sequence[Planned]) -> tuple[int, Iterator[LogEvent]]:
-    """The index after which a group's events are known, and the events, each once.
+def group_replay(
+    members: Sequence[Planned],
+) -> tuple[Replay[QueueMachine], Iterator[AppliedCommand]]:
+    """A replay at the earliest start that the replicas of a group allow, and its steps.
 
     Raises: Corrupted, also while iterating.
     """
@@ -30,7 +34,7 @@ def group_events(members: Sequence[Planned]) -> tuple[int, Iterator[LogEvent]]:
     chunks = within(list(distinct_chunks(members)), start.index, last)
     replay = directories.begin(source.directory, source.replica, QueueMachine(), start)
     steps = steps_of(replay, intact_entries(chunks), max(one.marked_through for one in members))
-    return replay.index, events_of_steps(replay, steps)
+    return replay, steps
 
 
 def steps_of(
@@ -89,7 +93,7 @@ class EventScan:
         waiting: list[LogEvent] = []
         rows, problem = 0, None
         try:
-            for event in self._selected(group_events(members)[1]):
+            for event in self._selected(self.events_of(*group_replay(members))):
                 waiting.append(event)
                 rows += 1 if self.ranges else event.count
                 if rows >= _ROWS_AT_ONCE:
@@ -104,15 +108,37 @@ class EventScan:
         if problem:
             yield pa.RecordBatch.from_pylist([problem], self.schema)
 
+    @property
+    def has_waits(self) -> bool:
+        """Whether the rows include the events of `raftq.past.waits`, which the schema `WAITS` asks for."""
+        return "move" in self.schema.names
+
+    def events_of(
+        self, replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]
+    ) -> Iterator[LogEvent]:
+        """The events that the schema needs. Only `due_at` splits a range by its due times."""
+        events = events_of_steps(replay, steps, for_waits=self.has_waits)
+        if self.has_waits:
+            return chain(waits.opening(replay), waits.with_waits(replay, events))
+        if "due_at" in self.schema.names:
+            return waits.with_due_times(replay.machine, events)
+        return events
+
     def _selected(self, found: Iterable[LogEvent]) -> Iterator[LogEvent]:
+        kinds = KINDS | waits.KINDS if self.has_waits else KINDS
+        # SQL turns each range into an array of its offsets, so `WAITS` must have no huge one.
+        keeps_ranges = self.ranges and not self.has_waits
         for event in found:
+            if event.event in waits.MARKERS:
+                yield event
+                continue
             if (
-                event.event not in KINDS
+                event.event not in kinds
                 or (self.queues is not None and event.queue not in self.queues)
                 or (self.partitions is not None and event.partition not in self.partitions)
             ):
                 continue
-            if self.ranges or event.count <= _ROWS_AT_ONCE:
+            if keeps_ranges or event.count <= _ROWS_AT_ONCE:
                 yield event
             else:
                 for start in range(event.offset, event.stop, _ROWS_AT_ONCE):

@@ -1,0 +1,110 @@
+"""Adds to a replay's events what is needed to tell how long each message waited.
+
+`with_due_times` only fills in `due_at`. `with_waits` also adds events, so that the events of one message in
+one subscription tell each change of its state:
+
+    WAITING -> delivered -> nacked -> delivered -> acked
+    BACKLOG -> REMOVED
+
+BACKLOG, HELD and the deliveries that are open at the start *restate* what a snapshot or a move says. They
+repeat an earlier event if the reader has the log before them, and stand in for it if not.
+
+The events that these functions take must be lazy, because they read the state machine between them.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from raftq.ids import Partition, QueueId
+from raftq.past.events import ARRIVED, HELD, LogEvent, partition_event, partitions_in_service
+from raftq.past.moves import state_of
+from raftq.past.replay import Replay
+from raftq.queue.administration.queries import DELAYED, READY, standings
+from raftq.queue.journal import DEPARTED, REMOVED, WAITING
+from raftq.queue.machine import QueueMachine
+from raftq.queue.state.partition import Partition as PartitionState
+
+BACKLOG: Final = "backlog"
+"""The messages were already waiting. A state does not say since when a message has been ready."""
+BEGAN: Final = "began"
+"""The replay begins here, and the entries before it may be unknown. It concerns no partition."""
+ENDED: Final = "ended"
+"""The replay ends here. It concerns no partition."""
+
+MARKERS: Final = frozenset((BEGAN, ENDED))
+KINDS: Final = frozenset((WAITING, BACKLOG, HELD, REMOVED, DEPARTED))
+"""The kinds of event that concern a partition, and that the table `events` does not have."""
+
+_BY_SCHEDULE: Final = frozenset(("published", "redriven", WAITING))
+"""These events make messages ready at once, unless their partition's schedule delays them."""
+
+
+def with_due_times(machine: QueueMachine, events: Iterable[LogEvent]) -> Iterator[LogEvent]:
+    """The events with `due_at`, split where their messages are due at different times."""
+    for event in events:
+        if event.event in _BY_SCHEDULE:
+            yield from _by_due_time(event, _partition_of(machine, event))
+        else:
+            yield event
+
+
+def opening(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
+    """The events that come first in a replay that does not continue another."""
+    yield _marker(BEGAN, replay)
+    for partition in partitions_in_service(replay.machine):
+        yield from _backlog(partition, index=replay.index, log_time=replay.log_time)
+
+
+def with_waits(replay: Replay[QueueMachine], events: Iterable[LogEvent]) -> Iterator[LogEvent]:
+    """Like `with_due_times`, with the added events. `events` must have been made `for_waits`."""
+    machine = replay.machine
+    for event in with_due_times(machine, events):
+        yield event
+        if event.event == "published":
+            partition = _partition_of(machine, event)
+            for name in partition.subscriptions:
+                yield event._replace(event=WAITING, subscription=name, move=partition.last_move)
+        elif event.event == ARRIVED:
+            partition = _partition_of(machine, event)
+            yield from _backlog(partition, index=event.index, log_time=event.log_time)
+    yield _marker(ENDED, replay)
+
+
+def _partition_of(machine: QueueMachine, event: LogEvent) -> PartitionState:
+    partition = state_of(machine, QueueId(event.queue), Partition(event.partition))
+    assert partition is not None, "no command both makes messages wait and deletes their partition"
+    return partition
+
+
+def _by_due_time(event: LogEvent, partition: PartitionState) -> Iterator[LogEvent]:
+    now = event.log_time
+    start = event.offset
+    for due, low, high in partition.scheduled.overlapping(event.offset, event.stop):
+        if start < low:
+            yield event._replace(offset=start, count=low - start, due_at=now)
+            start = low
+        stop = min(high, event.stop)
+        yield event._replace(offset=start, count=stop - start, due_at=max(due, now))
+        start = stop
+    if start < event.stop:
+        yield event._replace(offset=start, count=event.stop - start, due_at=now)
+
+
+def _backlog(partition: PartitionState, *, index: int, log_time: int) -> Iterator[LogEvent]:
+    template = partition_event(BACKLOG, partition, index=index, log_time=log_time)
+    for name, ranges in standings(partition).items():
+        for standing in ranges:
+            if standing.state in {READY, DELAYED}:
+                yield template._replace(
+                    offset=standing.start,
+                    count=standing.stop - standing.start,
+                    subscription=name,
+                    delivery_count=standing.delivery_count or None,
+                    due_at=standing.until if standing.state == DELAYED else None,
+                )
+
+
+def _marker(kind: str, replay: Replay[QueueMachine]) -> LogEvent:
+    return LogEvent(
+        kind, queue=0, partition=0, offset=0, count=0, index=replay.index, log_time=replay.log_time
+    )

@@ -1,0 +1,9 @@
+"""Explains a log with Spark SQL: how long messages waited, how long they were in flight, and what failed.
+
+    scans     plans the reads of a source in this process, and runs them as Spark tasks
+    periods   the SQL that turns events into deliveries and waits
+    history   `read_history`: the tables of one source, each staged once
+    attempts  `attempts`: the table with a row for each delivery
+
+The driver holds only aggregates, and Python handles only ranges of messages.
+"""
