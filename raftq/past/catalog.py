@@ -31,6 +31,8 @@ class Catalog(NamedTuple):
     """The queues by id, including the deleted ones that a queue log may refer to."""
     moves: Mapping[int, tuple[PastMove, ...]] = {}
     """By queue id, the partition moves that were switched to their target or cancelled."""
+    created_at: Mapping[int, int] = {}
+    """By queue id, the log time of its creation, or 0 if that is unknown."""
 
     @property
     def moved(self) -> frozenset[tuple[int, int]]:
@@ -55,14 +57,21 @@ class Catalog(NamedTuple):
     def names(self) -> dict[int, str]:
         return {number: queue.name for number, queue in self.queues.items()}
 
-    def queue_id(self, name: str) -> int:
+    def queue_id(self, name: str, *, before: int | None = None) -> int:
         """The id of the newest queue with this name; a number that names no queue is an id.
+
+        Queues that were created before the log time `before` are preferred.
 
         Raises: QueueNotFound.
         """
         named = [number for number, queue in self.queues.items() if queue.name == name]
         if named:
-            return max(named)
+            # A restore takes ids back. A log archive still lists the lost queues, which have higher ones.
+            named.sort(key=lambda number: (self.created_at.get(number, 0), number))
+            if before is None:
+                return named[-1]
+            earlier = [number for number in named if self.created_at.get(number, 0) < before]
+            return earlier[-1] if earlier else named[0]
         if name.isdecimal():
             # Without a catalog, any id may exist.
             may_exist = not self.groups or int(name) <= max(self.queues, default=0)
@@ -95,14 +104,19 @@ class _Replayed(NamedTuple):
 
 def read_catalog(replicas: Iterable[ReplicaFiles]) -> Catalog:
     """The catalog from the metadata replicas among `replicas`."""
-    metadata = read_metadata(replicas)
+    return catalog_from(read_metadata(replicas))
+
+
+def catalog_from(metadata: Metadata) -> Catalog:
     queues: dict[int, Queue] = {}
+    created_at: dict[int, int] = {}
     moves: dict[int, tuple[PastMove, ...]] = {}
     for queue_id, recorded in metadata.queues.items():
         queues[queue_id] = recorded.queue
+        created_at[queue_id] = recorded.history.created_at
         if recorded.history.moves:
             moves[queue_id] = recorded.history.moves
-    return Catalog(metadata.groups, queues, moves)
+    return Catalog(metadata.groups, queues, moves, created_at)
 
 
 def read_metadata(replicas: Iterable[ReplicaFiles]) -> Metadata:

@@ -2,11 +2,13 @@
 
     run.py       `audit`; report.py is its result, and ledger.py reads ledger_files.py in splits
     engines.py   whether an audit runs in Spark tasks or in this process
-    source.py    the data source; tables.py has its schemas, and options.py parses its options
+    source.py    the data source; tables.py has its schemas, and options.py and time_span.py
+                 parse its options
     usage.py     adds up usage records
     analysis/    the table `attempts`, and what is computed from it
     audits/      audits data directories
-    files/       the data source's reads of data directories and backups
+    archives/    audits a log archive, which archived_logs/ reads
+    files/       the data source's reads of data directories, log archives and backups
     pipeline/    the live source, the sink, export and replay
     backups/     reads and audits a backup
     logs/        reads Raft logs from data directories

@@ -14,6 +14,7 @@ from raftq.client.options import moment_us
 from raftq.errors import InvalidArgument
 from raftq.limits import TIMESTAMP_MICROS_MAX
 from raftq.parsing import normalize_choice, parse_local_timestamp
+from raftq.spark.time_span import TimeSpan
 
 EARLIEST: Final = -2
 LATEST: Final = -1
@@ -148,6 +149,10 @@ class Options:
                 f"option {name} must be like 2030-12-24T18:00:00Z or milliseconds since 1970, "
                 f"not {text!r:.100}"
             ) from error
+
+    def span(self) -> TimeSpan:
+        """The options `since` and `until`."""
+        return TimeSpan.parse(self.text("since"), self.text("until"), prefix="option ")
 
     def offsets(self, name: str, default: int) -> Offsets:
         text = self.text(name)

@@ -8,7 +8,7 @@ from raftq.parsing import parse_path
 
 
 def source_path(text: str) -> str:
-    """As `local_path`, but the `s3://` URL of a backup is kept."""
+    """As `local_path`, but the `s3://` URL of a log archive or a backup is kept."""
     return text if is_s3(text) else local_path(text)
 
 

@@ -15,7 +15,7 @@ from raftq.archive.repository import find_archive
 from raftq.errors import InvalidArgument
 from raftq.parsing import Duration, normalize_choice
 from raftq.past.inventory import data_directories, local_nodes
-from raftq.spark.archives.expectations import Expectations, Moment
+from raftq.spark.archives.expectations import Expectations
 from raftq.spark.audits.scanned_logs import Logs
 from raftq.spark.engines import engine_for_master, engine_for_session
 from raftq.spark.java import SparkUnavailableError
@@ -23,6 +23,7 @@ from raftq.spark.paths import local_path, source_path
 from raftq.spark.report import AUDITS, AuditReport, AuditSummary, Finding
 from raftq.spark.session import is_local, session
 from raftq.spark.tasks import IN_PROCESS, Tasks
+from raftq.spark.time_span import Moment
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -8,7 +8,7 @@ from pyspark.sql import DataFrame, SparkSession
 
 from raftq.spark.analysis.history import read_history
 from raftq.spark.analysis.scans import Source
-from raftq.spark.archives.expectations import Moment
+from raftq.spark.time_span import Moment
 
 
 def attempts(

@@ -18,8 +18,8 @@ from raftq.errors import Corrupted
 from raftq.past.events import HELD, KINDS
 from raftq.spark.analysis import periods, scans
 from raftq.spark.analysis.scans import Source
-from raftq.spark.archives.expectations import Expectations, Moment
 from raftq.spark.tables import EVENTS, schema_of
+from raftq.spark.time_span import Moment, TimeSpan
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _GAPS_MAX: Final = 1_000
@@ -81,7 +81,7 @@ def read_history(
 
     The arguments and errors are those of `raftq.spark.analysis.attempts.attempts`.
     """
-    bounds = Expectations.parse(since, until, max_age=None, extends=None)
+    bounds = TimeSpan.parse(since, until)
     reader_options = scans.reader_options(source, queues, options)
     event_scan = scans.plan_events(reader_options, allow_gaps=allow_gaps)
     message_scan = scans.plan_messages(reader_options, allow_gaps=allow_gaps)

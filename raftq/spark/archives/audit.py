@@ -35,11 +35,11 @@ from raftq.env.clock import RealClock
 from raftq.errors import Corrupted
 from raftq.limits import MIB
 from raftq.past.coverage import Coverage
+from raftq.spark.archived_logs.layout import lay_out
+from raftq.spark.archived_logs.parts import Part, PartKey, parts_of
 from raftq.spark.archives.cache import ResultCache
 from raftq.spark.archives.evidence import Checked, Evidence
 from raftq.spark.archives.expectations import Expectations
-from raftq.spark.archives.layout import lay_out
-from raftq.spark.archives.parts import Part, PartKey, parts_of
 from raftq.spark.archives.results import Results
 from raftq.spark.audits.acknowledged import LogEnd
 from raftq.spark.audits.intervals import Joined, LedgerCheck, Summary, audit_intervals

@@ -26,9 +26,10 @@ from raftq.limits import SECOND
 from raftq.parsing import exact_duration
 from raftq.past.coverage import Coverage
 from raftq.past.record import utc
+from raftq.spark.archived_logs.layout import Window, begins_late, lay_out
+from raftq.spark.archived_logs.parts import Part, PartKey
 from raftq.spark.archives.expectations import Expectations
-from raftq.spark.archives.layout import Window, lay_out
-from raftq.spark.archives.parts import Outcome, Part, PartKey
+from raftq.spark.archives.parts import Outcome
 from raftq.spark.timeline import Prune, Span, Timeline, merged
 
 _QUEUES_NAMED: Final = 5
@@ -85,7 +86,7 @@ class Evidence:
         self._check_groups()
         spans = [span for group in sorted(contents.logs) for span in self._spans(group, checked)]
         logs = contents.logs.values()
-        late_starts = [log.since for log in logs if _begins_late(log.intervals[0])]
+        late_starts = [log.since for log in logs if begins_late(log.intervals[0])]
         # The archive vouches only for times at which it covers every group. A group that is archived from
         # its first entry is covered before that too, so only the late starts limit the beginning.
         first_entry_at = min((log.since for log in logs if log.since), default=0)
@@ -318,16 +319,6 @@ class Evidence:
 def _active_queue_groups(contents: Contents) -> list[GroupId]:
     active = (row.group for row in contents.groups.values() if row.state == "active")
     return [group for group in active if group != METADATA_GROUP]
-
-
-def _begins_late(oldest: Interval) -> bool:
-    """Whether a group's earlier history is absent, so that the archive claims nothing about that time."""
-    was_pruned = oldest.number > 1
-    # A group that is newer than the archive may be compacted before its first copy. The archiver then
-    # records a gap since the group's creation. That is reported with its times, and earlier times stay proven.
-    has_recorded_gap = oldest.after is not None
-    was_compacted_before_archiving = oldest.start.index > 0 and not has_recorded_gap
-    return was_pruned or was_compacted_before_archiving
 
 
 def _queue_names_by_group(contents: Contents) -> dict[int, list[str]]:

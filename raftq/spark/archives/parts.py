@@ -1,115 +1,12 @@
-"""The intervals of a log archive as the audits read them, and the task that checks one.
+"""The task that checks one `Part` of a log archive: an interval, without the entries that a fork has replaced."""
 
-After a restore or a forced recovery, a group's log *forks*: the cluster goes on from an earlier entry, and
-reuses the indexes after it. The archive keeps the old entries, which are then *lost*:
-
-    interval 1   1 2 3 4      a part with last = 2; entries 3 and 4 are lost
-    interval 2           5 6  a part that is lost as a whole
-    interval 3       3 4 5    the fork, which starts after entry 2
-
-A `Part` is the range of an interval that the checks read. Lost entries are kept out of the joined history,
-where their indexes and offsets would appear twice and be reported as violations.
-"""
-
-from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from raftq.archive.format import Interval
-from raftq.archive.repository import ArchiveRepository, check_recorded, is_missing
-from raftq.errors import Corrupted, InvalidArgument
+from raftq.archive.repository import check_recorded, is_missing
+from raftq.errors import Corrupted
 from raftq.ids import METADATA_GROUP
-from raftq.past.record import Start
-from raftq.raft.entry import Entry
+from raftq.spark.archived_logs.parts import Part
 from raftq.spark.audits.intervals import check_interval
-
-
-class PartKey(NamedTuple):
-    """Names an interval."""
-
-    group: int
-    number: int
-
-    @classmethod
-    def of(cls, interval: Interval) -> "PartKey":
-        return cls(group=interval.group, number=interval.number)
-
-
-class Part(NamedTuple):
-    """A range of an interval's entries. It implements `audits.intervals.Interval`, and is sent to executors."""
-
-    repository: ArchiveRepository
-    interval: Interval
-    last: int
-    """The index of the last entry that is read. It is below the interval's end if a fork has cut it."""
-    is_lost: bool = False
-    """Whether the cluster has kept none of the interval's entries."""
-    first: int = 0
-    """Entries below this index are left out. Only `lost_entries` sets it."""
-
-    @property
-    def key(self) -> PartKey:
-        return PartKey.of(self.interval)
-
-    @property
-    def group(self) -> int:
-        return self.interval.group
-
-    @property
-    def start(self) -> Start:
-        return self.interval.start
-
-    @property
-    def is_locked(self) -> bool:
-        """Whether it is encrypted and there is no passphrase, so that only checksums can be verified."""
-        return not self.repository.key and any(file.is_encrypted for file in self.interval.files)
-
-    def snapshot(self) -> Iterable[bytes]:
-        return self.repository.snapshot(self.interval)
-
-    def entries(self) -> Iterator[Entry]:
-        entries = self.repository.entries(self.interval)
-        return (entry for entry in entries if self.first <= entry.index <= self.last)
-
-    def lost_entries(self) -> "Part | None":
-        """The entries that the cluster went on without: all, those after `last`, or None."""
-        end = self.interval.end.index
-        if self.is_lost:
-            return self._replace(first=0, last=end)
-        if self.last == end:
-            return None
-        return self._replace(first=self.last + 1, last=end)
-
-
-def parts_of(repository: ArchiveRepository, intervals: Iterable[Interval]) -> list[Part]:
-    """One part for each interval of a group, in order. Those that are not lost do not overlap."""
-    parts: list[Part] = []
-    for interval in intervals:
-        if parts and _replaces_entries(interval, parts[-1]):
-            last_surviving = _last_surviving_index(interval)
-            parts = [_cut(part, last_surviving) for part in parts]
-        parts.append(Part(repository, interval, last=interval.end.index))
-    return parts
-
-
-def _replaces_entries(interval: Interval, previous: Part) -> bool:
-    is_fork = interval.after is not None and interval.after.kind == "fork"
-    return is_fork or interval.start.index < previous.last
-
-
-def _last_surviving_index(fork: Interval) -> int:
-    """The index at which the old log is cut."""
-    starts_in_old_log = fork.after is not None and fork.start.log_time <= fork.after.log_time
-    if starts_in_old_log:
-        return fork.start.index
-    # The entry at the fork's start belongs to the new log. If the old log ended at the same index, the join
-    # would take the two for neighbors, and report that their hash chains differ.
-    return fork.start.index - 1
-
-
-def _cut(part: Part, last: int) -> Part:
-    if part.start.index >= last:
-        return part._replace(is_lost=True)
-    return part._replace(last=min(part.last, last))
 
 
 class Outcome(NamedTuple):
@@ -143,9 +40,5 @@ def check_part(part: Part, saved: bytes | None) -> Outcome:
             part.snapshot()
         return Outcome(summary=check_interval(part).encode())
     except Corrupted as error:
-        # An executor without the driver's directory would report every file as missing.
-        if not repository.exists():
-            raise InvalidArgument(
-                f"an executor does not see {repository.store}; use a shared directory, or S3"
-            ) from error
+        part.check_archive_is_visible()
         return Outcome.of(error)

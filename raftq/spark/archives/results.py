@@ -16,8 +16,9 @@ from functools import partial
 from typing import Final
 
 from raftq.errors import Corrupted
+from raftq.spark.archived_logs.parts import Part, PartKey
 from raftq.spark.archives.cache import ResultCache, Saved
-from raftq.spark.archives.parts import Outcome, Part, PartKey, check_part
+from raftq.spark.archives.parts import Outcome, check_part
 from raftq.spark.tasks import Tasks
 
 _THREADS: Final = 16

@@ -1,8 +1,10 @@
-"""The data source's reads of data directories and backups.
+"""The data source's reads of data directories, log archives and backups.
 
 options.py                 parses the options of a read
-reader.py                  plans a read and runs its tasks
+reader.py                  plans a read
+table_scan.py              reads one task's entries, batches or messages
 columns.py, messages.py    convert entries and batches to Arrow
 backup_tables.py           serves the same tables from a backup
+archive_tables.py          serves them from a log archive
 remote.py                  fetches the files from running nodes
 """

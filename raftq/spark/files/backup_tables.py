@@ -22,6 +22,7 @@ from raftq.spark.files.messages import message_columns
 from raftq.spark.files.options import FileOptions
 from raftq.spark.logs.rows import BatchRow, EntryRow
 from raftq.spark.tables import BATCHES, MESSAGES
+from raftq.spark.time_span import TimeSpan
 
 _OF_LOGS: Final = frozenset(
     {"node", "group", "index", "term", "chain", "chain_ok", "marked", "arrival", "imported"}
@@ -44,6 +45,7 @@ class BackupScan:
     all_copies: bool
     states: Mapping[BackupPartition, Sequence[str]]
     """The parts of each partition's saved state."""
+    span: TimeSpan
 
     def read(self, portion: Sequence[BackupShare]) -> Iterator[pa.RecordBatch]:
         """Raises: Corrupted, if `fails` is set; OSError."""
@@ -103,6 +105,8 @@ class BackupScan:
             return
         needs_contents = not _CONTENTS.isdisjoint(self.schema.names)
         for (offset, time, stored), packed in found:
+            if not self.span.includes(time):
+                continue
             data, header = batch.unpacked(stored, packed) if needs_contents else (stored, packed)
             stamp = batch.Stamp(*where, offset, header.count, batch.IMPORTED, time)
             yield BatchRow(_NO_ENTRY, stamp, memoryview(data), header, True, None, queue_name=name)
@@ -147,5 +151,6 @@ def plan_tasks(
         options.rows_at_once,
         options.all_copies,
         states,
+        options.span,
     )
     return [partial(scan.read, selected[part]) for part in shares.pack(s.weight for s in selected)]

@@ -37,7 +37,7 @@ _REPLICA: Final[Extracts] = {
 }
 
 _ENTRY: Final[Extracts] = {
-    "node": lambda row: row.chunk.node,
+    "node": lambda row: None if row.chunk.node == "" else row.chunk.node,
     "group": lambda row: row.chunk.group,
     "index": lambda row: row.index,
     "term": lambda row: row.found and row.found.entry.term,

@@ -5,15 +5,17 @@ from typing import Any, Final, NamedTuple
 
 from raftq.errors import InvalidArgument
 from raftq.parsing import normalize_choice
+from raftq.past.catalog import Catalog
 from raftq.spark.options import COMMON, Options
 from raftq.spark.paths import source_path
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.tables import EVENTS, MESSAGES, columns_of
+from raftq.spark.tables import BATCHES, EVENTS, MESSAGES, columns_of
+from raftq.spark.time_span import ALL_TIME, TimeSpan
 
 FILE_OPTIONS: Final = (
     *COMMON,
     *("path", "paths", "table", "payload", "batchRows", "onError"),
-    *("replicas", "node", "group", "partition", "ranges", "copies", "backup"),
+    *("replicas", "node", "group", "partition", "ranges", "copies", "backup", "since", "until"),
 )
 
 
@@ -34,6 +36,13 @@ class FileOptions(NamedTuple):
     partitions: frozenset[int] | None
     all_copies: bool = False
     backup: str | None = None
+    span: TimeSpan = ALL_TIME
+
+    def queue_ids(self, catalog: Catalog) -> frozenset[int] | None:
+        """A name stands for the newest queue that had it before `until`. Raises: QueueNotFound."""
+        if self.queues is None:
+            return None
+        return frozenset(catalog.queue_id(name, before=self.span.until) for name in self.queues)
 
 
 def parse_options(options: Mapping[str, Any]) -> FileOptions:
@@ -45,6 +54,9 @@ def parse_options(options: Mapping[str, Any]) -> FileOptions:
     for name in ("queue", "partition"):
         if given.text(name) is not None and name not in columns:
             raise InvalidArgument(f"option {name} does not apply to table {table!r}")
+    span = given.span()
+    if span.is_bounded and table not in {BATCHES, MESSAGES, EVENTS}:
+        raise InvalidArgument(f"the options since and until do not apply to table {table!r}")
     with_body = given.choice("payload", "none", "binary") == "binary"
     if with_body and table != MESSAGES:
         raise InvalidArgument(f"only table {MESSAGES!r} has a payload, not {table!r}")
@@ -69,6 +81,7 @@ def parse_options(options: Mapping[str, Any]) -> FileOptions:
         partitions=_numbers(given, "partition"),
         all_copies=given.choice("copies", "one", "all") == "all",
         backup=given.text("backup"),
+        span=span,
     )
 
 

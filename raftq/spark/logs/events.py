@@ -18,6 +18,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Entry
 from raftq.spark.logs.plan import Planned, SegmentChunk, distinct_chunks, most_recent, within
 from raftq.spark.logs.rows import entry_rows
+from raftq.spark.time_span import ALL_TIME, TimeSpan
 
 _ROWS_AT_ONCE: Final = 20_000
 
@@ -87,24 +88,40 @@ class EventScan:
     queues: frozenset[int] | None
     partitions: frozenset[int] | None
     names: Mapping[int, str]
+    span: TimeSpan = ALL_TIME
 
     def read(self, members: Sequence[Planned]) -> Iterator[pa.RecordBatch]:
-        """Raises: Corrupted, if `fails` is set."""
+        """The events of one group's replicas. Raises: Corrupted, if `fails` is set."""
+
+        def events() -> Iterator[LogEvent]:
+            # This is lazy, so that `convert` also gets the error of a damaged snapshot.
+            yield from self.events_of(*group_replay(members))
+
+        mark = max(one.marked_through for one in members)
+        return self.convert(events(), group=members[0].group, mark=mark)
+
+    def convert(
+        self, events: Iterable[LogEvent], *, group: int, mark: int
+    ) -> Iterator[pa.RecordBatch]:
+        """The rows of the selected events. `mark` is the group's commit mark.
+
+        Raises: Corrupted, if `events` raises it and `fails` is set.
+        """
         waiting: list[LogEvent] = []
         rows, problem = 0, None
         try:
-            for event in self._selected(self.events_of(*group_replay(members))):
+            for event in self._selected(events):
                 waiting.append(event)
                 rows += 1 if self.ranges else event.count
                 if rows >= _ROWS_AT_ONCE:
-                    yield self._batch(waiting, members)
+                    yield self._batch(waiting, group, mark)
                     waiting, rows = [], 0
         except Corrupted as error:
             if self.fails:
-                raise Corrupted(f"group {members[0].group}: {error}") from error
-            problem = {"group": members[0].group, "error": str(error)}
+                raise Corrupted(f"group {group}: {error}") from error
+            problem = {"group": group, "error": str(error)}
         if waiting:
-            yield self._batch(waiting, members)
+            yield self._batch(waiting, group, mark)
         if problem:
             yield pa.RecordBatch.from_pylist([problem], self.schema)
 
@@ -128,6 +145,8 @@ class EventScan:
         kinds = KINDS | waits.KINDS if self.has_waits else KINDS
         # SQL turns each range into an array of its offsets, so `WAITS` must have no huge one.
         keeps_ranges = self.ranges and not self.has_waits
+        # A wait can begin long before the span. So `WAITS` has all that is replayed, and SQL cuts it.
+        is_bounded = self.span.is_bounded and not self.has_waits
         for event in found:
             if event.event in waits.MARKERS:
                 yield event
@@ -136,6 +155,7 @@ class EventScan:
                 event.event not in kinds
                 or (self.queues is not None and event.queue not in self.queues)
                 or (self.partitions is not None and event.partition not in self.partitions)
+                or (is_bounded and not self.span.includes(event.log_time))
             ):
                 continue
             if keeps_ranges or event.count <= _ROWS_AT_ONCE:
@@ -144,11 +164,10 @@ class EventScan:
                 for start in range(event.offset, event.stop, _ROWS_AT_ONCE):
                     yield event._replace(offset=start, count=min(_ROWS_AT_ONCE, event.stop - start))
 
-    def _batch(self, found: list[LogEvent], members: Sequence[Planned]) -> pa.RecordBatch:
-        mark = max(one.marked_through for one in members)
+    def _batch(self, found: list[LogEvent], group: int, mark: int) -> pa.RecordBatch:
         values = {
             **dict(zip(LogEvent._fields, zip(*found, strict=True), strict=True)),
-            "group": [members[0].group] * len(found),
+            "group": [group] * len(found),
             "queue_name": [self.names.get(event.queue) for event in found],
             "marked": [event.index <= mark for event in found],
             "error": [None] * len(found),

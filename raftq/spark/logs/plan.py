@@ -12,7 +12,7 @@ This module does not import Spark.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -27,6 +27,7 @@ from raftq.past.kept import KeptRange, distinct
 from raftq.past.kept_checks import KeptBatches
 from raftq.past.location import Location
 from raftq.queue.structures.ranges import union
+from raftq.raft.entry import Entry
 from raftq.storage.kept.format import file_name
 from raftq.storage.reader import LiveRange, Replica
 
@@ -118,7 +119,32 @@ class KeptChunk(NamedTuple):
         return self.kept.piece.batches
 
 
-Chunk = SegmentChunk | KeptChunk
+class ArchivedChunk(NamedTuple):
+    """Entries of one interval of a log archive. They are all committed, and belong to no node."""
+
+    group: int
+    directory: str
+    """The archive, for messages."""
+    size: int
+    only: range
+    """The entry indexes to read."""
+    entries: Callable[[], Iterator[Entry]]
+    """Reads the interval from its start. It raises Corrupted at the first damage."""
+
+    @property
+    def node(self) -> str:
+        return ""
+
+    @property
+    def marked_through(self) -> int:
+        return self.only.stop - 1
+
+    @property
+    def rows(self) -> int:
+        return len(self.only)
+
+
+Chunk = SegmentChunk | KeptChunk | ArchivedChunk
 LogPortion = list[Chunk]
 """What one task reads."""
 

@@ -20,7 +20,7 @@ from raftq.errors import Corrupted, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, QueueId
 from raftq.past.location import open_file
 from raftq.raft.entry import Entry, commands, is_whole, replaced
-from raftq.spark.logs.plan import Chunk, KeptChunk, SegmentChunk
+from raftq.spark.logs.plan import ArchivedChunk, Chunk, KeptChunk, SegmentChunk
 from raftq.storage.reader import FoundEntry, entries_in
 from raftq.storage.reading import StoredBatch
 
@@ -98,7 +98,23 @@ class BatchRun(NamedTuple):
 
 def entry_rows(chunk: Chunk) -> Iterator[EntryRow]:
     """The entries of a chunk, in order. Unreadable bytes end it, with a row that has the error."""
+    if isinstance(chunk, ArchivedChunk):
+        return _archived_rows(chunk)
     return _kept_rows(chunk) if isinstance(chunk, KeptChunk) else _segment_rows(chunk)
+
+
+def _archived_rows(chunk: ArchivedChunk) -> Iterator[EntryRow]:
+    next_index = chunk.only.start
+    try:
+        for entry in chunk.entries():
+            if entry.index >= chunk.only.stop:
+                return
+            if entry.index == next_index:
+                found = FoundEntry(entry, segment=0, position=0, proved=True)
+                yield EntryRow(chunk, entry.index, found, chain_ok=True, error=None)
+                next_index += 1
+    except Corrupted as error:
+        yield EntryRow(chunk, next_index, found=None, chain_ok=None, error=str(error))
 
 
 def _kept_rows(chunk: KeptChunk) -> Iterator[EntryRow]:

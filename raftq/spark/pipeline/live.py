@@ -28,7 +28,7 @@ from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, Inp
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotFound
-from raftq.spark.options import EARLIEST, LATEST, LIVE, Options
+from raftq.spark.options import EARLIEST, LATEST, LIVE, Options, Timestamp
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.client import PipelineClient
 from raftq.spark.pipeline.connection import Connection, iterate
@@ -67,6 +67,8 @@ _OPTIONS: Final = (
     "minPartitions",
     "failOnDataLoss",
     "table",
+    "since",
+    "until",
 )
 _ADVICE: Final = "set the option failOnDataLoss to false to read what is left"
 _IDLE_SECONDS: Final = 0.1
@@ -132,6 +134,12 @@ class _Source:
             for side in ("starting", "ending")
             if (found := self._options.timestamp(f"{side}Timestamp")) is not None
         }
+        span = self._options.span()
+        for side, bound in (("starting", span.since), ("ending", span.until)):
+            if bound is not None:
+                if side in self._times:
+                    raise InvalidArgument(f"give either since and until, or {side}Timestamp")
+                self._times[side] = Timestamp(max(bound, 1))
         self._has_local_time = any(each.local_time for each in self._times.values())
         self._zone = parse_zone(registered_zone) or UTC
         self._min_tasks = self._options.number("minPartitions") or 1
@@ -409,7 +417,7 @@ class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailable
         registered_zone: str | None = None,
     ) -> None:
         super().__init__(options, schema, registered_zone)
-        for name in ("endingOffsets", "endingTimestamp"):
+        for name in ("endingOffsets", "endingTimestamp", "until"):
             if self._options.text(name) is not None:
                 raise InvalidArgument(
                     f"option {name} is for batch reads; end a stream with trigger(availableNow=True)"

@@ -69,6 +69,16 @@ def lay_out(log: GroupLog) -> Layout:
     return layout
 
 
+def begins_late(oldest: Interval) -> bool:
+    """Whether a group's earlier history is absent, so that the archive claims nothing about that time."""
+    was_pruned = oldest.number > 1
+    # A group that is newer than the archive may be compacted before its first copy. The archiver then
+    # records a gap since the group's creation. That is reported with its times, and earlier times stay proven.
+    has_recorded_gap = oldest.after is not None
+    was_compacted_before_archiving = oldest.start.index > 0 and not has_recorded_gap
+    return was_pruned or was_compacted_before_archiving
+
+
 def _complete_until(interval: Interval, following: Interval) -> int:
     """The log time up to which it is known that no entry came after the interval's last."""
     if following.after and following.after.index == interval.end.index:

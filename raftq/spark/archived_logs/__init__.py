@@ -1,0 +1,12 @@
+"""Reads the logs in a log archive, for tables, exports, replays and audits. Nothing here imports Spark.
+
+`raftq.archive` describes the archive. It divides each group's log into *intervals*: a snapshot, and the
+entries after it.
+
+    layout         the times that each interval covers, and where intervals do not join
+    parts          the intervals without the entries that a fork has replaced
+    selection      the parts that hold some queues in some span of time, and the gaps among them
+    copies         chooses among the copies that moves have made of a batch
+    publish_times  looks up when the messages of earlier intervals were published
+    events         replays one part
+"""

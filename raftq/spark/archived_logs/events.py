@@ -1,0 +1,100 @@
+"""The events of one part of a log archive, such that all parts together give those of the whole log.
+
+A replay begins with the deliveries that are open in its snapshot. An earlier part has shown those already, so
+they are left out, unless they were made before the archive's beginning or in a gap.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from raftq.archive.reader import read_chain
+from raftq.errors import Corrupted
+from raftq.past.events import KINDS, LogEvent
+from raftq.spark.archived_logs.parts import Part, PartKey, parts_of
+from raftq.spark.archived_logs.publish_times import EarlierPublishes
+from raftq.spark.archived_logs.selection import as_gap
+from raftq.spark.logs.events import EventScan, steps_of
+
+_PARTS_CARRIED: Final = 2
+"""A task that looks further back reads the archive's records. If each carried all earlier parts, the size
+of the plan would grow with the square of their number."""
+
+
+class PartReplay(NamedTuple):
+    """The work of one task. It is picklable."""
+
+    part: Part
+    preceding: Sequence[Part]
+    """The parts just before it, oldest first."""
+    has_older_parts: bool
+    continues: bool
+    """Whether another task reads the entries up to this part's start."""
+
+    def events(self, scan: EventScan) -> Iterator[LogEvent]:
+        """Raises: Corrupted; InvalidArgument if this process cannot see the archive."""
+        part = self.part
+        start_index = part.start.index
+        queues = scan.queues
+        publishes = EarlierPublishes(self._earlier_parts(), queues)
+        # A range ends where the time of publish changes, even if that column is not read.
+        needs_times = scan.ranges or "published_at" in scan.schema.names
+        try:
+            replay = part.begin_replay()
+            for event in scan.events_of(replay, steps_of(replay, part.entries())):
+                if event.index == start_index and self._repeats(event, scan):
+                    continue
+                lacks_time = needs_times and event.published_at is None and event.event in KINDS
+                if lacks_time and (queues is None or event.queue in queues):
+                    yield from publishes.attach(event)
+                else:
+                    yield event
+        except Corrupted as error:
+            raise as_gap(part, error) from error
+
+    def _repeats(self, event: LogEvent, scan: EventScan) -> bool:
+        """Whether an event from the part's snapshot belongs to an earlier part."""
+        if self.continues:
+            return True
+        # The analysis of waits needs the whole state after a gap, and drops repetitions itself.
+        if scan.has_waits or not self.preceding:
+            return False
+        return event.log_time <= self.preceding[-1].interval.end.log_time
+
+    def _earlier_parts(self) -> Iterator[Part]:
+        """All the group's parts before this one, newest first."""
+        yield from reversed(self.preceding)
+        if not self.has_older_parts:
+            return
+        repository = self.part.repository
+        log = (
+            read_chain(repository, holds_last_files=False)
+            .contents()
+            .logs.get(self.part.interval.group)
+        )
+        if log is None:
+            return
+        # A fork that was archived after the plan was made must not cut these parts.
+        own_number = self.part.interval.number
+        intervals = [interval for interval in log.intervals if interval.number <= own_number]
+        oldest_carried = self.preceding[0].interval.number
+        for part in reversed(parts_of(repository, intervals)):
+            if part.interval.number < oldest_carried and not part.is_lost:
+                yield part
+
+
+def replays_of(parts: Sequence[Part], selected: Collection[PartKey]) -> Iterator[PartReplay]:
+    """The tasks for the selected ones of a group's parts."""
+    for position, part in enumerate(parts):
+        if part.key not in selected:
+            continue
+        first_carried = max(position - _PARTS_CARRIED, 0)
+        preceding = parts[first_carried:position]
+        previous = preceding[-1] if preceding else None
+        continues = (
+            previous is not None and previous.key in selected and previous.last == part.start.index
+        )
+        has_entries = part.last > part.start.index
+        if has_entries or not continues:
+            yield PartReplay(
+                part, preceding, has_older_parts=first_carried > 0, continues=continues
+            )

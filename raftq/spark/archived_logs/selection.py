@@ -1,0 +1,254 @@
+"""Selects the parts of a log archive that hold some queues in some span of time, and finds the gaps among them.
+
+A *part* is an interval without the entries that a fork has replaced. A *gap*, here, is any reason why the
+parts may lack something that happened to those queues in that time.
+
+Rules:
+
+1. The records are read once. An archiver only adds files, so the parts stay readable while it runs, unless
+   it prunes them.
+2. Without bounds, a read covers whatever the archive covers. A bound beyond that is a gap, because the user
+   would take the missing time for an idle one.
+3. Lost entries are left out, and are a gap. They did happen, but the cluster has reused their offsets.
+4. The time of a queue's creation never excludes a part by itself. It is on the metadata group's clock,
+   which can be far ahead of another group's.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftq.archive.format import OffsetRange
+from raftq.archive.reader import read_chain
+from raftq.archive.repository import ArchiveRepository, is_missing
+from raftq.env.offload import map_on_threads
+from raftq.errors import Corrupted
+from raftq.ids import METADATA_GROUP, GroupId, Offset, Partition, QueueId
+from raftq.past.catalog import Catalog, Metadata, catalog_from
+from raftq.past.moves import EVERYTHING
+from raftq.past.record import utc
+from raftq.raft.entry import Entry
+from raftq.spark.archived_logs.layout import begins_late, lay_out
+from raftq.spark.archived_logs.parts import Part, parts_of
+from raftq.spark.logs.plan import ArchivedChunk
+from raftq.spark.time_span import TimeSpan
+
+_THREADS: Final = 16
+
+
+class Gap(NamedTuple):
+    """Says what is missing. `group` is None if any group may be affected."""
+
+    group: int | None
+    text: str
+
+
+class Selection(NamedTuple):
+    """The selected parts of each group, in log order, and what they lack."""
+
+    parts: dict[int, list[Part]]
+    gaps: list[Gap]
+
+
+class ArchivedLogs:
+    """The queue groups of a log archive, as of now. They are never encrypted, so no passphrase is needed.
+
+    Raises: Corrupted if the records do not tell what the archive holds, UnsupportedVersion, and what the
+    store raises.
+    """
+
+    def __init__(self, repository: ArchiveRepository) -> None:
+        self.name = str(repository.store)
+        self._chain = read_chain(repository)
+        self.contents = contents = self._chain.contents()
+        if self._chain.damage and not contents.queues:
+            raise Corrupted(f"the log archive {self.name} is damaged: {self._chain.damage[0].text}")
+        self.catalog = catalog_from(Metadata(groups=contents.groups, queues=contents.queues))
+        self.parts: dict[int, list[Part]] = {}
+        """By group, the parts that the cluster has kept, in log order."""
+        for group, log in contents.logs.items():
+            if group != METADATA_GROUP and not contents.is_gone(group):
+                parts = parts_of(repository, log.intervals)
+                kept = (part for part in parts if not part.is_lost)
+                self.parts[group] = [part for part in kept if not part.interval.is_placeholder]
+
+    def select(
+        self, queues: Collection[int] | None, span: TimeSpan, groups: Collection[int] | None = None
+    ) -> Selection:
+        """None selects all queues, or all groups."""
+        # A record can name entries of any earlier time, so only the end of its damage is known.
+        damage = [damage for damage in self._chain.damage if span.overlaps(0, damage.until)]
+        selection = Selection(parts={}, gaps=[Gap(None, item.text) for item in damage])
+        for group in sorted(self._groups_of(queues)):
+            if groups is not None and group not in groups:
+                continue
+            parts, lifetime = self._within_lifetime(GroupId(group), queues, span)
+            selection.parts[group] = [part for part in parts if _has_entries_in(part, span)]
+            texts = self._gaps_in(GroupId(group), span, lifetime)
+            selection.gaps.extend(Gap(group, text) for text in texts)
+        return selection
+
+    def _groups_of(self, queues: Collection[int] | None) -> set[int]:
+        contents = self.contents
+        catalog = self.catalog
+        if queues is not None and all(queue in catalog.queues for queue in queues):
+            return {group for queue in queues for group in catalog.groups_of(queue)}
+        return {*contents.logs, *contents.listing.followed} - {METADATA_GROUP}
+
+    def _within_lifetime(
+        self, group: GroupId, queues: Collection[int] | None, span: TimeSpan
+    ) -> tuple[list[Part], TimeSpan]:
+        """The group's parts from the queues' creation to their deletion, and the time that those cover."""
+        parts = self.parts.get(group, [])
+        lifetime = TimeSpan()
+        catalog = self.catalog
+        if queues is None or any(queue not in catalog.queues for queue in queues):
+            return parts, lifetime
+        hosted = [QueueId(queue) for queue in queues if group in catalog.groups_of(queue)]
+        created_at = min(catalog.created_at[queue] for queue in hosted)
+        older = [part for part in parts if part.interval.since <= created_at]
+        if older:
+            first = older[-1]
+            is_inside_span = span.since is None or span.since < first.interval.since
+            if is_inside_span and _begins_before_queues(first, hosted, catalog):
+                parts = parts[len(older) - 1 :]
+                lifetime = lifetime._replace(since=first.start.log_time)
+        drop_indexes = [self._drop_index(queue, group) for queue in hosted]
+        if all(drop_indexes):
+            last_drop = max(drop_indexes)
+            parts = [part for part in parts if part.start.index < last_drop]
+            if parts and parts[-1].last >= last_drop:
+                lifetime = lifetime._replace(until=parts[-1].interval.end.log_time)
+        return parts, lifetime
+
+    def _drop_index(self, queue: QueueId, group: GroupId) -> int:
+        """An index after which the group's log has nothing of a deleted queue, or 0 if none is known."""
+        history = self.contents.queues[queue].history
+        return dict(history.ends).get(group, 0) if history.definition else 0
+
+    def _gaps_in(self, group: GroupId, span: TimeSpan, lifetime: TimeSpan) -> Iterator[str]:
+        def matters(since: int, until: int | None) -> bool:
+            return span.overlaps(since, until) and lifetime.overlaps(since, until)
+
+        contents = self.contents
+        log = contents.logs.get(group)
+        if log is None:
+            # A new group has nothing from before the last time at which it was seen not to exist.
+            absent_at = contents.pending.get(group, contents.listing.listed_at)
+            if absent_at == 0 or _reaches_beyond(span, absent_at):
+                yield f"group {group} is not archived"
+            return
+        if contents.is_gone(group):
+            if not log.current.is_placeholder and span.overlaps(log.since, log.until):
+                yield f"group {group} is no longer in the cluster, as after a restore"
+            return
+        lacks_start = begins_late(log.intervals[0]) and _reaches_before(span, log.since)
+        if lacks_start and matters(0, log.since):
+            yield f"group {group}: the archive begins at {utc(log.since)}, too late for the span"
+        for discontinuity in lay_out(log).discontinuities:
+            if matters(discontinuity.since, discontinuity.until):
+                yield discontinuity.text
+        if _reaches_beyond(span, log.until) and matters(log.until, None):
+            yield f"group {group}: the archive ends at {utc(log.until)}, too early for the span"
+
+
+def _reaches_before(span: TimeSpan, moment: int) -> bool:
+    """Whether a bound asks for something earlier than this moment."""
+    if span.since is not None:
+        return span.since < moment
+    return span.until is not None and span.until <= moment
+
+
+def _reaches_beyond(span: TimeSpan, moment: int) -> bool:
+    """Whether a bound asks for something later than this moment."""
+    if span.until is not None:
+        return span.until > moment
+    return span.since is not None and span.since > moment
+
+
+def _has_entries_in(part: Part, span: TimeSpan) -> bool:
+    interval = part.interval
+    first_time = max(interval.first_time, interval.start.log_time)
+    return span.includes_any(first_time, interval.end.log_time)
+
+
+def _begins_before_queues(part: Part, queues: Sequence[QueueId], catalog: Catalog) -> bool:
+    """Whether the part's snapshot shows that the group has never had any of these queues."""
+    try:
+        machine = part.begin_replay().machine
+    except Corrupted:
+        return False
+    in_transit = set(machine.queues_in_transit())
+    for queue in queues:
+        if machine.has_queue(queue) or queue in in_transit:
+            return False
+        # An absent partition counts as settled only if it was deleted.
+        for number in range(len(catalog.queues[queue].groups)):
+            if machine.is_settled(queue, Partition(number), Offset(0), EVERYTHING):
+                return False
+    return True
+
+
+def indexed_offsets(part: Part) -> Sequence[OffsetRange] | None:
+    """The range of offsets that the interval stores of each partition. None if only reading it can tell."""
+    try:
+        return part.repository.offsets(part.interval).offsets
+    except Corrupted:
+        # That file is only an index. The entries can still be intact.
+        return None
+
+
+def with_indexed_offsets(
+    parts: Sequence[Part],
+) -> Iterator[tuple[Part, Sequence[OffsetRange] | None]]:
+    """Each part with its `indexed_offsets`, which are fetched several at a time."""
+    return zip(parts, map_on_threads(indexed_offsets, parts, _THREADS), strict=True)
+
+
+def with_batches_of(
+    parts: Sequence[Part], queues: Collection[int] | None, partitions: Collection[int] | None = None
+) -> list[Part]:
+    """The parts that may have batches of these queues and partitions. None selects all."""
+
+    def is_selected(stored: OffsetRange) -> bool:
+        has_queue = queues is None or stored.queue in queues
+        return has_queue and (partitions is None or stored.partition in partitions)
+
+    parts = [part for part in parts if part.last > part.start.index]
+    if queues is None and partitions is None:
+        return parts
+    return [
+        part
+        for part, ranges in with_indexed_offsets(parts)
+        if ranges is None or any(map(is_selected, ranges))
+    ]
+
+
+def chunk_of(part: Part) -> ArchivedChunk:
+    return ArchivedChunk(
+        group=part.group,
+        directory=str(part.repository.store),
+        size=part.interval.entry_bytes,
+        only=range(part.start.index + 1, part.last + 1),
+        entries=partial(_entries_or_gap, part),
+    )
+
+
+def _entries_or_gap(part: Part) -> Iterator[Entry]:
+    try:
+        yield from part.entries()
+    except Corrupted as error:
+        raise as_gap(part, error) from error
+
+
+def as_gap(part: Part, error: Corrupted) -> Corrupted:
+    """The error of an unreadable part, with the time that it covers.
+
+    Raises: InvalidArgument if this process cannot see the archive.
+    """
+    part.check_archive_is_visible()
+    interval = part.interval
+    text = f"gap from {utc(interval.since)} to {utc(interval.end.log_time)}: {error}"
+    if is_missing(error):
+        text += " (if the archiver has just pruned it, choose a later start)"
+    return Corrupted(text)

@@ -1,0 +1,108 @@
+"""The task that reads the tables `entries`, `batches` and `messages` from logs."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import pyarrow as pa
+
+from raftq.batch import Stamp
+from raftq.client.reading.skipped import NOTHING_SKIPPED
+from raftq.errors import Corrupted
+from raftq.spark.files.columns import batch_columns, entry_columns
+from raftq.spark.files.messages import message_columns
+from raftq.spark.logs import plan
+from raftq.spark.logs.copies import Choice, choose
+from raftq.spark.logs.rows import BatchRow, EntryRow, batch_rows, entry_rows, with_runs
+from raftq.spark.logs.skipped import SkippedInLogs
+from raftq.spark.tables import (
+    ENTRIES,
+    MESSAGES,
+)
+from raftq.spark.time_span import ALL_TIME, TimeSpan
+
+_RUNS: Final = frozenset(("run_offset", "run_count", "run_digest", "batches"))
+_CONTENTS: Final = _RUNS | {"body", "body_hash", "digest", "headers", "key"}
+"""Columns that need a batch decompressed."""
+
+
+@dataclass(frozen=True)
+class TableScan:
+    """Turns one task's share of the logs into Arrow record batches."""
+
+    table: str
+    schema: pa.Schema
+    fails: bool = False
+    rows_at_once: int = 2_000
+    queues: frozenset[int] | None = None
+    partitions: frozenset[int] | None = None
+    names: Mapping[int, str] = field(default_factory=dict)
+    choice: Choice = field(default_factory=partial(choose, ()))
+    all_copies: bool = False
+    skipped: SkippedInLogs = field(default_factory=dict)
+    span: TimeSpan = ALL_TIME
+
+    def read(self, portion: plan.LogPortion) -> Iterator[pa.RecordBatch]:
+        """Raises: Corrupted, if `fails` is set."""
+        columns = frozenset(self.schema.names)
+        entries = (self._checked(row) for chunk in portion for row in entry_rows(chunk))
+        if self.table == ENTRIES:
+            if "batches" in columns:
+                entries = (
+                    row._replace(batches=tuple(self._batches(row, columns))) for row in entries
+                )
+            return entry_columns(entries, self.schema, self.rows_at_once)
+        batches = (batch for row in entries for batch in self._batches(row, columns))
+        if self.span.is_bounded:
+            batches = filter(self._is_in_span, batches)
+        if not self.all_copies:
+            batches = (batch for batch in batches if batch.chosen)
+        if self.table == MESSAGES:
+            batches = (batch for batch in batches if not batch.body_released)
+            return message_columns(batches, self.schema, self.rows_at_once)
+        return batch_columns(batches, self.schema, self.rows_at_once)
+
+    def _batches(self, row: EntryRow, columns: frozenset[str]) -> list[BatchRow]:
+        found = batch_rows(
+            row,
+            # Messages are decoded only from batches whose checksum is right.
+            check=self.table == MESSAGES or not columns.isdisjoint(("checksum_ok", "batches")),
+            contents=not columns.isdisjoint(_CONTENTS),
+            queues=self.queues,
+            partitions=self.partitions,
+        )
+        for batch in found:
+            if self.fails and batch.error:
+                raise Corrupted(f"{_position(row)}: {batch.error}")
+        found = [
+            each if self._is_chosen(row.chunk.group, each.stamp) else each._replace(chosen=False)
+            for each in found
+        ]
+        if "queue_name" in columns:
+            found = [each._replace(queue_name=self.names.get(each.stamp.queue)) for each in found]
+        return found if columns.isdisjoint(_RUNS) else with_runs(found)
+
+    def _is_in_span(self, batch: BatchRow) -> bool:
+        """An unreadable entry has no time, and its error must not be left out."""
+        return batch.log_time is None or self.span.includes(batch.log_time)
+
+    def _is_chosen(self, group: int, stamp: Stamp) -> bool:
+        skipped = self.skipped.get((stamp.queue, stamp.partition), NOTHING_SKIPPED)
+        is_skipped = stamp.base_offset + stamp.count - 1 in skipped
+        return self.choice.includes(group, stamp) and not is_skipped
+
+    def _checked(self, row: EntryRow) -> EntryRow:
+        if self.fails and (row.error or row.chain_ok is False):
+            raise Corrupted(f"{_position(row)}: {row.error or 'its hash chain does not verify'}")
+        return row
+
+
+def _position(row: EntryRow) -> str:
+    chunk = row.chunk
+    if isinstance(chunk, plan.ArchivedChunk):
+        return f"group {chunk.group} in {chunk.directory}"
+    where = f"{chunk.directory}/{chunk.name}"
+    if row.found is not None:
+        where += f" at {row.found.position}"
+    return f"node {chunk.node}, group {chunk.group}, entry {row.index} in {where}"
