@@ -13,6 +13,7 @@ from django_in_process import receiving, working
 from waiting import until
 
 import raftq
+from raftq.client.producing.outgoing import SentBatch
 from raftq.contrib.django import cache_writer, declared, fates
 from raftq.contrib.django.api import base, signals
 from raftq.contrib.django.fates import TaskEnded
@@ -164,6 +165,42 @@ def test_a_task_that_no_worker_sees_end(echo, client, queue):
     client.send(queue, b"another")
     client.receive(queue, wait=60)[0].ack()
     assert seen(dead) == ("READY",), "the position belongs to another message now"
+
+
+def test_a_dead_letter_that_is_sent_again_is_seen_to_run(echo, client, queue, prefix):
+    result = echo.enqueue("early")
+    [message] = client.receive(queue, wait=60)
+    message.nack(reject=True)
+    key = f"raftq:result:{prefix}:{result.id}"
+    failure = {"status": "FAILED", "delivery_count": 2, "last_attempted_at": 1.0}
+    cache.set(key, json.dumps(json.loads(cache.get(f"{key}:enqueued")) | failure))
+    client.send(queue, message.body, headers=message.headers)
+    gate.clear()
+    with working():
+        try:
+            here.called()
+            until(lambda: seen(result) == ("RUNNING",))
+        finally:
+            gate.set()
+    assert seen(result) == ("SUCCESSFUL",)
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_result_from_before_a_restore_takes_no_other_task_s_status(
+    echo, client, queue, prefix, has_run
+):
+    result = echo.enqueue("x")
+    client.receive(queue, wait=60)[0].nack(reject=True)
+    key = f"raftq:result:{prefix}:{result.id}"
+    record = json.loads(cache.get(f"{key}:enqueued"))
+    if has_run:
+        position = record["position"] | {"batch": None}
+        cache.set(key, json.dumps(record | {"status": "SUCCESSFUL", "position": position}))
+    # Make it the record of another task, which had the same position in another cluster.
+    batch = SentBatch(*record["position"]["batch"])
+    record["position"]["batch"] = batch._replace(cluster=1 << 127, checksum=1)
+    cache.set(f"{key}:enqueued", json.dumps(record))
+    assert seen(result) == ("SUCCESSFUL" if has_run else "READY",)
 
 
 def test_an_abandoned_task_of_an_older_worker_is_ready(echo, client, queue, prefix):

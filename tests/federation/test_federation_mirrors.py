@@ -439,3 +439,16 @@ async def test_the_copy_of_a_recreated_queue_is_not_to_be_deleted(world, a, b):
     with pytest.raises(raftq.QueueNotEmpty, match="only copy") as refused:
         await Mirror(a, b, "q").run(once=True)
     assert "delete" not in str(refused.value)
+
+
+@on_two_clusters
+async def test_a_receipt_of_the_source_cancels_a_copy_at_the_same_offset(world, a, b):
+    await a.create_queue("q", partitions=1)
+    receipts = [await a.send("q", b"first", delay=600)]
+    receipts += await a.send_many("q", numbered(2), delay=600)
+    await Mirror(a, b, "q").run(once=True)
+    assert await b.cancel("q", receipts) == 3
+    await b.send("q", b"the target's own", delay=600)
+    shifted = await a.send_many("q", numbered(2), delay=600)
+    await Mirror(a, b, "q").run(once=True)
+    assert await b.cancel("q", shifted) == 0

@@ -80,6 +80,20 @@ def test_a_waiting_message_can_be_cancelled(site):
     assert (described.in_flight, described.ready, described.delayed) == (1, 0, 0)
 
 
+def test_a_page_of_a_deleted_queue_cancels_nothing_in_a_later_one(site):
+    name = "to-recreate"
+    path = f"/ui/queues/{name}"
+    first = site.admin.create_queue(name)
+    site.admin.send(name, b"old", delay=600)
+    assert f'name="queue_id" value="{first.id}"' in site.visitor.get(f"{path}/messages").text
+    site.admin.delete_queue(name, force=True)
+    second = site.admin.create_queue(name)
+    site.admin.send(name, b"new", delay=600)
+    for queue, delayed in ((first, 1), (second, 0)):
+        site.visitor.post(f"{path}/cancel", partition=0, offset=0, queue_id=queue.id)
+        assert site.admin.describe_queue(name).delayed == delayed
+
+
 def test_pages_need_a_login(site):
     visitor = Visitor(site.endpoint)
     for cookie in ("", "supplied.", f"rqt_{'0' * 16}.{'0' * 64}"):

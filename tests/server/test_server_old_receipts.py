@@ -1,14 +1,16 @@
 """Receipts whose queue has been replaced: by another queue of its name, or by a copy."""
 
 import pickle
+from typing import get_type_hints
 
 import pytest
 from backup_world import back_up, in_new_cluster, new_repository, run
+from secured_world import SecuredWorld
 from server_world import World
 
 import raftq
 from raftq.backup.restore import restore
-from raftq.errors import InvalidArgument, ProtocolError
+from raftq.errors import InvalidArgument, NoQuorum, ProtocolError
 from raftq.wire import operations as ops
 
 
@@ -156,6 +158,57 @@ def test_a_receipt_counts_in_a_restored_queue_but_not_in_another_cluster_s_names
     assert in_new_cluster(repository, lambda client: client.cancel("q", receipts)) == 4
 
 
+def test_a_client_that_has_not_seen_the_deletion_redrives_nothing(world):
+    async def scenario(client):
+        await client.create_queue("unseen", partitions=1)
+        old = await client.send("unseen", b"old")
+        async with raftq.AsyncClient("n1:70", outside=world.client_environment) as other:
+            await recreate(other, "unseen")
+            await other.send("unseen", b"new")
+            [message] = await other.receive("unseen", wait=30)
+            await message.nack(reject=True)
+        assert (await client.redrive("unseen", offsets=[old])).count == 0
+
+    run(world, scenario)
+
+
+def test_a_receipt_counts_in_a_restored_queue_without_the_metadata_leader(monkeypatch):
+    repository = new_repository()
+    check = ops.check_request
+
+    def check_without_leader(fields):
+        if fields["do"] == "metadata" and fields.get("fresh"):
+            raise NoQuorum("the metadata group has no leader")
+        return check(fields)
+
+    async def send(client):
+        await client.create_queue("q", partitions=1, dedup_window=600)
+        await client.send("q", b"original", delay=600, dedup_id="a")
+        return await client.send("q", b"duplicate", delay=600, dedup_id="a")
+
+    async def cancel(client):
+        monkeypatch.setattr(ops, "check_request", check_without_leader)
+        return await client.cancel("q", duplicate)
+
+    with World("n1") as world:
+        duplicate = run(world, send)
+        back_up(world, repository)
+    assert in_new_cluster(repository, cancel) == 1
+
+
+def test_a_redrive_by_an_old_receipt_needs_only_the_manage_permission():
+    async def send(client):
+        await client.create_queue("q", partitions=1)
+        old = await client.send("q", b"old")
+        await recreate(client, "q")
+        return old
+
+    with SecuredWorld("n1") as world:
+        old = world.call(send)
+        world.add_user("operator", manage="q")
+        assert world.call(lambda client: client.redrive("q", offsets=[old]), "operator").count == 0
+
+
 def test_the_comparison_gets_past_damage_on_the_leader():
     body = b"a body that rots"
 
@@ -186,4 +239,5 @@ def test_a_receipt_is_still_a_tuple_of_eight_fields(world):
     rebuilt = raftq.Receipt(**receipt._asdict())
     assert (len(receipt), type(receipt)) == (8, raftq.Receipt)
     assert (rebuilt, rebuilt.queue_id) == (receipt, None)
+    assert tuple(get_type_hints(raftq.Receipt)) == receipt._fields
     assert repr(receipt).startswith("Receipt(partition=0, offset=0,")

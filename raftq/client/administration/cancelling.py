@@ -32,7 +32,7 @@ class Cancellation:
             except QueueNotFound:
                 if located.queue_id is None:
                     raise
-                present = await self._router.current_queue(self._name, self._seconds)
+                present = await self._router.recent_queue(self._name, self._seconds)
                 if present.id == located.queue_id:
                     raise
 

@@ -2,12 +2,14 @@
 
 A queue that is deleted and created again reuses its offsets, so the position in an old receipt may now
 belong to another message. But a queue with another id may also be a copy of the receipt's queue, made by
-a restore, a standby or a move between clusters, and there the position is still right. So a receipt of
-another queue counts only if the present queue holds the very batch that the receipt was given for.
+a restore, a standby, a mirror or a move between clusters, and there the position can still be right. So
+a receipt of another queue counts only if the present queue holds a copy of its batch at the same offset.
 """
 
 from collections.abc import Iterable
 from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
 
 from raftq.client.compat import older_nodes
 from raftq.client.producing.outgoing import SentBatch
@@ -68,13 +70,19 @@ def _read_reference(message: Named) -> Reference:
     return Reference(position, message.sent_batch if isinstance(message, Receipt) else None)
 
 
-async def locate(router: Router, seconds: float, name: str, references: list[Reference]) -> Located:
-    """Raises: QueueNotFound."""
+async def locate(
+    router: Router, seconds: float, name: str, references: list[Reference], *, refresh: bool = False
+) -> Located:
+    """`refresh` is for a caller whose request cannot name the queue's id. Raises: QueueNotFound."""
     batches = dict.fromkeys(each.batch for each in references if each.batch is not None)
     if not batches:
         return Located(None, [each.position for each in references])
     queue = await router.queue(name, seconds)
-    if not all(_was_sent_to(router, queue, batch) for batch in batches):
+    if refresh or not all(_was_sent_to(router, queue, batch) for batch in batches):
+        # Programs cancel and redrive while the metadata group has no leader, so this must not need one.
+        queue = await router.recent_queue(name, seconds)
+    if any(batch.cluster == router.cluster and batch.queue > queue.id for batch in batches):
+        # Ids ascend, so the node that responded is behind.
         queue = await router.current_queue(name, seconds)
     absent = {
         batch
@@ -91,6 +99,12 @@ def _was_sent_to(router: Router, queue: QueueInfo, batch: SentBatch) -> bool:
     return batch.queue == queue.id and batch.cluster == router.cluster
 
 
+def _mirror_producer(batch: SentBatch) -> int:
+    """The id of the producer that writes the copies in a mirror of the batch's queue."""
+    name = f"mirror/{batch.cluster:032x}/{batch.queue}"
+    return xxh3_64_intdigest(name.encode()) or 1
+
+
 async def _holds_copy(router: Router, seconds: float, queue: QueueInfo, batch: SentBatch) -> bool:
     if batch.partition >= len(queue.groups):
         return False
@@ -100,6 +114,7 @@ async def _holds_copy(router: Router, seconds: float, queue: QueueInfo, batch: S
         base_offset=batch.base_offset,
         sent_to=batch.queue,
         checksum=batch.checksum,
+        mirror_producer=_mirror_producer(batch),
     )
     try:
         reply = await router.call(request, seconds, group=queue.groups[batch.partition])

@@ -625,7 +625,8 @@ class Administration:
         """
         chosen = None
         if offsets is not None:
-            located = await locate(self._router, self._seconds, name, read_references(offsets))
+            references = read_references(offsets)
+            located = await locate(self._router, self._seconds, name, references, refresh=True)
             chosen = located.pairs()
         if chosen == []:
             return Redriven(0, {})  # A request without offsets would select all.

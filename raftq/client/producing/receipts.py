@@ -4,7 +4,7 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Sequence
 from itertools import accumulate
-from typing import Any, NamedTuple, Self, overload
+from typing import Any, NamedTuple, Self, cast, overload
 
 from raftq.client.producing.outgoing import OutgoingBatch, SentBatch
 from raftq.ids import GroupId, Index, Offset, Partition, Term
@@ -37,7 +37,8 @@ class Receipt(_ReceiptFields):
         group: The Raft group that stores the partition.
     """
 
-    sent_batch: SentBatch | None = None
+    # Libraries that validate a named tuple would take an annotation here for a ninth field.
+    sent_batch = cast("SentBatch | None", None)
     """Internal. It is no field, because programs unpack receipts. One that a program has built lacks it."""
 
     @property

@@ -1,13 +1,15 @@
 """Asks the queue what has become of a task, because no worker sees every way in which one can end."""
 
 import time
-from typing import Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import msgspec
 
 from raftq.client.blocking import Client
 from raftq.client.message import BaseMessage
+from raftq.client.producing.outgoing import SentBatch
+from raftq.client.producing.receipts import Receipt
 from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
 from raftq.contrib.django.queues import TaskQueues
 from raftq.errors import RaftqError
@@ -34,6 +36,23 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     partition: int
     offset: int
     subscription: str = DEFAULT_SUBSCRIPTION
+    batch: SentBatch | None = None
+    """Only the sender knows it. A restored cluster can give the id and the offset to another task."""
+
+    def is_same_message(self, other: "Position") -> bool:
+        return (
+            self.queue_id == other.queue_id
+            and self.partition == other.partition
+            and self.offset == other.offset
+        )
+
+    def receipt(self) -> Receipt:
+        """As much of the send's receipt as `message_status` needs."""
+        fields: dict[str, Any] = dict.fromkeys(Receipt._fields)
+        fields.update(partition=self.partition, offset=self.offset)
+        receipt = Receipt(**fields)
+        receipt.sent_batch = self.batch
+        return receipt
 
 
 def position_of(message: BaseMessage) -> Position:
@@ -56,7 +75,7 @@ def status_at(cluster: TaskQueues, position: Position) -> MessageStatus:
     try:
         [status] = cluster.client.message_status(
             position.queue,
-            [(position.partition, position.offset)],
+            [position.receipt()],
             subscription=position.subscription,
             queue_id=position.queue_id,
         )

@@ -114,6 +114,7 @@ class ResultStore:
                 queue_id=queue_id,
                 partition=receipt.partition,
                 offset=receipt.offset,
+                batch=receipt.sent_batch,
             )
         record.original = call.shared_id(receipt.offset) if receipt.duplicate else None
         writer = writer_of(self._cache)
@@ -168,18 +169,19 @@ class ResultStore:
             raise TaskResultDoesNotExist(f"{name}: {error}") from None
 
     def _find(self, name: str) -> Record | None:
-        """The latest record, with the sender's position if it has none of its own."""
+        """The latest record, with what the sender knows of its position."""
         unwritten = _unwritten.get(self._key(name))
         latest = self._read(name)
-        if latest is not None and latest.position is not None:
-            return latest
         enqueued = self._read(f"{name}:enqueued") or unwritten
         if enqueued is None:
             return latest
         if latest is None and enqueued.original:
             latest = self._read(enqueued.original)
         record = copy(latest or enqueued)
-        record.position = record.position or enqueued.position
+        position, sent_to = record.position or enqueued.position, enqueued.position
+        if position is not None and sent_to is not None and position.is_same_message(sent_to):
+            position = msgspec.structs.replace(position, batch=sent_to.batch)
+        record.position = position
         return record
 
     def _key(self, name: str) -> str:
@@ -252,12 +254,15 @@ def _merged(stored: Record | None, new: Record) -> Record:
     is_sent_again = stored.position is not None and stored.position != new.position
     if new.status == succeeded:
         is_newer = stored.status != succeeded or now > before or is_sent_again
+    elif is_sent_again:
+        began_later = (new.last_attempted_at or 0) > (stored.last_attempted_at or 0)
+        is_newer = stored.status != succeeded and began_later
     else:
         is_newer = stored.status != succeeded and now > before
     if not is_newer:
         return stored
     known = stored.worker_ids
-    if new.delivery_count == stored.delivery_count:
+    if new.delivery_count == stored.delivery_count and not is_sent_again:
         new.last_attempted_at, new.worker_ids = stored.last_attempted_at, known
         new.is_acked_early |= stored.is_acked_early
         if new.is_acked_early and new.status == base.TaskResultStatus.READY:

@@ -41,6 +41,9 @@ def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[N
     ):
         # Whoever creates a federated queue, or deletes a subscription, keeps its notes up to date.
         return [Need(permission, fields["name"], "manage")]
+    if operation is ops.HOLDS_BATCH:
+        # A redrive by receipt asks this first, and needs only `manage`.
+        return [Need(permission, fields["name"], "manage")]
     needs = [Need(permission, queue) for queue in queues] or [Need("admin")]
     if operation is ops.CANCEL and fields.get("ready"):
         # Offsets are easy to guess, so with `send` alone any producer could empty the queue.

@@ -1,6 +1,6 @@
 """What has become of some messages of one partition, and whether it holds a copy of a receipt's batch."""
 
-from raftq.batch import queue_and_checksum, with_queue
+from raftq.batch import queue_and_checksum, read_header, with_queue
 from raftq.errors import Corrupted, InvalidArgument, RaftqError, ReplicaDamaged
 from raftq.ids import Offset
 from raftq.queue.administration.statuses import UNKNOWN, Status, statuses
@@ -49,7 +49,11 @@ async def _holds_batch(call: ServerCall, fields: ops.FindBatch) -> ops.BatchPres
         raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error
     if not batches or batches[0].base_offset != start:
         return {"holds": False}
-    # A copy differs from its original only in the queue's id, which the checksum covers.
+    header = read_header(batches[0].data)
+    if header.producer == fields.get("mirror_producer"):
+        # A mirror encodes its copies anew, and their sequence numbers are the source's offsets.
+        return {"holds": header.sequence == start}
+    # Any other copy differs from its original only in the queue's id, which the checksum covers.
     _, checksum = queue_and_checksum(with_queue(batches[0].data, fields["sent_to"]))
     return {"holds": checksum == fields["checksum"]}
 

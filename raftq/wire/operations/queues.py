@@ -551,11 +551,13 @@ class FindBatch(QueueRequest):
     base_offset: int
     sent_to: Annotated[QueueId, Field(low=1, high=U32_MAX)]
     checksum: int
+    mirror_producer: NotRequired[int | None]
 
 
 BatchPresence = TypedDict("BatchPresence", {"holds": bool})
 HOLDS_BATCH = Operation("holds_batch", FindBatch, BatchPresence, "send", "partition leader")
-"""Whether the batch at `base_offset` is a copy of one that had this `checksum` in the queue with the id `sent_to`."""
+"""Whether the batch at `base_offset` is a copy of one that had this `checksum` in the queue with the id `sent_to`,
+or was written by `mirror_producer` with sequence numbers that equal its offsets. The manage permission is enough too."""
 
 
 class ReadKey(KnownQueue):
