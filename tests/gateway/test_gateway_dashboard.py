@@ -94,6 +94,20 @@ def test_a_page_of_a_deleted_queue_cancels_nothing_in_a_later_one(site):
         assert site.admin.describe_queue(name).delayed == delayed
 
 
+def test_a_page_of_a_deleted_queue_redrives_nothing_in_a_later_one(site):
+    name = "to-recreate-dead"
+    path = f"/ui/queues/{name}"
+    first = site.admin.create_queue(name)
+    site.admin.delete_queue(name, force=True)
+    second = site.admin.create_queue(name)
+    site.admin.send(name, b"new")
+    site.admin.nack(site.admin.receive(name, wait=30), reject=True)
+    assert f'name="queue_id" value="{second.id}"' in site.visitor.get(f"{path}/dead").text
+    for queue, dead in ((first, 1), (second, 0)):
+        site.visitor.post(f"{path}/redrive", partition=0, offset=0, queue_id=queue.id)
+        assert site.admin.describe_queue(name).dead == dead
+
+
 def test_pages_need_a_login(site):
     visitor = Visitor(site.endpoint)
     for cookie in ("", "supplied.", f"rqt_{'0' * 16}.{'0' * 64}"):

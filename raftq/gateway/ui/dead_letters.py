@@ -36,6 +36,7 @@ async def page(visit: Visit, params: Params) -> Context:
                 limit=size + 1 - len(letters),
             )
     return context | {
+        "queue_id": description.id,
         "letters": letters[:size],
         "has_more": len(letters) > size,
         "target": None if context["lost_target"] else description.config.get("dead_letter_queue"),
@@ -82,6 +83,7 @@ async def redrive(visit: Visit, params: Params) -> str:
     if offsets is None and "all" not in params:
         raise InvalidArgument("give the partition and offset of a dead letter, or `all`")
     name, subscription = params["name"], params.get("subscription", DEFAULT_SUBSCRIPTION)
+    await visit.require_same_queue(name, integer(params, "queue_id"))
     done = await visit.client.redrive(name, subscription=subscription, offsets=offsets)
     return _after_redrive(params, done.count)
 
@@ -95,6 +97,7 @@ async def move_one(visit: Visit, params: Params) -> str:
         params.get("subscription", DEFAULT_SUBSCRIPTION),
         Position(partition, offset),
     )
+    await visit.require_same_queue(params["name"], integer(params, "queue_id"))
     count = await single_redrive.redrive(visit, params["name"], subscription, position)
     return _after_redrive(params, count)
 

@@ -177,9 +177,7 @@ async def cancel(visit: Visit, params: Params) -> str:
     partition, offset = integer(params, "partition"), integer(params, "offset")
     if partition is None or offset is None:
         raise InvalidArgument("give the partition and offset of a message")
-    shown_id = integer(params, "queue_id")
-    if shown_id is not None and shown_id != (await visit.call.queue(name)).id:
-        raise InvalidArgument("the queue was deleted and created again; load its messages anew")
+    await visit.require_same_queue(name, integer(params, "queue_id"))
     positions = [(partition, offset)]
     # A scheduled message needs no opt-in to feature level 6, so try without one first.
     cancelled = await visit.client.cancel(name, positions)

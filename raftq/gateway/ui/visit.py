@@ -43,6 +43,11 @@ class Visit:
             where = f" on queue {queue!r}" if queue else ""
             raise AccessDenied(f"this page needs the {permission} permission{where}")
 
+    async def require_same_queue(self, name: str, shown_id: int | None) -> None:
+        """Refuse a position from a page of an earlier queue with this name. Raises: InvalidArgument."""
+        if shown_id is not None and shown_id != (await self.call.queue(name)).id:
+            raise InvalidArgument("the queue was deleted and created again; load its messages anew")
+
     async def sqs(self, operation: str, **fields: object) -> Json:
         """Run an SQS operation as the gateway would. Raises: SqsError, RaftqError."""
         handler = OPERATIONS[operation]
