@@ -5,6 +5,7 @@
 - `blocking/`: `Client`, which runs the asynchronous one on a private thread.
 - `producing/`, `consuming/`, `transactions/`, `administration/`: the operations.
 - `transport/`: URLs, connections, routing, retries and sessions.
+- `sharing`: concurrent calls share a request.
 - `message`, `options`, `results`: received messages, arguments and administrative results.
 - `task_names`: the task that a message calls, for lists of dead letters.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
