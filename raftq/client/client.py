@@ -34,7 +34,7 @@ from raftq.client.producing.receipts import Receipt, Receipts
 from raftq.client.reading.by_key import KeyHistory, KeyRead
 from raftq.client.reading.partition import Unpacking
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.client.transactions.append import prepare_append
+from raftq.client.transactions.append import Append, prepare_append
 from raftq.client.transactions.appender import Appender
 from raftq.client.transactions.transaction import Transaction
 from raftq.client.transport.credentials import Credentials
@@ -273,6 +273,7 @@ class BaseClient(
         partition: int | None = None,
         expected_offset: int | None = None,
         expected_versions: Mapping[bytes, int | None] | None = None,
+        expected_queue_id: int | None = None,
     ) -> Receipts:
         """Store all messages at consecutive offsets of one partition, or none. Returns their receipts.
 
@@ -283,12 +284,13 @@ class BaseClient(
             headers: One mapping for all messages, or a list with one per message.
             partition: By default that of the keys, or 0 if there are none.
             expected_offset: The offset that must be the partition's next.
-            expected_versions: The versions that keys must have, from `read_key` or a `Conflict`.
-                None stands for a key that was never written. The queue needs `index_keys`.
+            expected_versions: The versions that keys must have, from `read_key`, a receipt or a
+                `Conflict`. None stands for a key that was never written. The queue needs `index_keys`.
+            expected_queue_id: The `id` that the queue must have, such as a receipt's `queue_id`.
 
         Raises:
             InvalidArgument: An argument is invalid, or the keys are in several partitions.
-            QueueNotFound: The queue does not exist.
+            QueueNotFound: The queue does not exist, or does not have the expected id.
             Conflict: A condition failed. The error has the current values.
             MessageTooLarge: A body is too large for the queue, or all of them for a transaction.
             UnsupportedVersion: A node is too old for conditions.
@@ -297,18 +299,25 @@ class BaseClient(
             work = partial(
                 self.append, log, bodies, keys=keys, partition=partition,
                 expected_offset=expected_offset, expected_versions=expected_versions,
+                expected_queue_id=expected_queue_id,
             )  # fmt: skip
             return await tracing.batch_span(log, self._router.server, headers, bodies).send(work)
         given = (log, bodies, keys, headers, partition, expected_offset, expected_versions)
-        append = await prepare_append(self._router, self.timeout, *given)
+        append = await prepare_append(self._router, self.timeout, *given, expected_queue_id)
         try:
-            return await self._appender.append(append, self.transaction)
+            return await self._commit_append(append)
         except QueueNotFound as error:
             if error.outcome != "not_applied":
                 raise
         # The queue may have been created again.
-        append = await prepare_append(self._router, self.timeout, *given)
-        return await self._appender.append(append, self.transaction)
+        append = await prepare_append(self._router, self.timeout, *given, expected_queue_id)
+        return await self._commit_append(append)
+
+    async def _commit_append(self, append: Append) -> Receipts:
+        receipts = await self._appender.append(append, self.transaction)
+        if append.queue.indexes_keys:
+            receipts.set_versions(append.keys)
+        return receipts
 
     def _fallback_queue(self, queue: str, missing: QueueNotFound) -> str:
         """The queue that takes the messages for a missing `queue`.

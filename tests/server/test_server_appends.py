@@ -215,3 +215,87 @@ async def test_an_append_sees_a_limit_that_another_client_raised(client, log, mo
     await client.append(log, [b"1"])
     client._router._queues[log] = outdated
     await client.append(log, [bytes(200)])
+
+
+async def versions_of(client, log, keys):
+    return [(await client.read_key(log, key, limit=0)).version for key in keys]
+
+
+@with_log()
+async def test_a_receipt_has_the_version_of_its_key(client, log, monkeypatch):
+    keys = [b"a", b"b", b"a", b"c"]
+    for _ in range(2):
+        receipts = await client.append(log, [b"x"] * 5, keys=[*keys, None])
+        versions = [*await versions_of(client, log, keys), None]
+        assert [each.version for each in receipts] == versions
+        assert [each.version for each in pickle.loads(pickle.dumps(receipts))] == versions
+        await client.cluster.move_partition(log, 0, group=receipts[0].group % 3 + 1)
+    receipt = pickle.loads(pickle.dumps(receipts[0]))
+    assert len(receipt) == 8
+    await client.append(log, [b"y"], keys=b"a", expected_versions={b"a": receipt.version})
+    with pytest.raises(Conflict):
+        await client.append(log, [b"z"], keys=b"a", expected_versions={b"a": receipt.version})
+    assert (await client.send(log, b"sent", key=b"a")).version is None
+    assert raftq.Receipt(*receipt).version is None
+
+
+@with_log()
+async def test_a_version_ignores_the_others_that_share_its_commit(client, log, monkeypatch):
+    await client.append(log, [b"opens the partition"])
+    keys = [b"a", b"b", b"c", b"b", b"d"]
+    results = await asyncio.gather(*[client.append(log, [b"1", b"2"], keys=key) for key in keys])
+    assert results[1][0].index == results[3][0].index
+    for first, last in results:
+        assert first.version == last.version == last.offset
+    latest = {key: receipts[0].version for key, receipts in zip(keys, results, strict=True)}
+    assert list(latest.values()) == await versions_of(client, log, latest)
+
+
+@with_log()
+async def test_the_versions_of_a_transaction_count_all_of_its_messages(client, log, monkeypatch):
+    other = "versions-of-another-log"
+    await client.create_queue(other, index_keys=True, colocate_with=log)
+    await client.create_queue("versions-of-none", colocate_with=log)
+
+    async def write(key):
+        async with client.transaction() as tx:
+            await tx.append(log, [b"1", b"2"], keys=key)
+            await tx.append(other, [b"3"], keys=key)
+            await tx.send(log, b"4", key=key, ttl=60)
+            await tx.append("versions-of-none", [b"5"], keys=key)
+        return [each.version for each in tx.receipts]
+
+    keys = [b"a", b"b", b"c"]
+    for key, versions in zip(keys, await asyncio.gather(*map(write, keys)), strict=True):
+        [here] = await versions_of(client, log, [key])
+        [there] = await versions_of(client, other, [key])
+        assert versions == [here, here, there, here, None]
+
+
+@with_log()
+async def test_an_expected_queue_id_refuses_a_queue_that_was_created_again(
+    client, log, monkeypatch
+):
+    [old] = await client.append(log, [b"old"], keys=b"k")
+    stale = client._router.known(log)
+    await client.delete_queue(log, force=True)
+    await client.create_queue(log, retain="log", index_keys=True)
+    [new] = await client.append(log, [b"new"], keys=b"k")
+    assert new.version == old.version
+    expected = {"keys": b"k", "expected_versions": {b"k": old.version}}
+
+    async def in_transaction(*arguments, **options):
+        async with client.transaction() as tx:
+            await tx.append(*arguments, **options)
+
+    for append in client.append, in_transaction:
+        for cached in stale, client._router.known(log):
+            client._router._queues[log] = cached
+            with pytest.raises(raftq.QueueNotFound) as caught:
+                await append(log, [b"x"], **expected, expected_queue_id=old.queue_id)
+            assert caught.value.outcome == "not_applied"
+    with pytest.raises(InvalidArgument, match="expected_queue_id"):
+        await client.append(log, [b"x"], expected_queue_id="1")
+    client._router._queues[log] = stale
+    await client.append(log, [b"newer"], **expected, expected_queue_id=new.queue_id)
+    assert await stored(client, log) == [b"new", b"newer"]

@@ -104,6 +104,21 @@ def test_readers_keys_versions_and_subscriptions_agree(sites, options):
     sites.run(scenario)
 
 
+def test_a_receipt_has_the_version_of_its_key(sites):
+    async def scenario(east, west):
+        await promote_beyond_cut(east, west, **INDEXED)
+        version = (await west.read_key("orders", b"a")).version
+        for _ in range(2):
+            expected = {b"a": version}
+            receipts = await west.append(
+                "orders", [b"1", b"2"], keys=b"a", expected_versions=expected
+            )
+            version = receipts[0].version
+            assert version == (await west.read_key("orders", b"a")).version
+
+    sites.run(scenario)
+
+
 def test_the_check_notices_messages_beyond_the_cut(sites):
     async def scenario(east, west):
         committed = await promote_beyond_cut(east, west, **INDEXED)

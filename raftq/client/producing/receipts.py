@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Sequence
 from itertools import accumulate
 from typing import Any, NamedTuple, Self, cast, overload
 
+from raftq.batch import key_hash
 from raftq.client.producing.outgoing import OutgoingBatch, SentBatch
 from raftq.ids import GroupId, Index, Offset, Partition, Term
 from raftq.wire.requests import ACKS_NAMES, NO_OFFSET, Published
@@ -40,6 +41,16 @@ class Receipt(_ReceiptFields):
     # Libraries that validate a named tuple would take an annotation here for a ninth field.
     sent_batch = cast("SentBatch | None", None)
     """Internal. It is no field, because programs unpack receipts. One that a program has built lacks it."""
+    _version = cast("int | None", None)
+
+    @property
+    def version(self) -> int | None:
+        """The version of the message's key just after its append or transaction, for `expected_versions`.
+
+        It is None if the message has no key, if its queue lacks `index_keys`, or if it was neither
+        appended nor sent in a transaction.
+        """
+        return self._version
 
     @property
     def queue_id(self) -> int | None:
@@ -95,7 +106,7 @@ class PendingReceipt:
 class Receipts(Sequence[Receipt]):
     """One receipt per message, in the order of the messages."""
 
-    __slots__ = ("_batches", "_ends", "_places", "_positions", "sent_batches")
+    __slots__ = ("_batches", "_ends", "_places", "_positions", "_versions", "sent_batches")
 
     def __init__(
         self,
@@ -114,6 +125,7 @@ class Receipts(Sequence[Receipt]):
             else list(accumulate(each.count for each in batches))
         )
         self._places: dict[int, tuple[int, int]] | None = None
+        self._versions: list[int | None] | None = None
 
     @classmethod
     def of_batch(cls, batch: OutgoingBatch) -> Self:
@@ -121,11 +133,31 @@ class Receipts(Sequence[Receipt]):
         return cls([batch.result()], None, [batch.sent])
 
     def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
-        # The pickles of older releases have no `sent_batches`.
+        # The pickles of older releases have no `sent_batches` and no `_versions`.
         _, slots = state
+        self._versions = None
         self.sent_batches = [None] * len(slots["_batches"])
         for name, value in slots.items():
             setattr(self, name, value)
+
+    def set_versions(self, keys: Sequence[bytes | None]) -> None:
+        """Internal: `keys` has each message's key, or None if its receipt gets no version.
+
+        A node's version of a key is the offset of the last message with the key's hash. Only these
+        messages count, even if they shared a commit with others. A version that included another
+        caller's write would let this caller overwrite it unseen.
+        """
+        versions: list[int | None] = [None] * len(keys)
+        last_offsets: dict[tuple[int | None, int], int] = {}
+        for position in reversed(range(len(keys))):
+            key = keys[position]
+            if key:
+                number, within = self._place(position)
+                sent = self.sent_batches[number]
+                queue = None if sent is None else sent.queue
+                offset = self._batches[number].base_offset + within
+                versions[position] = last_offsets.setdefault((queue, key_hash(key)), offset)
+        self._versions = versions
 
     @property
     def batches(self) -> list[Published]:
@@ -158,13 +190,17 @@ class Receipts(Sequence[Receipt]):
         if isinstance(position, slice):
             return [self[each] for each in range(*position.indices(len(self)))]
         if self._positions is None and self._ends and 0 <= position < self._ends[0]:
-            return receipt_of(self._batches[0], position, self.sent_batches[0])
-        if position < 0:
-            position += len(self)
-        if not 0 <= position < len(self):
-            raise IndexError("no such receipt")
-        number, within = self._place(position)
-        return receipt_of(self._batches[number], within, self.sent_batches[number])
+            receipt = receipt_of(self._batches[0], position, self.sent_batches[0])
+        else:
+            if position < 0:
+                position += len(self)
+            if not 0 <= position < len(self):
+                raise IndexError("no such receipt")
+            number, within = self._place(position)
+            receipt = receipt_of(self._batches[number], within, self.sent_batches[number])
+        if self._versions is not None:
+            receipt._version = self._versions[position]  # noqa: SLF001
+        return receipt
 
     def __repr__(self) -> str:
         return f"<{len(self)} receipts>"

@@ -10,7 +10,7 @@ from raftq.client.producing.many import as_bytes, check_extras
 from raftq.client.producing.producer import too_large_error
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.errors import AccessDenied, Conflict, InvalidArgument, MessageTooLarge
+from raftq.errors import AccessDenied, Conflict, InvalidArgument, MessageTooLarge, QueueNotFound
 from raftq.ids import Partition
 from raftq.limits import MAX_KEY_BYTES
 from raftq.placement.partitioner import partition_for
@@ -66,6 +66,7 @@ async def prepare_append(
     partition: int | None,
     expected_offset: int | None,
     expected_versions: Versions | None,
+    expected_queue_id: int | None,
 ) -> Append:
     """Raises: InvalidArgument, MessageTooLarge, QueueNotFound, AccessDenied."""
     if type(bodies) is not list and (
@@ -83,9 +84,16 @@ async def prepare_append(
         check_number(partition, "partition")
     if expected_offset is not None:
         check_number(expected_offset, "expected_offset")
+    if expected_queue_id is not None:
+        check_number(expected_queue_id, "expected_queue_id")
     versions = {} if expected_versions is None else _checked_versions(expected_versions)
 
     def to(queue: QueueInfo) -> Append:
+        if expected_queue_id not in {None, queue.id}:
+            raise QueueNotFound(
+                f"queue {log!r} has the id {queue.id}, not {expected_queue_id}, so it was deleted and "
+                "created again. Nothing was stored; read again and retry"
+            )
         number = _partition(queue, partition, own_keys, versions)
         seal = router.keyring.sealer(log, is_encrypted=queue.is_encrypted)
         sealed = own if seal is None else list(map(seal, own))
@@ -96,7 +104,7 @@ async def prepare_append(
     cached = await router.queue(log, seconds)
     try:
         return to(cached)
-    except (AccessDenied, InvalidArgument, MessageTooLarge):
+    except (AccessDenied, InvalidArgument, MessageTooLarge, QueueNotFound):
         pass  # The queue may have been updated, or created again.
     return to(await router.recent_queue(log, seconds))
 
@@ -111,7 +119,7 @@ def _checked_versions(versions: Versions) -> Versions:
             )
         if version is not None and (type(version) is not int or not 0 <= version <= _NUMBER_MAX):
             raise InvalidArgument(
-                f"a version must come from read_key or a Conflict, or be None, not {version!r:.100}"
+                f"a version must come from read_key, a receipt or a Conflict, or be None, not {version!r:.100}"
             )
     return dict(versions)
 
@@ -120,7 +128,7 @@ def _partition(
     queue: QueueInfo, given: int | None, keys: Sequence[bytes | None], versions: Versions
 ) -> Partition:
     count = len(queue.groups)
-    if versions and not queue.config.get("index_keys"):
+    if versions and not queue.indexes_keys:
         raise InvalidArgument(
             f"expected_versions needs a queue created with index_keys=True, and {queue.name!r} was not"
         )

@@ -163,6 +163,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                 requeue(self._sessions, runs_of(self._received))
             else:
                 await self._commit()
+                self._buffer.set_versions(self._receipts)
         except BaseException as failure:
             error = error or failure
             raise
@@ -281,6 +282,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         partition: int | None = None,
         expected_offset: int | None = None,
         expected_versions: Mapping[bytes, int | None] | None = None,
+        expected_queue_id: int | None = None,
     ) -> None:
         """Store messages at consecutive offsets of one partition when the transaction commits.
 
@@ -294,17 +296,19 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             headers: One mapping for all messages, or a list with one per message.
             partition: By default that of the keys, or 0 if there are none.
             expected_offset: The offset that must be the partition's next.
-            expected_versions: The versions that keys must have, from `read_key` or a `Conflict`.
-                None stands for a key that was never written. The queue needs `index_keys`.
+            expected_versions: The versions that keys must have, from `read_key`, a receipt or a
+                `Conflict`. None stands for a key that was never written. The queue needs `index_keys`.
+            expected_queue_id: The `id` that the queue must have, such as a receipt's `queue_id`.
 
         Raises:
             InvalidArgument: An argument is invalid, or the keys are in several partitions.
-            QueueNotFound: The queue does not exist.
+            QueueNotFound: The queue does not exist, or does not have the expected id.
         """
         if tracing.is_enabled and tracing.is_outermost() and bodies:
             work = partial(
                 self.append, log, bodies, keys=keys, partition=partition,
                 expected_offset=expected_offset, expected_versions=expected_versions,
+                expected_queue_id=expected_queue_id,
             )  # fmt: skip
             span = tracing.batch_span(log, self._router.server, headers, bodies)
             await span.begin(work)
@@ -312,7 +316,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             return
         self._check_open()
         given = (log, bodies, keys, headers, partition, expected_offset, expected_versions)
-        self._add(await prepare_append(self._router, self._seconds, *given))
+        self._add(await prepare_append(self._router, self._seconds, *given, expected_queue_id))
 
     def _add(self, append: Append) -> None:
         self._buffer.append(append)

@@ -19,6 +19,7 @@ from raftq.client.options import NOTHING, PLAIN, Extras, Shared, read_options
 from raftq.client.ports import Outside
 from raftq.client.producing.many import as_bytes, check_extras
 from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import Append
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import (
@@ -99,6 +100,12 @@ class TransactionBuffer:
         ]
         if append.expected_offset is not None or append.expected_versions:
             self.conditional.append(append)
+
+    def set_versions(self, receipts: Receipts) -> None:
+        """Give the receipts of these messages their versions."""
+        keys = [send.key if send.queue.indexes_keys else None for send in self._sends]
+        if any(keys):
+            receipts.set_versions(keys)
 
     def conditions(self, group: GroupId) -> tuple[Condition, ...]:
         """Raises: CrossGroupTransaction."""

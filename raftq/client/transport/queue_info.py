@@ -34,6 +34,10 @@ class QueueInfo(NamedTuple):
         return bool(self.config.get("encrypted"))
 
     @property
+    def indexes_keys(self) -> bool:
+        return bool(self.config.get("index_keys"))
+
+    @property
     def may_hold_marked(self) -> bool:
         """Whether an SQS gateway created the queue, and so may encrypt single messages in it."""
         return "label:aws:CreatedTimestamp" in self.config
