@@ -3,7 +3,10 @@
 endpoint      one HTTP request: authenticate, decode, dispatch, respond
 requests, forms      decoding of JSON and of form parameters
 replies       encoding as JSON or XML
-queues, messages, moves, permissions      the operations, each beside its request shape
+queues, sending, receiving, settling, moves, permissions      the operations, each beside its request shape
+batches       the entries of batch operations
+message_ids   MessageId and SequenceNumber
+sqs_queue     a queue in SQS terms
 attributes    queue attributes as raftq options and labels
 redrive, sse  the attributes for dead-letter queues and for encryption
 scopes        deduplication ids, and changes of DeduplicationScope

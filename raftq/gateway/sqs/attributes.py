@@ -6,15 +6,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from raftq.gateway.sqs import permissions, redrive, sse
-from raftq.gateway.sqs.call import (
-    KMS_KEY,
-    MANAGED_SSE,
-    MAX_MESSAGE_BYTES,
-    RESERVED,
-    SqsCall,
-    SqsQueue,
-)
+from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute
+from raftq.gateway.sqs.sqs_queue import KMS_KEY, MANAGED_SSE, MAX_MESSAGE_BYTES, RESERVED, SqsQueue
 from raftq.limits import SECOND
 from raftq.queue_options import DEFAULTS
 

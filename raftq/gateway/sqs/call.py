@@ -5,30 +5,22 @@ import re
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, Final
 
 import msgspec
 from async_lru import alru_cache
 
-from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES, Keyring
+from raftq.client.encryption import Keyring
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import QueueSummary
 from raftq.errors import InvalidQueueName, MessageTooLarge, QueueNotFound
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.listing import queue_names
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError, invalid
-from raftq.limits import DEFAULT_MESSAGE_BYTES, MIB
-from raftq.queue_options import options_of
+from raftq.gateway.sqs.sqs_queue import SqsQueue
 
 Json = dict[str, Any]
 
-MAX_MESSAGE_BYTES: Final = MIB
-RESERVED: Final = "aws:"
-"""Labels with this prefix hold the gateway's state. AWS forbids it in tags."""
-MANAGED_SSE: Final = "SqsManagedSseEnabled"
-KMS_KEY: Final = "KmsMasterKeyId"
 _CACHE_SECONDS: Final = 1.0
 CACHE_AGE_SECONDS: Final = 1.2
 """The most that a cache entry lags behind the cluster, however long its reply took."""
@@ -46,60 +38,6 @@ class QueueRequest(RequestShape):
     """A request about one queue."""
 
     queue_url: str
-
-
-class SqsQueue:
-    """A raftq queue in SQS terms."""
-
-    def __init__(self, summary: QueueSummary) -> None:
-        self.name = summary.name
-        self.id = summary.id
-        self.partitions = summary.partitions
-        self.config = config = summary.config
-        self.is_fifo = config.get("ordering") == "key"
-        self.is_encrypted = bool(config.get("encrypted"))
-        self.deduplicates = bool(config.get("dedup_window_us"))
-        self.dead_letter_queue: str | None = config.get("dead_letter_queue")
-
-    @cached_property
-    def labels(self) -> dict[str, str]:
-        labels: dict[str, str] = options_of(self.config).get("labels", {})
-        return labels
-
-    @property
-    def is_from_gateway(self) -> bool:
-        return bool(self.setting("CreatedTimestamp"))
-
-    @cached_property
-    def is_marked(self) -> bool:
-        """Whether the gateway encrypts new messages itself; see `sse`."""
-        is_requested = self.setting(MANAGED_SSE) == "true" or bool(self.setting(KMS_KEY))
-        return is_requested and not self.is_encrypted
-
-    @property
-    def stored_bytes(self) -> int:
-        """The largest body that the cluster accepts, after any encryption."""
-        size: int = self.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES)
-        return size
-
-    @cached_property
-    def max_message_bytes(self) -> int:
-        native = self.stored_bytes - OVERHEAD_BYTES * self.is_encrypted
-        native -= MARKED_OVERHEAD_BYTES * self.is_marked
-        return min(native, self.number("MaximumMessageSize") or MAX_MESSAGE_BYTES)
-
-    def setting(self, name: str) -> str:
-        """An attribute that is stored as a label; empty if it is not set."""
-        return self.labels.get(RESERVED + name, "")
-
-    def settings(self, prefix: str) -> dict[str, str]:
-        """The settings whose names start with `prefix`, by the rest of their names."""
-        start, items = RESERVED + prefix, sorted(self.labels.items())
-        return {key.removeprefix(start): text for key, text in items if key.startswith(start)}
-
-    def number(self, name: str) -> int:
-        text = self.setting(name)
-        return int(text) if text.isdecimal() else 0
 
 
 class QueueCache:

@@ -4,7 +4,7 @@ import zlib
 from base64 import b85decode, b85encode
 from typing import Final
 
-from raftq.gateway.sqs.call import RESERVED, SqsQueue
+from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 from raftq.limits import KIB
 
 MAX_BYTES: Final = 20 * KIB

@@ -1,5 +1,6 @@
 """SQS errors, and which raftq error becomes which."""
 
+import re
 from typing import Final
 
 from raftq import errors
@@ -53,6 +54,7 @@ _NATIVE: Final[dict[type[Exception], str]] = {
     errors.InvalidQueueName: "InvalidParameterValue",
     errors.MessageTooLarge: "InvalidParameterValue",
 }
+_TOKEN: Final = re.compile(r"[!-~]{1,128}")
 
 
 class SqsError(Exception):
@@ -98,6 +100,15 @@ def check_range(name: str, value: int | None, low: int, high: int) -> None:
     if value is not None and not low <= value <= high:
         bounds = f"between {low} and {high}" if low else f">= 0 and <= {high}"
         raise invalid_value(name, value, f"Must be {bounds}, if provided.")
+
+
+def check_token(name: str, value: str | None) -> None:
+    if value is not None and not _TOKEN.fullmatch(value):
+        raise invalid_value(
+            name,
+            value,
+            f"{name} can only include alphanumeric and punctuation characters. 1 to 128 in length.",
+        )
 
 
 def translate(error: errors.RaftqError | SqsError) -> SqsError:

@@ -19,10 +19,11 @@ from msgspec.structs import replace
 from raftq.client.message import Message
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.gateway.federation import partition_name
-from raftq.gateway.sqs.call import RESERVED, Json, RequestShape, SqsCall, SqsQueue, fetch
+from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
 from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
-from raftq.gateway.sqs.messages import original_id
+from raftq.gateway.sqs.message_ids import original_id
+from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 
 HISTORY: Final = 10
 STALE_SECONDS: Final = 30

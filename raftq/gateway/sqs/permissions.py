@@ -17,8 +17,9 @@ import msgspec
 
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.gateway.sqs import documents
-from raftq.gateway.sqs.call import RESERVED, Json, QueueRequest, SqsCall, SqsQueue
+from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, invalid, invalid_value
+from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 from raftq.observability.logs import logger
 from raftq.security.permissions import User
 

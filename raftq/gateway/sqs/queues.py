@@ -11,17 +11,9 @@ import msgspec
 from raftq.errors import QueueExists, QueueNotFound, UnsupportedVersion
 from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs import attributes, content, permissions, redrive, scopes, sse
-from raftq.gateway.sqs.call import (
-    MANAGED_SSE,
-    MAX_MESSAGE_BYTES,
-    RESERVED,
-    Json,
-    QueueRequest,
-    RequestShape,
-    SqsCall,
-    SqsQueue,
-)
+from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, check_range, invalid, missing
+from raftq.gateway.sqs.sqs_queue import MANAGED_SSE, MAX_MESSAGE_BYTES, RESERVED, SqsQueue
 
 MAX_TAGS: Final = 50
 MAX_LABELS: Final = 64

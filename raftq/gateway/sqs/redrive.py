@@ -13,8 +13,9 @@ import msgspec
 
 from raftq.errors import QueueNotFound
 from raftq.gateway.sqs import documents
-from raftq.gateway.sqs.call import RESERVED, SqsCall, SqsQueue, fetch
+from raftq.gateway.sqs.call import SqsCall, fetch
 from raftq.gateway.sqs.errors import SqsError, invalid_value
+from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 from raftq.queue_options import DEFAULTS
 
 POLICY: Final = "RedrivePolicy"

@@ -7,13 +7,22 @@ from typing import Any, Final, get_type_hints
 import msgspec
 from starlette.requests import Request
 
-from raftq.gateway.sqs import forms, messages, moves, permissions, queues, replies
+from raftq.gateway.sqs import (
+    forms,
+    moves,
+    permissions,
+    queues,
+    receiving,
+    replies,
+    sending,
+    settling,
+)
 from raftq.gateway.sqs.content import mark_surrogates
 from raftq.gateway.sqs.errors import SqsError, invalid, missing
 
 OPERATIONS: Final[dict[str, Any]] = {
     handler.__name__.title().replace("_", ""): handler
-    for module in (messages, moves, permissions, queues)
+    for module in (sending, receiving, settling, moves, permissions, queues)
     for handler in module.OPERATIONS
 }
 _SHAPES: Final = {name: get_type_hints(handler)["request"] for name, handler in OPERATIONS.items()}

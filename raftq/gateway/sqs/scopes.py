@@ -14,7 +14,8 @@ from typing import Final
 
 from raftq.client.originals import Original
 from raftq.gateway.federation import original_in
-from raftq.gateway.sqs.call import CACHE_AGE_SECONDS, RESERVED, SqsCall, SqsQueue
+from raftq.gateway.sqs.call import CACHE_AGE_SECONDS, SqsCall
+from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 from raftq.limits import SECOND
 
 _SCOPE: Final = "DeduplicationScope"

@@ -12,8 +12,9 @@ from typing import Final
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
 from raftq.errors import AccessDenied, QueueNotFound
 from raftq.gateway.listing import queue_names
-from raftq.gateway.sqs.call import KMS_KEY, MANAGED_SSE, SqsCall, SqsQueue, fetch
+from raftq.gateway.sqs.call import SqsCall, fetch
 from raftq.gateway.sqs.errors import SqsError, bad_attribute
+from raftq.gateway.sqs.sqs_queue import KMS_KEY, MANAGED_SSE, SqsQueue
 
 KEY_REUSE: Final = "KmsDataKeyReusePeriodSeconds"
 DEFAULT_KEY_REUSE: Final = "300"

@@ -13,8 +13,8 @@ from raftq.client.browse import FINISHED, WAITING, Browser, Page, Peeked, Positi
 from raftq.client.options import MessageOptions
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
-from raftq.gateway.sqs.call import SqsQueue
-from raftq.gateway.sqs.messages import message_id, original_id
+from raftq.gateway.sqs.message_ids import message_id, original_id
+from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui import dead_letters, matching, pages
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.queue_settings import type_of

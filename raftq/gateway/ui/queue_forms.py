@@ -14,7 +14,7 @@ from raftq.errors import (
     UnsupportedVersion,
 )
 from raftq.gateway.settings import ANY_QUEUE
-from raftq.gateway.sqs.call import SqsQueue
+from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui.forms import require_confirmation
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.queue_settings import (

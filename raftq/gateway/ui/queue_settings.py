@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.client.results import QueueDescription, QueueSummary
 from raftq.errors import InvalidArgument
-from raftq.gateway.sqs.call import RESERVED, SqsQueue
+from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option
 from raftq.rates import exact_rate, parse_rate

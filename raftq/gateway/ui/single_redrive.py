@@ -16,9 +16,10 @@ from raftq.client.browse import MAX_BYTES, Browser, Peeked, Position
 from raftq.client.message import Message
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.federation import partition_name
-from raftq.gateway.sqs.call import SqsCall, SqsQueue
+from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
-from raftq.gateway.sqs.messages import original_id
+from raftq.gateway.sqs.message_ids import original_id
+from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui.visit import Visit
 from raftq.queue_options import DEFAULTS
 

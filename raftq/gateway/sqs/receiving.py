@@ -1,0 +1,125 @@
+"""The operation ReceiveMessage. A receipt handle is a raftq lease handle."""
+
+import asyncio
+from typing import Final
+
+from raftq.client.consuming.leases import Lease
+from raftq.gateway.sqs import attributes, content
+from raftq.gateway.sqs.batches import MAX_BATCH
+from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
+from raftq.gateway.sqs.content import DEAD, SYSTEM
+from raftq.gateway.sqs.errors import (
+    check_range,
+    check_token,
+)
+from raftq.gateway.sqs.message_ids import original_id, sequence_number
+from raftq.gateway.sqs.sqs_queue import SqsQueue
+from raftq.limits import SECOND
+
+_STORED: Final = ("SenderId", "MessageDeduplicationId", "AWSTraceHeader")
+"""System attributes that are kept in headers."""
+
+
+class _Receive(QueueRequest):
+    attribute_names: tuple[str, ...] = ()
+    message_system_attribute_names: tuple[str, ...] = ()
+    message_attribute_names: tuple[str, ...] = ()
+    max_number_of_messages: int = 1
+    visibility_timeout: int | None = None
+    wait_time_seconds: int | None = None
+    receive_request_attempt_id: str | None = None
+
+
+async def receive_message(call: SqsCall, request: _Receive) -> Json:
+    queue = await call.queue(request.queue_url, cached=True)
+    call.require_key(queue)
+    visibility, wait = request.visibility_timeout, request.wait_time_seconds
+    attempt = request.receive_request_attempt_id
+    system = request.attribute_names + request.message_system_attribute_names
+    names = len(system) + len(request.message_attribute_names)
+    check_range("The number of attribute names", names, 0, 100)
+    check_range("MaxNumberOfMessages", request.max_number_of_messages, 1, MAX_BATCH)
+    check_range("VisibilityTimeout", visibility, 0, attributes.MAX_VISIBILITY)
+    check_range("WaitTimeSeconds", wait, 0, attributes.MAX_WAIT)
+    check_token("ReceiveRequestAttemptId", attempt)
+    if wait is None:
+        wait = min(queue.number("ReceiveMessageWaitTimeSeconds"), attributes.MAX_WAIT)
+    if visibility is None and not attributes.visibility_timeout(queue):
+        visibility = 0
+    leasing = call.client.lease(
+        queue.name,
+        max_messages=request.max_number_of_messages,
+        wait=wait,
+        visibility_timeout=visibility,
+        request_id=f"{call.user} {attempt}" if attempt and queue.is_fifo else None,
+    )
+    leases = await (_long_poll(call, asyncio.create_task(leasing)) if wait else leasing)
+    call.messages = len(leases)
+    found = [
+        await _received(call, queue, each, request.message_attribute_names, system)
+        for each in leases
+    ]
+    return {"Messages": found} if found else {}
+
+
+async def _long_poll(call: SqsCall, leasing: asyncio.Task[list[Lease]]) -> list[Lease]:
+    """Stop waiting when the caller is gone, so that no message is hidden for nobody."""
+    abandoned = asyncio.create_task(call.abandoned())
+    try:
+        await asyncio.wait((leasing, abandoned), return_when=asyncio.FIRST_COMPLETED)
+        return leasing.result() if leasing.done() else []
+    finally:
+        leasing.cancel()
+        abandoned.cancel()
+
+
+async def _received(
+    call: SqsCall, queue: SqsQueue, lease: Lease, names: tuple[str, ...], system: tuple[str, ...]
+) -> Json:
+    message = lease.message
+    text, given = content.body_text(message.body)
+    result: Json = {
+        "MessageId": await original_id(call, queue, message),
+        "ReceiptHandle": lease.handle,
+        "MD5OfBody": content.md5(text.encode()),
+        "Body": text,
+    }
+    if names:
+        given = content.from_headers(message.headers, names) | given
+    if given:
+        result["MessageAttributes"] = given
+        result["MD5OfMessageAttributes"] = content.attributes_md5(given)
+    values = _system_attributes(call, queue, lease, result["MessageId"]).items() if system else ()
+    if wanted := {name: str(value) for name, value in values if "All" in system or name in system}:
+        result["Attributes"] = wanted
+    return result
+
+
+def _system_attributes(call: SqsCall, queue: SqsQueue, lease: Lease, own_id: str) -> Json:
+    message, headers = lease.message, lease.message.headers
+    earlier = headers.get(DEAD + "total-deliveries", headers.get(DEAD + "delivery-count"))
+    first_us = headers.get(DEAD + "first-delivered")
+    values: Json = {
+        "SenderId": call.settings.account,
+        "SentTimestamp": int(message.timestamp * 1000),
+        "ApproximateReceiveCount": message.delivery_count
+        + (earlier if type(earlier) is int else 0),
+        "ApproximateFirstReceiveTimestamp": (
+            first_us if type(first_us) is int else round(lease.first_delivered_at * SECOND)
+        )
+        // 1000,
+        **{name: headers[SYSTEM + name] for name in _STORED if SYSTEM + name in headers},
+    }
+    if message.key:
+        values["MessageGroupId"] = message.key.decode(errors="backslashreplace")
+    if queue.is_fifo:
+        values["SequenceNumber"] = sequence_number(message.partition, message.offset)
+    if source := headers.get(DEAD + "queue"):
+        values["DeadLetterQueueSourceArn"] = call.arn(str(source))
+        if queue.is_fifo:
+            # So that the source queue does not take it for a duplicate if it is sent back.
+            values["MessageDeduplicationId"] = own_id
+    return values
+
+
+OPERATIONS: Final = (receive_message,)

@@ -1,0 +1,241 @@
+"""The operations that send messages."""
+
+import re
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftq.client.originals import Original
+from raftq.client.producing.receipts import Receipt
+from raftq.errors import RaftqError
+from raftq.gateway.federation import partition_name
+from raftq.gateway.sqs import attributes, content, scopes
+from raftq.gateway.sqs.batches import MAX_BATCH, Outcome, batch_result, check_batch, single_result
+from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
+from raftq.gateway.sqs.content import SYSTEM, Attribute, Headers
+from raftq.gateway.sqs.errors import (
+    SqsError,
+    check_range,
+    check_token,
+    invalid,
+    invalid_value,
+    missing,
+    translate,
+)
+from raftq.gateway.sqs.message_ids import message_id, sequence_number
+from raftq.gateway.sqs.sqs_queue import MAX_MESSAGE_BYTES, SqsQueue
+from raftq.limits import KIB
+from raftq.tasks import together
+
+_ATOMIC_BYTES: Final = 128 * KIB
+"""Up to this size, messages for one partition form one raftq batch and succeed or fail together."""
+_NO_DELAY: Final = 1e-6
+"""To raftq, 0 means the queue's delay."""
+_TRACE_HEADER: Final = re.compile(r"[ -~]{1,512}")
+_WRONG_TYPE: Final = "The request include parameter that is not valid for this queue type."
+"""As AWS spells it."""
+
+
+class _Message(RequestShape, kw_only=True):
+    message_body: str
+    delay_seconds: int | None = None
+    message_attributes: dict[str, Attribute] = msgspec.field(default_factory=dict)
+    message_system_attributes: dict[str, Attribute] = msgspec.field(default_factory=dict)
+    message_deduplication_id: str | None = None
+    message_group_id: str | None = None
+
+    @property
+    def size(self) -> int:
+        return len(self.message_body.encode()) + content.attributes_size(self.message_attributes)
+
+
+class _Send(_Message):
+    queue_url: str
+
+
+class _SendEntry(_Message):
+    id: str
+
+
+class _SendBatch(QueueRequest):
+    entries: tuple[_SendEntry, ...] = ()
+
+
+class _Outgoing(NamedTuple):
+    body: bytes
+    key: bytes | None
+    headers: Headers
+    delay: float | None
+    dedup_id: str | None
+
+
+def _require_fifo_ids(queue: SqsQueue, message: _Message) -> None:
+    if not queue.is_fifo:
+        return
+    if message.message_group_id is None:
+        raise missing("MessageGroupId")
+    needs_id = queue.deduplicates and queue.setting("ContentBasedDeduplication") != "true"
+    if needs_id and message.message_deduplication_id is None:
+        raise invalid(
+            "The queue should either have ContentBasedDeduplication enabled or "
+            "MessageDeduplicationId provided explicitly"
+        )
+
+
+def _validate(queue: SqsQueue, message: _Message) -> None:
+    if not message.message_body:
+        raise missing("MessageBody")
+    if message.size > queue.max_message_bytes:
+        raise invalid(
+            "One or more parameters are invalid. "
+            f"Reason: Message must be shorter than {queue.max_message_bytes} bytes."
+        )
+    content.check_text(message.message_body)
+    check_range("DelaySeconds", message.delay_seconds, 0, attributes.MAX_DELAY)
+    check_token("MessageGroupId", message.message_group_id)
+    check_token("MessageDeduplicationId", message.message_deduplication_id)
+    _require_fifo_ids(queue, message)
+    if queue.is_fifo and message.delay_seconds:
+        raise invalid_value("DelaySeconds", message.delay_seconds, _WRONG_TYPE)
+    if message.message_deduplication_id and not queue.deduplicates:
+        raise invalid_value("MessageDeduplicationId", message.message_deduplication_id, _WRONG_TYPE)
+    for name, each in message.message_system_attributes.items():
+        is_short = 0 < len(each.string_value or "") <= 512
+        if (name, each) != (
+            "AWSTraceHeader",
+            Attribute("String", each.string_value),
+        ) or not is_short:
+            raise invalid(
+                "The only system attribute is AWSTraceHeader, a String of 1 to 512 characters."
+            )
+
+
+def _prepare(call: SqsCall, queue: SqsQueue, message: _Message, position: int) -> _Outgoing:
+    _validate(queue, message)
+    body, group = message.message_body.encode(), message.message_group_id
+    headers = content.to_headers(message.message_attributes)
+    if call.trace_header and _TRACE_HEADER.fullmatch(call.trace_header):
+        headers[SYSTEM + "AWSTraceHeader"] = call.trace_header
+    for name, each in message.message_system_attributes.items():
+        headers[SYSTEM + name] = each.string_value
+    if call.user:
+        headers[SYSTEM + "SenderId"] = call.user
+    dedup_id = message.message_deduplication_id
+    if queue.is_fifo and queue.deduplicates and not dedup_id:
+        dedup_id = sha256(body).hexdigest()
+    if dedup_id:
+        headers[SYSTEM + "MessageDeduplicationId"] = dedup_id
+        dedup_id = scopes.stored_id(queue, group=group, dedup_id=dedup_id)
+    elif queue.deduplicates and call.invocation_id:
+        retry = msgspec.json.encode((call.user, call.invocation_id, position, message))
+        dedup_id = sha256(retry).hexdigest()
+    delay: float | None = message.delay_seconds or None
+    if message.delay_seconds == 0 and queue.config.get("delay_us") and not queue.is_fifo:
+        delay = _NO_DELAY
+    body = call.stored_body(queue, body)
+    return _Outgoing(body, group.encode() if group else None, headers, delay, dedup_id)
+
+
+async def _publish(call: SqsCall, queue: SqsQueue, messages: list[_Outgoing]) -> Sequence[Receipt]:
+    bodies, *columns = map(list, zip(*messages, strict=True))
+    names = ("keys", "headers", "delay", "dedup_id")
+    options: Json = {name: each for name, each in zip(names, columns, strict=True) if any(each)}
+    if "delay" in options and {*options["delay"]} <= {None, _NO_DELAY}:
+        # A time in the past needs no timer, so the next receive finds the message.
+        options["deliver_at"] = [each and 1.0 for each in options.pop("delay")]
+    return await call.publish(queue, bodies, **options)
+
+
+async def _originals(
+    call: SqsCall, queue: SqsQueue, messages: dict[int, _Outgoing]
+) -> dict[int, Original]:
+    """By position, the FIFO messages that were already sent under the other scope."""
+    found = await together(
+        scopes.original_in_other_scope(
+            call,
+            queue,
+            group=(each.key or b"").decode(),
+            dedup_id=str(each.headers[SYSTEM + "MessageDeduplicationId"]),
+        )
+        for each in messages.values()
+    )
+    return {position: each for position, each in zip(messages, found, strict=True) if each}
+
+
+async def _send(
+    call: SqsCall, queue: SqsQueue, messages: Sequence[_Message], size: int
+) -> list[Outcome]:
+    call.require_key(queue)
+    outcomes: dict[int, Outcome] = {}
+    valid: dict[int, _Outgoing] = {}
+    for position, message in enumerate(messages):
+        try:
+            valid[position] = _prepare(call, queue, message, position)
+        except SqsError as error:
+            outcomes[position] = error
+    if scopes.has_changed(queue):
+        for position, original in (await _originals(call, queue, valid)).items():
+            call.is_duplicate = True
+            outcomes[position] = _sent(queue, messages[position], original)
+            del valid[position]
+    positions = list(valid)
+    step = MAX_BATCH if queue.partitions == 1 and size <= _ATOMIC_BYTES else 1
+    for start in range(0, len(positions), step):
+        some = positions[start : start + step]
+        try:
+            receipts = await _publish(call, queue, [valid[position] for position in some])
+        except RaftqError as error:
+            if not start:
+                raise
+            # Later entries must not overtake the failed one.
+            outcomes |= dict.fromkeys(positions[start:], translate(error))
+            break
+        call.is_duplicate = receipts[0].duplicate
+        for position, receipt in zip(some, receipts, strict=True):
+            outcomes[position] = _sent(queue, messages[position], receipt)
+    return [outcomes[position] for position in range(len(messages))]
+
+
+def _sent(queue: SqsQueue, message: _Message, receipt: Receipt | Original) -> Json:
+    result = {
+        "MessageId": message_id(queue, partition_name(receipt, receipt.partition), receipt.offset),
+        "MD5OfMessageBody": content.md5(message.message_body.encode()),
+    }
+    if given := message.message_attributes:
+        result["MD5OfMessageAttributes"] = content.attributes_md5(given)
+    if given := message.message_system_attributes:
+        result["MD5OfMessageSystemAttributes"] = content.attributes_md5(given)
+    if queue.is_fifo:
+        result["SequenceNumber"] = sequence_number(receipt.partition, receipt.offset)
+    return result
+
+
+async def send_message(call: SqsCall, request: _Send) -> Json:
+    queue = await call.queue(request.queue_url, cached=True)
+    return single_result(call, await _send(call, queue, [request], request.size))
+
+
+async def send_message_batch(call: SqsCall, request: _SendBatch) -> Json:
+    queue = await call.queue(request.queue_url, cached=True)
+    check_batch(request.entries)
+    size = sum(entry.size for entry in request.entries)
+    if size > MAX_MESSAGE_BYTES:
+        raise SqsError(
+            "BatchRequestTooLong",
+            f"Batch requests cannot be longer than {MAX_MESSAGE_BYTES} bytes. "
+            f"You have sent {size} bytes.",
+        )
+    for entry in request.entries:  # Unlike other faults of an entry, these fail the whole batch.
+        try:
+            _require_fifo_ids(queue, entry)
+        except SqsError as error:  # In a batch, AWS has this code for a missing group too.
+            raise invalid(str(error)) from None
+    return batch_result(call, request.entries, await _send(call, queue, request.entries, size))
+
+
+OPERATIONS: Final = (
+    send_message,
+    send_message_batch,
+)

@@ -1,0 +1,117 @@
+"""The operations that delete messages and change their visibility."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftq.client.consuming.leases import LeaseResult
+from raftq.gateway.sqs import attributes
+from raftq.gateway.sqs.batches import Outcome, batch_result, check_batch, single_result
+from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
+from raftq.gateway.sqs.errors import (
+    SqsError,
+    invalid_value,
+    missing,
+)
+
+
+class _Delete(QueueRequest):
+    receipt_handle: str
+
+
+class _Change(_Delete):
+    visibility_timeout: int
+
+
+class _DeleteEntry(RequestShape):
+    id: str
+    receipt_handle: str
+
+
+class _ChangeEntry(_DeleteEntry):
+    visibility_timeout: int | None = None
+
+
+class _DeleteBatch(QueueRequest):
+    entries: tuple[_DeleteEntry, ...] = ()
+
+
+class _ChangeBatch(QueueRequest):
+    entries: tuple[_ChangeEntry, ...] = ()
+
+
+def _outcome(result: LeaseResult, handle: str, *, is_delete: bool, is_fifo: bool) -> Outcome:
+    if result == "invalid":
+        return SqsError(
+            "ReceiptHandleIsInvalid",
+            f'The input receipt handle "{handle:.600}" is not a valid receipt handle.',
+        )
+    if result == "expired" and is_fifo:
+        return invalid_value("ReceiptHandle", handle, "The receipt handle has expired.")
+    if result == "ok" or is_delete:
+        return {}
+    if result == "gone":
+        reason = "Message does not exist or is not available for visibility timeout change."
+        return invalid_value("ReceiptHandle", handle, reason)
+    return SqsError("MessageNotInflight", "The message is not in flight with this receipt handle.")
+
+
+async def _delete(
+    call: SqsCall, url: str, entries: Sequence[_Delete | _DeleteEntry]
+) -> list[Outcome]:
+    queue = await call.queue(url, cached=True)
+    handles = [entry.receipt_handle for entry in entries]
+    results = await call.client.ack_leases(queue.name, handles)
+    return [
+        _outcome(result, handle, is_delete=True, is_fifo=queue.is_fifo)
+        for result, handle in zip(results, handles, strict=True)
+    ]
+
+
+async def _change(
+    call: SqsCall, url: str, entries: Sequence[_Change | _ChangeEntry]
+) -> list[Outcome]:
+    queue = await call.queue(url, cached=True)
+    most = attributes.MAX_VISIBILITY
+    outcomes: list[Outcome] = [
+        missing("VisibilityTimeout")
+        if (given := entry.visibility_timeout) is None
+        else invalid_value("VisibilityTimeout", given, f"Must be >= 0 and <= {most}.")
+        for entry in entries
+    ]
+    valid = {
+        position: (entry.receipt_handle, entry.visibility_timeout)
+        for position, entry in enumerate(entries)
+        if entry.visibility_timeout is not None and 0 <= entry.visibility_timeout <= most
+    }
+    results = await call.client.set_lease_timeouts(queue.name, list(valid.values()))
+    for position, result in zip(valid, results, strict=True):
+        outcomes[position] = _outcome(
+            result, valid[position][0], is_delete=False, is_fifo=queue.is_fifo
+        )
+    return outcomes
+
+
+async def delete_message(call: SqsCall, request: _Delete) -> Json:
+    return single_result(call, await _delete(call, request.queue_url, [request]))
+
+
+async def delete_message_batch(call: SqsCall, request: _DeleteBatch) -> Json:
+    check_batch(entries := request.entries)
+    return batch_result(call, entries, await _delete(call, request.queue_url, entries))
+
+
+async def change_message_visibility(call: SqsCall, request: _Change) -> Json:
+    return single_result(call, await _change(call, request.queue_url, [request]))
+
+
+async def change_message_visibility_batch(call: SqsCall, request: _ChangeBatch) -> Json:
+    check_batch(entries := request.entries)
+    return batch_result(call, entries, await _change(call, request.queue_url, entries))
+
+
+OPERATIONS: Final = (
+    change_message_visibility,
+    change_message_visibility_batch,
+    delete_message,
+    delete_message_batch,
+)
