@@ -385,3 +385,14 @@ def test_a_move_task_ends_with_its_access_key(site):
 
     assert until(failure) == "AccessDenied"
     assert sum(site.admin.describe_queue(each).ready for each in (name, source)) == 100
+
+
+def test_a_subscription_has_the_permissions_of_its_queue(site):
+    name, _, worker = new_user(site, "receive")
+    _, _, stranger = new_user(site, "receive")
+    billing = create(worker, f"{name}~billing")
+    site.admin.send(name, b"x")
+    assert code_of(lambda: create(stranger, f"{name}~spy")) == "AccessDenied"
+    assert code_of(lambda: receive(stranger, billing)) == "AccessDenied"
+    assert code_of(lambda: worker.delete_queue(QueueUrl=billing)) == "AccessDenied"
+    assert bodies(receive(worker, billing)) == ["x"]

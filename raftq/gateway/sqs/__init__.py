@@ -7,6 +7,7 @@ queues, sending, receiving, settling, moves, permissions      the operations, ea
 batches       the entries of batch operations
 message_ids   MessageId and SequenceNumber
 sqs_queue     a queue in SQS terms
+subscriptions names like `orders~billing`
 attributes    queue attributes as raftq options and labels
 redrive, sse  the attributes for dead-letter queues and for encryption
 scopes        deduplication ids, and changes of DeduplicationScope

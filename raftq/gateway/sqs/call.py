@@ -18,6 +18,7 @@ from raftq.gateway.listing import queue_names
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError, invalid
 from raftq.gateway.sqs.sqs_queue import SqsQueue
+from raftq.gateway.sqs.subscriptions import SEPARATOR, SqsSubscription, is_valid_name, split_name
 
 Json = dict[str, Any]
 
@@ -27,6 +28,7 @@ CACHE_AGE_SECONDS: Final = 1.2
 _LIMIT_PAUSES: Final = (0.02, 0.1, 0.5, 2.0)
 
 _URL: Final = re.compile(r"(?:(?:https?://[^/]+)?(?:/[^/]+)*/([^/]+)/)?([^/]+)/?")
+_URL_WITHOUT_PATH: Final = re.compile(r"https?://[^/]+/?")
 _ARN: Final = re.compile(r"arn:aws[a-z-]{0,16}:sqs:[a-z0-9-]{1,32}:([0-9]*):([^:]+)")
 
 
@@ -124,16 +126,37 @@ class SqsCall:
             )
         return match[2]
 
-    async def queue(self, url: str, *, cached: bool = False) -> SqsQueue:
-        """The queue that a URL or a bare name refers to. The URL's host is never used."""
+    def name_in_url(self, url: str) -> str:
+        """The SQS name in a URL, or a bare name itself. The URL's host is never used."""
+        if _URL_WITHOUT_PATH.fullmatch(url):
+            raise QueueNotFound
         match = _URL.fullmatch(url) if len(url) < 1000 else None
         if match is None:
             raise SqsError("InvalidAddress", f"Expected a queue URL like {self.url('NAME')}.")
         if match[1] not in (None, self.settings.account):
             raise QueueNotFound
-        queue = await (self.cache.get if cached else fetch)(self.client, match[2])
+        return match[2]
+
+    async def queue(self, url: str, *, cached: bool = False) -> SqsQueue:
+        """The queue of an operation that concerns all of its subscriptions."""
+        subscription = await self.subscription(url, cached=cached)
+        if subscription.is_selected:
+            raise SqsError(
+                "UnsupportedOperation",
+                f"The name selects the subscription {subscription.name}, and this operation is for "
+                f"the whole queue. Use {self.url(subscription.queue.name)}.",
+            )
+        return subscription.queue
+
+    async def subscription(self, url: str, *, cached: bool = False) -> SqsSubscription:
+        """The subscription that a URL or a bare name refers to. Only its queue is looked up."""
+        sqs_name = self.name_in_url(url)
+        names = split_name(sqs_name)
+        if not is_valid_name(names.subscription):
+            raise QueueNotFound
+        queue = await (self.cache.get if cached else fetch)(self.client, names.queue)
         self.queue_name = queue.name
-        return queue
+        return SqsSubscription(queue, names.subscription, is_selected=SEPARATOR in sqs_name)
 
     async def sources_of(self, queue: SqsQueue) -> list[str]:
         """The caller's queues that have `queue` as their dead-letter queue."""

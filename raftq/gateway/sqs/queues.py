@@ -10,7 +10,7 @@ import msgspec
 
 from raftq.errors import QueueExists, QueueNotFound, UnsupportedVersion
 from raftq.gateway.listing import queue_names
-from raftq.gateway.sqs import attributes, content, permissions, redrive, scopes, sse
+from raftq.gateway.sqs import attributes, content, permissions, redrive, scopes, sse, subscriptions
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, check_range, invalid, missing
 from raftq.gateway.sqs.sqs_queue import MANAGED_SSE, MAX_MESSAGE_BYTES, RESERVED, SqsQueue
@@ -35,6 +35,8 @@ class _Create(RequestShape):
 
 async def create_queue(call: SqsCall, request: _Create) -> Json:
     name = request.queue_name
+    if subscriptions.SEPARATOR in name:
+        return await _subscribe(call, request)
     if not _NAME.fullmatch(name):
         raise invalid(_BAD_NAME)
     is_fifo = name.endswith(".fifo")
@@ -53,15 +55,40 @@ async def create_queue(call: SqsCall, request: _Create) -> Json:
             await _create(call, request, values, is_fifo=is_fifo)
         queue = await call.queue(name)
     await scopes.outlast_predecessor(queue)
-    differing = attributes.differences(call, queue, values)
-    if differing or is_fifo != queue.is_fifo:
-        raise SqsError(
-            "QueueNameExists",
-            "A queue already exists with the same name and a different value for attribute "
-            + (differing[0] if differing else "FifoQueue"),
-        )
+    _require_same_attributes(call, queue, values)
+    if is_fifo != queue.is_fifo:
+        raise _exists_with_other("FifoQueue")
     await permissions.grant(call, name, grants)
     return {"QueueUrl": call.url(name)}
+
+
+def _exists_with_other(attribute: str) -> SqsError:
+    return SqsError(
+        "QueueNameExists",
+        "A queue already exists with the same name and a different value for attribute "
+        + attribute,
+    )
+
+
+def _require_same_attributes(call: SqsCall, queue: SqsQueue, values: dict[str, str]) -> None:
+    if differing := attributes.differences(call, queue, values):
+        raise _exists_with_other(differing[0])
+
+
+async def _subscribe(call: SqsCall, request: _Create) -> Json:
+    """A subscription has the attributes and tags of its queue, so a request may only repeat them."""
+    sqs_name = request.queue_name
+    names = subscriptions.split_name(sqs_name)
+    if not all(map(subscriptions.is_valid_name, names)):
+        raise invalid("A subscription's name is like orders~billing, or orders~billing.fifo.")
+    subscription = await call.subscription(sqs_name)
+    queue = subscription.queue
+    values = attributes.normalize(request.attributes, is_fifo=queue.is_fifo, is_new=True)
+    _require_same_attributes(call, queue, values)
+    if not request.tags.items() <= _tags(queue).items():
+        raise invalid(f"A subscription has no tags of its own; tag the queue {queue.name}.")
+    await call.client.subscribe(queue.name, subscription.name)
+    return {"QueueUrl": call.url(sqs_name)}
 
 
 async def _create(
@@ -106,11 +133,18 @@ class _GetUrl(RequestShape):
 async def get_queue_url(call: SqsCall, request: _GetUrl) -> Json:
     if request.owner not in (None, call.settings.account) or "/" in request.queue_name:
         raise QueueNotFound
-    return {"QueueUrl": call.url((await call.queue(request.queue_name)).name)}
+    subscription = await call.subscription(request.queue_name)
+    await subscriptions.require_existing(call.client, subscription)
+    return {"QueueUrl": call.url(request.queue_name)}
 
 
 async def delete_queue(call: SqsCall, request: QueueRequest) -> None:
-    queue = await call.queue(request.queue_url)
+    subscription = await call.subscription(request.queue_url)
+    queue = subscription.queue
+    if subscription.is_selected:
+        await subscriptions.require_existing(call.client, subscription)
+        await call.client.unsubscribe(queue.name, subscription.name)
+        return
     if queue.dead_letter_queue and not queue.config.get("protected"):
         # Otherwise raftq would move the remaining messages there.
         await call.client.update_queue(queue.name, dead_letter_queue=None)
@@ -119,10 +153,11 @@ async def delete_queue(call: SqsCall, request: QueueRequest) -> None:
 
 
 async def purge_queue(call: SqsCall, request: QueueRequest) -> None:
-    queue = await call.queue(request.queue_url)
+    subscription = await call.subscription(request.queue_url)
+    await subscriptions.require_existing(call.client, subscription)
     # The second pass catches leases that timed out between the first two steps.
     for purge in (call.client.purge_queue, call.client.purge_leases, call.client.purge_queue):
-        call.messages += await purge(queue.name)
+        call.messages += await purge(subscription.queue.name, subscription=subscription.name)
 
 
 class _GetAttributes(QueueRequest):
@@ -130,17 +165,19 @@ class _GetAttributes(QueueRequest):
 
 
 async def get_queue_attributes(call: SqsCall, request: _GetAttributes) -> Json:
-    queue = await call.queue(request.queue_url)
+    subscription = await call.subscription(request.queue_url)
     names = frozenset(request.attribute_names)
     if names - attributes.NAMES:
         raise attributes.unknown(min(names - attributes.NAMES))
     names = attributes.NAMES if "All" in names else names
-    values = attributes.describe(call, queue)
+    values = attributes.describe(call, subscription.queue)
     if "Policy" in names and "Policy" in values:
         permissions.warn_if_open(call)
     if names & attributes.COUNTS.keys():
-        counts = (await call.client.describe_queue(queue.name)).counts
+        counts = (await subscriptions.describe(call.client, subscription)).counts
         values |= {name: str(getattr(counts, field)) for name, field in attributes.COUNTS.items()}
+    else:
+        await subscriptions.require_existing(call.client, subscription)
     return _unless_empty("Attributes", {key: text for key, text in values.items() if key in names})
 
 

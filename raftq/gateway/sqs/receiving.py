@@ -4,7 +4,8 @@ import asyncio
 from typing import Final
 
 from raftq.client.consuming.leases import Lease
-from raftq.gateway.sqs import attributes, content
+from raftq.errors import InvalidArgument
+from raftq.gateway.sqs import attributes, content, subscriptions
 from raftq.gateway.sqs.batches import MAX_BATCH
 from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
 from raftq.gateway.sqs.content import DEAD, SYSTEM
@@ -31,7 +32,8 @@ class _Receive(QueueRequest):
 
 
 async def receive_message(call: SqsCall, request: _Receive) -> Json:
-    queue = await call.queue(request.queue_url, cached=True)
+    subscription = await call.subscription(request.queue_url, cached=True)
+    queue = subscription.queue
     call.require_key(queue)
     visibility, wait = request.visibility_timeout, request.wait_time_seconds
     attempt = request.receive_request_attempt_id
@@ -50,10 +52,15 @@ async def receive_message(call: SqsCall, request: _Receive) -> Json:
         queue.name,
         max_messages=request.max_number_of_messages,
         wait=wait,
+        subscription=subscription.name,
         visibility_timeout=visibility,
         request_id=f"{call.user} {attempt}" if attempt and queue.is_fifo else None,
     )
-    leases = await (_long_poll(call, asyncio.create_task(leasing)) if wait else leasing)
+    try:
+        leases = await (_long_poll(call, asyncio.create_task(leasing)) if wait else leasing)
+    except InvalidArgument:  # The cluster has no error of its own for a missing subscription.
+        await subscriptions.require_existing(call.client, subscription)
+        raise
     call.messages = len(leases)
     found = [
         await _received(call, queue, each, request.message_attribute_names, system)

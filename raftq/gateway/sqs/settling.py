@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq.client.consuming.leases import LeaseResult
-from raftq.gateway.sqs import attributes
+from raftq.gateway.sqs import attributes, subscriptions
 from raftq.gateway.sqs.batches import Outcome, batch_result, check_batch, single_result
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.errors import (
@@ -12,6 +12,7 @@ from raftq.gateway.sqs.errors import (
     invalid_value,
     missing,
 )
+from raftq.gateway.sqs.subscriptions import SqsSubscription
 
 
 class _Delete(QueueRequest):
@@ -55,12 +56,22 @@ def _outcome(result: LeaseResult, handle: str, *, is_delete: bool, is_fifo: bool
     return SqsError("MessageNotInflight", "The message is not in flight with this receipt handle.")
 
 
+async def _check_subscription(
+    call: SqsCall, subscription: SqsSubscription, results: list[LeaseResult]
+) -> None:
+    """In a missing subscription every handle is "gone" or "invalid". Raises: QueueNotFound."""
+    if set(results) <= {"gone", "invalid"}:
+        await subscriptions.require_existing(call.client, subscription)
+
+
 async def _delete(
     call: SqsCall, url: str, entries: Sequence[_Delete | _DeleteEntry]
 ) -> list[Outcome]:
-    queue = await call.queue(url, cached=True)
+    subscription = await call.subscription(url, cached=True)
+    queue = subscription.queue
     handles = [entry.receipt_handle for entry in entries]
-    results = await call.client.ack_leases(queue.name, handles)
+    results = await call.client.ack_leases(queue.name, handles, subscription=subscription.name)
+    await _check_subscription(call, subscription, results)
     return [
         _outcome(result, handle, is_delete=True, is_fifo=queue.is_fifo)
         for result, handle in zip(results, handles, strict=True)
@@ -70,7 +81,8 @@ async def _delete(
 async def _change(
     call: SqsCall, url: str, entries: Sequence[_Change | _ChangeEntry]
 ) -> list[Outcome]:
-    queue = await call.queue(url, cached=True)
+    subscription = await call.subscription(url, cached=True)
+    queue = subscription.queue
     most = attributes.MAX_VISIBILITY
     outcomes: list[Outcome] = [
         missing("VisibilityTimeout")
@@ -83,7 +95,10 @@ async def _change(
         for position, entry in enumerate(entries)
         if entry.visibility_timeout is not None and 0 <= entry.visibility_timeout <= most
     }
-    results = await call.client.set_lease_timeouts(queue.name, list(valid.values()))
+    results = await call.client.set_lease_timeouts(
+        queue.name, list(valid.values()), subscription=subscription.name
+    )
+    await _check_subscription(call, subscription, results)
     for position, result in zip(valid, results, strict=True):
         outcomes[position] = _outcome(
             result, valid[position][0], is_delete=False, is_fifo=queue.is_fifo
