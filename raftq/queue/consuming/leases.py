@@ -348,7 +348,7 @@ def _purge(state: State, held: Held, delivery: int) -> tuple[Effect, ...]:
     subscription.in_flight_messages -= 1
     end_delivery(state, partition, subscription, flight, delivery)
     partition.trim()
-    return partition.freed
+    return partition.freed_in(subscription)
 
 
 def _time_out(state: State, meta: Meta, held: Held, delivery: int) -> list[Effect]:

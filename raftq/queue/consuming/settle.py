@@ -166,7 +166,7 @@ class _Stale:
 
 def ack(state: State, _: Meta, command: Ack) -> Result[Settled]:
     stale = _Stale()
-    changed: dict[Partition, None] = {}
+    changed: dict[Subscription, Partition] = {}
     items = command.items
     for item in items if len(items) < _BULK_ITEMS else _ack_in_bulk(state, items, changed):
         held = _find_for_update(state, item)
@@ -174,7 +174,7 @@ def ack(state: State, _: Meta, command: Ack) -> Result[Settled]:
             stale.note(item, [])
             continue
         partition, subscription, flight = held
-        changed[partition] = None
+        changed[subscription] = partition
         taken = cut(flight.held, item[4], item[5])
         if not taken or taken[0].start != item[4] or taken[0].stop != item[5]:
             stale.note(item, taken)
@@ -189,9 +189,9 @@ def ack(state: State, _: Meta, command: Ack) -> Result[Settled]:
         if not (flight.held or flight.stored):
             end_delivery(state, partition, subscription, flight, item[3])
     freed: list[Effect] = []
-    for partition in changed:
+    for subscription, partition in changed.items():
         partition.trim()
-        freed += partition.freed
+        freed += partition.freed_in(subscription)
     return Applied(stale.reply(), tuple(freed))
 
 
@@ -206,7 +206,7 @@ def predict_ack(state: State, command: Ack) -> Settled | None:
 
 
 def _ack_in_bulk(
-    state: State, items: Sequence[Item], changed: dict[Partition, None]
+    state: State, items: Sequence[Item], changed: dict[Subscription, Partition]
 ) -> Iterator[Item]:
     """Settle the items that name a whole delivery or lie within a span, and yield the others in order.
 
@@ -220,7 +220,7 @@ def _ack_in_bulk(
             yield from same
             continue
         partition, subscription, flight = held
-        changed[partition] = None
+        changed[subscription] = partition
         if 0 < flight.stored <= 16 * len(same):
             subscription.in_flight.get(where[3])
         others: list[Item] = []

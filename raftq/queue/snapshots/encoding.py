@@ -79,6 +79,7 @@ DERIVED: Final[dict[type, set[str]]] = {
         "is_plain",
         "is_untouched",
         "journal",
+        "laggards",
         "limits",
         "saved",
         "unevictable",

@@ -31,6 +31,7 @@ from raftq.queue.ordering.traits import Traits
 from raftq.queue.state import empties
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.key_versions import KeyVersions
+from raftq.queue.state.laggards import Laggards
 from raftq.queue.state.origins import NO_ORIGINS, Origins
 from raftq.queue.state.producers import Evicted, Producers
 from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
@@ -41,6 +42,9 @@ from raftq.queue.structures.schedule import Schedule
 from raftq.queue.structures.spans import Span, joined
 
 PURGED: Final = "purged"
+
+_FEW_SUBSCRIPTIONS: Final = 4
+"""Visiting up to this many subscriptions costs less than keeping `Laggards`."""
 
 
 class Partition:
@@ -71,6 +75,7 @@ class Partition:
         "is_plain",
         "is_untouched",
         "journal",
+        "laggards",
         "last_move",
         "lease_keys",
         "lifetimes",
@@ -170,6 +175,8 @@ class Partition:
         self.lease_keys: list[bytes] = []
         """The keys of its former groups, which have signed handles; oldest first."""
         self.subscriptions: dict[str, Subscription] = {}
+        self.laggards: Laggards | None = None
+        """Derived from the subscriptions on first use, if there are more than a few."""
         self.available: tuple[Available, ...] = ()
         """The effects of a publish: one for each subscription."""
         self.digest = b""
@@ -315,6 +322,10 @@ class Partition:
     def freed(self) -> tuple[Available, ...]:
         """The effects of finishing messages: with keys or a limit in flight, that may unblock others."""
         return () if self.traits.keys is None and not self.config.max_in_flight else self.available
+
+    def freed_in(self, subscription: Subscription) -> tuple[Available, ...]:
+        """`freed` for messages that only this subscription has finished, which unblocks no other."""
+        return subscription.available if self.freed else ()
 
     def set_fair(self, *, is_fair: bool) -> None:
         self.is_fair = is_fair
@@ -538,6 +549,12 @@ class Partition:
 
     def _note_subscriptions(self) -> None:
         self.available = tuple(Available(self.queue, name) for name in self.subscriptions)
+        self.laggards = None
+
+    def _known_laggards(self) -> Laggards:
+        if self.laggards is None:
+            self.laggards = Laggards(self.subscriptions.values())
+        return self.laggards
 
     def finish(self, subscription: Subscription, start: int, stop: int) -> None:
         """Mark messages as settled, discarded or dead in this subscription."""
@@ -545,7 +562,11 @@ class Partition:
         if len(self.subscriptions) == 1:
             self._discount(start, stop)
             return
-        for low, high in self._finished_elsewhere(subscription, start, stop):
+        if len(self.subscriptions) > _FEW_SUBSCRIPTIONS and start < stop:
+            finished_by_all = self._known_laggards().finished_by_all(start, stop)
+        else:
+            finished_by_all = self._finished_elsewhere(subscription, start, stop)
+        for low, high in finished_by_all:
             self._discount(low, high)
 
     def finish_all(self, subscription: Subscription, starts: list[int], stops: list[int]) -> int:
@@ -621,6 +642,7 @@ class Partition:
     def reopen(self, subscription: Subscription, start: int, stop: int) -> None:
         """Undo `finish`."""
         subscription.finished.remove(start, stop)
+        self.laggards = None
         self.may_be_evictable([(start, stop)])
         for low, high in self._finished_elsewhere(subscription, start, stop):
             self._count(low, high)
@@ -633,8 +655,11 @@ class Partition:
 
     def trim(self) -> None:
         """Advance `needed_from`, and drop the per-message data below it."""
-        needed = [subscription.lowest_needed() for subscription in self.subscriptions.values()]
-        lowest = min(needed) if needed else self.next_offset
+        if len(self.subscriptions) > _FEW_SUBSCRIPTIONS:
+            lowest = self._known_laggards().lowest_needed()
+        else:
+            needed = [subscription.lowest_needed() for subscription in self.subscriptions.values()]
+            lowest = min(needed) if needed else self.next_offset
         if self.log_start is not None:
             lowest = min(lowest, self.keep_from)
         if lowest > self.needed_from:
@@ -675,14 +700,8 @@ class Partition:
         """The parts of [start, stop) that every subscription except `subscription` has finished."""
         parts = [(start, stop)] if start < stop else []
         for other in self.subscriptions.values():
-            if other is subscription:
-                continue
-            parts = [finished for low, high in parts for finished in _finished(other, low, high)]
+            if not parts:
+                break
+            if other is not subscription:
+                parts = other.finished_among(parts)
         return parts
-
-
-def _finished(subscription: Subscription, start: int, stop: int) -> list[tuple[int, int]]:
-    """The parts of [start, stop) that a subscription has finished, or that are below its start."""
-    before = min(max(start, subscription.start), stop)
-    parts = [(start, before)] if start < before else []
-    return parts + list(subscription.finished.covered(before, stop))

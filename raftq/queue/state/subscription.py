@@ -205,6 +205,16 @@ class Subscription:
         dead = self.dead.first()
         return lowest if dead is None or lowest < dead else dead
 
+    def finished_among(self, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """The parts of these ranges that it has finished, or that are below its start."""
+        parts = []
+        for start, stop in ranges:
+            own_start = min(max(start, self.start), stop)
+            if start < own_start:
+                parts.append((start, own_start))
+            parts += self.finished.covered(own_start, stop)
+        return parts
+
     def note_discarded(self, start: int, stop: int, reason: str) -> None:
         """Record discarded messages."""
         self.discarded[reason] = self.discarded.get(reason, 0) + stop - start

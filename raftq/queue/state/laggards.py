@@ -1,0 +1,99 @@
+"""Finds the subscriptions that hold a partition's messages back, without visiting all the others.
+
+After each ack, a partition must know which of the messages every subscription has now finished, and
+the lowest offset that any of them needs. Asking every subscription would make the cost of a message
+grow with the square of their number. A *laggard* is a subscription that has not finished some range.
+
+Rules:
+
+1. The answers depend only on the subscriptions, never on the questions that were asked before.
+   Replicas that restored a snapshot at different times would otherwise diverge.
+2. What is remembered stays true only while subscriptions finish more messages. The partition must
+   discard it when a subscription is added or removed, or a finished message is reopened. It would
+   otherwise drop messages that are still needed.
+"""
+
+from collections import deque
+from collections.abc import Collection
+from heapq import heapify, heapreplace
+from math import isqrt
+from typing import NamedTuple
+
+from raftq.queue.state.subscription import Subscription
+
+
+class _Bound(NamedTuple):
+    """A subscription needs no offset below `offset`. The heap orders these by their fields."""
+
+    offset: int
+    position: int
+    """The subscription's place in the partition's order."""
+
+
+class Laggards:
+    """Derived from the subscriptions of one partition, of which there is at least one."""
+
+    def __init__(self, subscriptions: Collection[Subscription]) -> None:
+        self._subscriptions = list(subscriptions)
+        self._bounds = [
+            _Bound(subscription.lowest_needed(), position)
+            for position, subscription in enumerate(subscriptions)
+        ]
+        heapify(self._bounds)
+        self._everyone = deque(subscriptions)
+        """Rotated so that the last laggard that was found comes first."""
+        self._window = range(0)
+        """Offsets that every subscription has finished, except for those in `_slowest`."""
+        self._slowest = deque[Subscription]()
+
+    def lowest_needed(self) -> int:
+        """The lowest offset that any subscription has neither settled nor discarded."""
+        while True:
+            bound = self._bounds[0]
+            needed = self._subscriptions[bound.position].lowest_needed()
+            if needed == bound.offset:
+                return needed
+            heapreplace(self._bounds, _Bound(needed, bound.position))
+
+    def finished_by_all(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """The parts of the non-empty range [start, stop) that every subscription has finished."""
+        if self._window.start <= start and stop <= self._window.stop:
+            return _finished_by(self._slowest, start, stop)
+        parts = _finished_by(self._everyone, start, stop)
+        if parts:
+            self._move_window(start)
+        return parts
+
+    def _move_window(self, start: int) -> None:
+        """Spare the slowest subscriptions a visit to all others for each of their next messages.
+
+        Leaving out the square root of the subscriptions balances two costs: that of asking them,
+        and that of moving the window again when more than that many are behind.
+        """
+        reaches = [
+            subscription.finished.first_missing(max(start, subscription.start))
+            for subscription in self._subscriptions
+        ]
+        stop = sorted(reaches)[isqrt(len(reaches) - 1)]
+        self._window = range(start, stop)
+        self._slowest = deque(
+            subscription
+            for subscription, reach in zip(self._subscriptions, reaches, strict=True)
+            if reach < stop
+        )
+
+
+def _finished_by(
+    subscriptions: deque[Subscription], start: int, stop: int
+) -> list[tuple[int, int]]:
+    """The parts of [start, stop) that all of them have finished.
+
+    A search that ends at a laggard leaves it in front, where the next search will most likely end too.
+    """
+    parts = [(start, stop)]
+    for _ in range(len(subscriptions)):
+        parts = subscriptions[0].finished_among(parts)
+        if not parts:
+            break
+        subscriptions.rotate(-1)
+    return parts
