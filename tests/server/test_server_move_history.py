@@ -41,7 +41,7 @@ from raftq.queue.moving import loading, pieces, state_stream
 from raftq.queue.state.dead_letters import DeadLetters
 from raftq.spark.audits.scanned_logs import Logs, read_logs
 from raftq.spark.pipeline.export import _export, _prepare, _raise_first
-from raftq.spark.pipeline.recordings import archive, log_files
+from raftq.spark.pipeline.recordings import export_files, log_files
 from raftq.spark.run import audit_with
 from raftq.spark.tasks import IN_PROCESS
 from raftq.storage.sizes import Sizes
@@ -550,7 +550,7 @@ def test_an_export_continues_under_the_id_that_its_error_names(transfer, tmp_pat
     old, new = (log_files.open_directories([transfer], [name]) for name in ("q", "copy"))
     assert run(old) == {("q", 0): 6}
     (tmp_path / "queue_name=q").rename(tmp_path / "queue_name=copy")
-    manifest = tmp_path / archive.MANIFEST
+    manifest = tmp_path / export_files.MANIFEST
     manifest.write_text(manifest.read_text().replace('"q"', '"copy"'))
     with pytest.raises(ClusterMismatch) as raised:
         run(new)

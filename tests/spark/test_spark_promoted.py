@@ -13,9 +13,11 @@ sys.path.append(str(Path(__file__).parents[1] / "server"))
 import pyarrow.dataset
 from promotion_world import INDEXED, promote_beyond_cut, replace_subscriptions
 from spark_live import InProcess, live_cluster, read, rows_of
+from typer.testing import CliRunner
 
 from raftq.backup.create import create
 from raftq.backup.repository import Repository
+from raftq.cli.main import app
 from raftq.embedded import Node
 from raftq.env.directory_store import DirectoryStore
 from raftq.federation.member import ClusterClient
@@ -50,7 +52,7 @@ def east(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def sources(east, tmp_path_factory):
-    """The promoted log "orders" as a URL, a data directory and a backup. East has its mirror "mirrored"."""
+    """The promoted log "orders" as a URL, a data directory, a backup and a log archive. East has its mirror "mirrored"."""
     backup = tmp_path_factory.mktemp("backup")
 
     async def promote(url):
@@ -63,7 +65,9 @@ def sources(east, tmp_path_factory):
 
     with live_cluster(tmp_path_factory.mktemp("west")) as west:
         asyncio.run(promote(west.url))
-        yield {"cluster": west.url, "directory": west.data, "backup": backup}
+        archive = tmp_path_factory.mktemp("archive")
+        assert CliRunner().invoke(app, ["archive", str(archive), "--url", west.url]).exit_code == 0
+        yield {"cluster": west.url, "directory": west.data, "backup": backup, "archive": archive}
 
 
 def history(rows):
@@ -86,7 +90,7 @@ def test_the_source_reports_no_data_loss(sources, options, offsets):
     assert history(rows) == {offset: HISTORY[offset] for offset in offsets}
 
 
-@pytest.mark.parametrize("kind", ["directory", "backup"])
+@pytest.mark.parametrize("kind", ["directory", "backup", "archive"])
 def test_the_tables_have_skipped_batches_only_among_all_copies(sources, kind):
     def table(name, columns, **more):
         options = {"path": str(sources[kind]), "table": name, "queue": "orders", **more}
@@ -99,7 +103,7 @@ def test_the_tables_have_skipped_batches_only_among_all_copies(sources, kind):
     assert (chosen.count(True), chosen.count(False)) == (4, 4)
 
 
-@pytest.mark.parametrize("kind", ["cluster", "directory", "backup"])
+@pytest.mark.parametrize("kind", ["cluster", "directory", "backup", "archive"])
 def test_an_export_and_its_replay_have_no_gap(sources, east, kind, tmp_path):
     report = export(sources[kind], tmp_path, queues=["orders"])
     assert (report.messages, report.skipped) == (4, 0)
@@ -109,6 +113,25 @@ def test_an_export_and_its_replay_have_no_gap(sources, east, kind, tmp_path):
         replayed = replay(source, east.url, speed="max", queues=["orders"], prefix=prefix)
         assert (replayed.messages, replayed.skipped) == (4, 0)
         assert [each.body for each in east.messages(f"{prefix}orders")] == [*HISTORY.values()]
+
+
+@pytest.mark.parametrize("kind", ["cluster", "directory", "backup", "archive"])
+def test_since_is_inclusive_and_until_is_exclusive(sources, kind):
+    def offsets(**bounds):
+        if kind == "cluster":
+            rows = read({"servers": sources[kind], "queue": "orders", **bounds})
+        else:
+            rows = table(sources[kind], **bounds)
+        return sorted(row["offset"] for row in rows)
+
+    def table(path, **bounds):
+        options = {"path": str(path), "queue": "orders", **bounds}
+        reader = RaftqReader(options, schema_of("messages", ["offset", "log_time"]))
+        return rows_of(reader, reader.partitions())
+
+    [last] = (row["log_time"] for row in table(sources["directory"]) if row["offset"] == 7)
+    assert offsets(since=last.isoformat()) == [7]
+    assert offsets(since="1d", until=last.isoformat()) == [0, 1, 2]
 
 
 def test_a_mirror_matches_its_promoted_source(sources, east):

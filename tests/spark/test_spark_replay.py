@@ -23,7 +23,7 @@ from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline import blocks, live
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.measurements import LatencyHistogram
-from raftq.spark.pipeline.recordings import archive
+from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.pipeline.replaying import player
 from raftq.wire.reading import StoredBatch
@@ -232,8 +232,8 @@ def test_a_killed_export_continues(source, tmp_path, monkeypatch):
     for number in range(5):
         source.fill(name, [number])
     monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
-    monkeypatch.setattr(archive, "FILE_BYTES", 1)
-    calls = kill_at(monkeypatch, archive, "_commit", 4)
+    monkeypatch.setattr(export_files, "FILE_BYTES", 1)
+    calls = kill_at(monkeypatch, export_files, "_commit", 4)
     assert export(source.url, tmp_path, queues=[name]).messages == 5
     assert next(calls) > 5
     assert exported(tmp_path) == list(range(5))
@@ -243,7 +243,7 @@ def test_a_killed_export_continues(source, tmp_path, monkeypatch):
 def test_files_are_partitioned_by_day(tmp_path):
     data, day = batch.encode([b"1"], queue=1, partition=0), 86_400_000_000
     [block] = blocks.decode([StoredBatch(0, 0, day - 1, data), StoredBatch(0, 1, day, data)])
-    writer = archive.PartWriter(tmp_path, ("q", 0))
+    writer = export_files.PartWriter(tmp_path, ("q", 0))
     writer.write(block)
     writer.close()
     days = sorted(path.parent.name for path in tmp_path.rglob("*.parquet"))

@@ -26,7 +26,7 @@ from raftq import batch
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.export import export
-from raftq.spark.pipeline.recordings.archive import MANIFEST, read_manifest
+from raftq.spark.pipeline.recordings.export_files import MANIFEST, read_manifest
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
 from raftq.spark.pipeline.replaying.time_order import TimeOrder

@@ -23,7 +23,7 @@ from raftq.env.stores import open_store
 from raftq.errors import AccessDenied, Busy, Corrupted, InvalidArgument, OffsetOutOfRange
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.export import export
-from raftq.spark.pipeline.recordings import archive
+from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.s3_files import LOCKS
 from raftq.spark.pipeline.replay import replay
 
@@ -71,12 +71,26 @@ def test_an_export_adds_what_is_new_and_is_replayed(cluster, s3, tmp_path):
     assert open_store(url).names(LOCKS) == list(tmp_path.iterdir()) == []
 
 
+def test_a_log_archive_is_read_exported_and_replayed(cluster, s3):
+    name, url = cluster.queue(20, partitions=2), f"{s3}/log"
+    assert run("archive", url, "--url", cluster.url).exit_code == 0
+    for table in ("events", "messages"):
+        reader = RaftqReader({"path": url, "table": table, "queue": name}, schema_of(table))
+        partitions = reader.partitions()
+        assert len(rows_of(reader, partitions)) == 20
+        assert os.environ["AWS_SECRET_ACCESS_KEY"] not in repr(partitions)
+    assert export(url, f"{s3}/export", queues=[name]).messages == 20
+    assert exported(f"{s3}/export") == list(range(20))
+    assert replay(url, cluster.url, speed="max", queues=[name], prefix="archived-").verified
+    assert sorted(cluster.numbers(f"archived-{name}")) == list(range(20))
+
+
 def test_an_interrupted_export_continues_despite_its_lock(cluster, s3, s3_proxy, monkeypatch):
     name, uploads, is_down = cluster.queue(), count(1), False
     for number in range(5):
         cluster.fill(name, [number])
     monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
-    monkeypatch.setattr(archive, "FILE_BYTES", 1)
+    monkeypatch.setattr(export_files, "FILE_BYTES", 1)
 
     def failing(_method, path):
         nonlocal is_down

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("pyarrow", reason="needs the extra spark")
 
 from raftq.spark.ledger_files import find_files
-from raftq.spark.pipeline.recordings import archive
+from raftq.spark.pipeline.recordings import export_files
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def root(tmp_path, monkeypatch):
 
 def test_an_export_with_an_unreadable_folder_is_not_shorter(root):
     with pytest.raises(PermissionError, match="2030-01-02"):
-        archive.exported_partitions(root, "q", archive.ExportedQueue("id", 1, {}))
+        export_files.exported_partitions(root, "q", export_files.ExportedQueue("id", 1, {}))
 
 
 def test_a_ledger_with_an_unreadable_folder_is_not_shorter(root):
@@ -50,9 +50,9 @@ def test_an_io_error_is_no_damage_of_an_export(tmp_path, monkeypatch):
     def fail(*_, **__):
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(archive.pq, "ParquetFile", fail)
-    parts = [archive.ExportedFile(0, 1, tmp_path / "part.parquet")]
-    partition = archive.ExportedPartition(("q", 0), range(1), parts)
+    monkeypatch.setattr(export_files.pq, "ParquetFile", fail)
+    parts = [export_files.ExportedFile(0, 1, tmp_path / "part.parquet")]
+    partition = export_files.ExportedPartition(("q", 0), range(1), parts)
 
     async def read():
         return [each async for each in partition.read(None, {("q", 0): 0})]

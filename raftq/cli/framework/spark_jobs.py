@@ -13,9 +13,7 @@ if TYPE_CHECKING:
     from raftq.spark.pipeline.recordings.sources import Source
 
 DEFAULT_MASTER: Final = "local[*,3]"
-SOURCE_HELP: Final = (
-    "Data directories (or their parent), an export, a backup, or a cluster's raftq:// URL."
-)
+SOURCE_HELP: Final = "Data directories (or their parent), a log archive, an export, a backup, or a cluster's raftq:// URL."
 
 MasterOption = Annotated[
     str, typer.Option(help="Spark master: local[CORES,ATTEMPTS], or a URL like spark://HOST:7077.")
@@ -29,6 +27,16 @@ BackupOption = Annotated[
     typer.Option(
         "--backup", metavar="ID", help="Which backup to read in a DEST; default: the newest."
     ),
+]
+SinceOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME",
+        help="For a log archive: begin at this log time, or this long ago, like 24h.",
+    ),
+]
+UntilOption = Annotated[
+    str | None, typer.Option(metavar="TIME", help="For a log archive: end before this log time.")
 ]
 AllowGapsOption = Annotated[
     bool,

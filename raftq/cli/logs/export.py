@@ -24,6 +24,8 @@ def export(
     ] = None,
     queues: spark_jobs.QueuesOption = None,
     backup: spark_jobs.BackupOption = None,
+    since: spark_jobs.SinceOption = None,
+    until: spark_jobs.UntilOption = None,
     allow_gaps: spark_jobs.AllowGapsOption = False,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
     url: Annotated[
@@ -44,6 +46,7 @@ def export(
     raftq export --to history
     raftq export raftq://broker:7400 --to history --queue orders
     raftq export --to s3://archive/raftq
+    raftq export /archives/raftq --to history --since 7d
     raftq export raftq-data --to history --json
     ```
     """
@@ -54,6 +57,8 @@ def export(
             spark_jobs.read_source(source, timeout, default_url=url, backup=backup),
             to,
             queues=queues or (),
+            since=since,
+            until=until,
             allow_gaps=allow_gaps,
             master=master,
             progress=spark_jobs.steps(progress),
@@ -72,4 +77,5 @@ def export(
     )
     print_text(f"exported {report.messages:,} messages to {report.directory}")
     if report.skipped:
-        print_note(f"{report.skipped:,} messages were no longer in the source")
+        where = "no longer in the source" if since is None else "before --since, or missing"
+        print_note(f"{report.skipped:,} messages were {where}")

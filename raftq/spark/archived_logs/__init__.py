@@ -5,6 +5,7 @@ entries after it.
 
     layout         the times that each interval covers, and where intervals do not join
     parts          the intervals without the entries that a fork has replaced
+    unseen_forks   cuts off lost entries where the archiver could not see the fork
     selection      the parts that hold some queues in some span of time, and the gaps among them
     copies         chooses among the copies that moves have made of a batch
     publish_times  looks up when the messages of earlier intervals were published

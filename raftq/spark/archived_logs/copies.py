@@ -21,8 +21,8 @@ from raftq.past.moves import steps_in
 from raftq.queue.administration.skipped import skipped
 from raftq.queue.commands.move import ABORT, ACTIVATE, FOLLOW
 from raftq.queue.structures.ranges import union
-from raftq.spark.archived_logs.parts import Part
-from raftq.spark.archived_logs.selection import ArchivedLogs, with_indexed_offsets
+from raftq.spark.archived_logs.parts import Part, with_indexed_offsets
+from raftq.spark.archived_logs.selection import ArchivedLogs
 from raftq.spark.logs.copies import Choice, GroupCopies, Series, choose, note
 from raftq.spark.logs.rows import entry_publishes
 from raftq.spark.logs.skipped import SkippedInLogs
@@ -41,6 +41,14 @@ class ArchivedCopies(NamedTuple):
     groups: list[GroupCopies]
     choice: Choice
     skipped: SkippedInLogs
+
+    def parts_to_read(self, parts: Sequence[Part], selected: Sequence[Part]) -> list[Part]:
+        """Those of a group's parts that are selected, or have imported batches that may be chosen.
+
+        A copy has the time of its original, so a part after the span can hold messages of the span.
+        """
+        keys = {part.key for part in selected}
+        return [part for part in parts if part.key in keys or self.imports_in(part).passed_over]
 
     def imports_in(self, part: Part) -> Choice:
         """The choice for the batches of one part. It is empty unless some imported ones may be chosen."""

@@ -11,16 +11,19 @@ A `Part` is the range of an interval that is read. Lost entries are kept out of 
 joined history, where their indexes and offsets would appear twice.
 """
 
-from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
-from raftq.archive.format import Interval
+from raftq.archive.format import Interval, OffsetRange
 from raftq.archive.repository import ArchiveRepository
-from raftq.errors import InvalidArgument
+from raftq.env.offload import map_on_threads
+from raftq.errors import Corrupted, InvalidArgument
 from raftq.past.record import Start
 from raftq.past.replay import Replay
 from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Entry
+
+_THREADS: Final = 16
 
 
 class PartKey(NamedTuple):
@@ -103,7 +106,7 @@ def parts_of(repository: ArchiveRepository, intervals: Iterable[Interval]) -> li
     for interval in intervals:
         if parts and _replaces_entries(interval, parts[-1]):
             last_surviving = _last_surviving_index(interval)
-            parts = [_cut(part, last_surviving) for part in parts]
+            parts = [cut(part, last_surviving) for part in parts]
         parts.append(Part(repository, interval, last=interval.end.index))
     return parts
 
@@ -123,7 +126,24 @@ def _last_surviving_index(fork: Interval) -> int:
     return fork.start.index - 1
 
 
-def _cut(part: Part, last: int) -> Part:
+def cut(part: Part, last: int) -> Part:
+    """The part without its entries after the index `last`."""
     if part.start.index >= last:
         return part._replace(is_lost=True)
     return part._replace(last=min(part.last, last))
+
+
+def indexed_offsets(part: Part) -> Sequence[OffsetRange] | None:
+    """The range of offsets that the interval stores of each partition. None if only reading it can tell."""
+    try:
+        return part.repository.offsets(part.interval).offsets
+    except Corrupted:
+        # That file is only an index. The entries can still be intact.
+        return None
+
+
+def with_indexed_offsets(
+    parts: Sequence[Part],
+) -> Iterator[tuple[Part, Sequence[OffsetRange] | None]]:
+    """Each part with its `indexed_offsets`, which are fetched several at a time."""
+    return zip(parts, map_on_threads(indexed_offsets, parts, _THREADS), strict=True)

@@ -18,8 +18,7 @@ from typing import NamedTuple
 
 from raftq.errors import Corrupted
 from raftq.past.events import LogEvent
-from raftq.spark.archived_logs.parts import Part, PartKey
-from raftq.spark.archived_logs.selection import indexed_offsets
+from raftq.spark.archived_logs.parts import Part, PartKey, indexed_offsets
 from raftq.spark.logs.rows import entry_publishes
 
 _PartitionId = tuple[int, int]

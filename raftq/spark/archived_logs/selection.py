@@ -16,24 +16,22 @@ Rules:
 
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftq.archive.format import OffsetRange
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository, is_missing
-from raftq.env.offload import map_on_threads
 from raftq.errors import Corrupted
 from raftq.ids import METADATA_GROUP, GroupId, Offset, Partition, QueueId
 from raftq.past.catalog import Catalog, Metadata, catalog_from
 from raftq.past.moves import EVERYTHING
 from raftq.past.record import utc
 from raftq.raft.entry import Entry
-from raftq.spark.archived_logs.layout import begins_late, lay_out
-from raftq.spark.archived_logs.parts import Part, parts_of
+from raftq.spark.archived_logs.layout import Discontinuity, begins_late, lay_out
+from raftq.spark.archived_logs.parts import Part, PartKey, parts_of, with_indexed_offsets
+from raftq.spark.archived_logs.unseen_forks import cut_at_unseen_forks
 from raftq.spark.logs.plan import ArchivedChunk
 from raftq.spark.time_span import TimeSpan
-
-_THREADS: Final = 16
 
 
 class Gap(NamedTuple):
@@ -66,11 +64,18 @@ class ArchivedLogs:
         self.catalog = catalog_from(Metadata(groups=contents.groups, queues=contents.queues))
         self.parts: dict[int, list[Part]] = {}
         """By group, the parts that the cluster has kept, in log order."""
+        self._unseen_forks: dict[int, list[Discontinuity]] = {}
         for group, log in contents.logs.items():
             if group != METADATA_GROUP and not contents.is_gone(group):
                 parts = parts_of(repository, log.intervals)
                 kept = (part for part in parts if not part.is_lost)
-                self.parts[group] = [part for part in kept if not part.interval.is_placeholder]
+                parts = [part for part in kept if not part.interval.is_placeholder]
+                self.parts[group], self._unseen_forks[group] = cut_at_unseen_forks(parts)
+
+    def leave_out(self, keys: Collection[PartKey]) -> None:
+        """Forget these parts. The caller must report them as gaps."""
+        for group, parts in self.parts.items():
+            self.parts[group] = [part for part in parts if part.key not in keys]
 
     def select(
         self, queues: Collection[int] | None, span: TimeSpan, groups: Collection[int] | None = None
@@ -145,7 +150,7 @@ class ArchivedLogs:
         lacks_start = begins_late(log.intervals[0]) and _reaches_before(span, log.since)
         if lacks_start and matters(0, log.since):
             yield f"group {group}: the archive begins at {utc(log.since)}, too late for the span"
-        for discontinuity in lay_out(log).discontinuities:
+        for discontinuity in (*lay_out(log).discontinuities, *self._unseen_forks[group]):
             if matters(discontinuity.since, discontinuity.until):
                 yield discontinuity.text
         if _reaches_beyond(span, log.until) and matters(log.until, None):
@@ -187,22 +192,6 @@ def _begins_before_queues(part: Part, queues: Sequence[QueueId], catalog: Catalo
             if machine.is_settled(queue, Partition(number), Offset(0), EVERYTHING):
                 return False
     return True
-
-
-def indexed_offsets(part: Part) -> Sequence[OffsetRange] | None:
-    """The range of offsets that the interval stores of each partition. None if only reading it can tell."""
-    try:
-        return part.repository.offsets(part.interval).offsets
-    except Corrupted:
-        # That file is only an index. The entries can still be intact.
-        return None
-
-
-def with_indexed_offsets(
-    parts: Sequence[Part],
-) -> Iterator[tuple[Part, Sequence[OffsetRange] | None]]:
-    """Each part with its `indexed_offsets`, which are fetched several at a time."""
-    return zip(parts, map_on_threads(indexed_offsets, parts, _THREADS), strict=True)
 
 
 def with_batches_of(

@@ -108,12 +108,6 @@ def _batch_tasks(
         span=options.span,
     )
     for group, selected in selection.parts.items():
-        keys = {part.key for part in selected}
-        # A copy has the time of its original, so a part after the span can hold messages of the span.
-        parts = [
-            part
-            for part in logs.parts.get(group, [])
-            if part.key in keys or copies.imports_in(part).passed_over
-        ]
+        parts = copies.parts_to_read(logs.parts.get(group, []), selected)
         for part in with_batches_of(parts, queues, options.partitions):
             yield partial(replace(scan, choice=copies.imports_in(part)).read, [chunk_of(part)])

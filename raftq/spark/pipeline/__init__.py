@@ -1,6 +1,6 @@
 """Moving messages with Spark: the live source, the sink, export and replay.
 
-    export.py          copies a recording to partitioned Parquet
+    export.py          copies a recording to partitioned Parquet; interval_export.py does so for a log archive
     replay.py          publishes a recording to a cluster, with replaying/; measurements.py is its result
     mirror_audit.py    compares a mirror with its source
     recordings/        the inputs of export and replay

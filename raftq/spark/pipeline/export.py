@@ -18,10 +18,18 @@ from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
 from raftq.parsing import LOST_AND_FOUND
 from raftq.queue.structures.ranges import union
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline.recordings import archive, s3_files
-from raftq.spark.pipeline.recordings.archive import Location
-from raftq.spark.pipeline.recordings.recording import Cursor, Failures, QueuePartition, Recording
+from raftq.spark.pipeline.interval_export import export_intervals
+from raftq.spark.pipeline.recordings import export_files, s3_files
+from raftq.spark.pipeline.recordings.export_files import Location
+from raftq.spark.pipeline.recordings.recording import (
+    Cursor,
+    Failures,
+    QueuePartition,
+    Recording,
+    isolated,
+)
 from raftq.spark.pipeline.recordings.sources import Source, local_path, open_recording
+from raftq.spark.time_span import Moment, TimeSpan
 
 _LOCK: Final = ".raftq-lock"
 
@@ -58,6 +66,8 @@ def export(
     to: str | Path,
     *,
     queues: Sequence[str] = (),
+    since: Moment | None = None,
+    until: Moment | None = None,
     allow_gaps: bool = False,
     spark: SparkSession | None = None,
     master: str = spark_tasks.DEFAULT_MASTER,
@@ -69,17 +79,20 @@ def export(
     meanwhile is only a warning, unless `queues` names it.
 
     Args:
-        source: A cluster's URL or `Connection`, data directories, or another export.
+        source: A cluster's URL or `Connection`, data directories, a log archive, a backup, or another export.
         to: A new or empty directory, or an earlier export. Executors must see it at the same path.
             Or `s3://BUCKET/PREFIX`, with this process's AWS variables.
         queues: The queues to export; all if empty.
-        allow_gaps: Continue if retention removed messages since the last export.
+        since: For a log archive, the earliest log time of a message: a datetime, ISO 8601, seconds since
+            1970, or a duration before now such as "24h".
+        until: For a log archive, the log time before which the export ends.
+        allow_gaps: Continue if retention removed messages since the last export, or a log archive has a gap.
         spark: The session to run on. Without one, a session is started and stopped.
         master: The Spark master of that session.
         progress: Called with a description, the work done and the total.
 
     Raises:
-        OffsetOutOfRange: Messages were lost to retention and `allow_gaps` is false.
+        OffsetOutOfRange: Messages were lost to retention, or in a gap, and `allow_gaps` is false.
         ClusterMismatch: The export holds a different queue of the same name.
         Busy: Another export is writing to the directory.
         RaftqError: The source cannot be read (QueueNotFound, ConnectionFailed, Corrupted).
@@ -89,11 +102,14 @@ def export(
     begun = time.monotonic()
     destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else local_path(to)
     failures: Failures = {}
-    reopen = partial(open_recording, allow_gaps=allow_gaps, failures=failures)
+    span = TimeSpan.parse(since, until)
+    reopen = partial(
+        open_recording, allow_gaps=allow_gaps, failures=failures, span=span, by_interval=True
+    )
     recording = reopen(source, queues)
     if queues and not recording.queues:
         _raise_first(failures, 0)
-    warnings: list[str] = []
+    warnings = list(recording.gaps)
     with _locked(destination, warnings.append) as root:
         manifest = _prepare(root, recording, queues, failures)
         progress("starting Spark", 0, None)
@@ -106,33 +122,46 @@ def export(
             recording = replace(recording, queues=readable)
             before = {part for each in _partitions(root, recording) for part in each.parts}
             progress("exporting", 0, None)
-            results = executors.map(
-                partial(_export, root, failures), recording.split(2 * executors.slots)
-            )
+            write = _export_in_order if recording.is_ordered else export_intervals
+            skipped = write(executors, root, manifest, recording, failures)
         after = _partitions(root, recording)
-        first = {each.key: each.held.start for each in after}
-        for positions, _, failed in results:
-            failures |= failed
-            for (name, partition), end in positions.items():
-                manifest.queues[name].offsets[partition] = (first.get((name, partition), end), end)
         exported = len(recording.queues.keys() - failures.keys())
         warnings += _forget_deleted(root, manifest, queues, failures)
-        archive.write_manifest(root, manifest)
+        export_files.write_manifest(root, manifest)
     _raise_first(failures, exported)
     rows = [_summary(name, after, before) for name in recording.queues]
     return ExportReport(
         source=recording.name,
         directory=str(root),
         messages=sum(row.messages for row in rows),
-        skipped=sum(skipped for _, skipped, _ in results),
+        skipped=skipped,
         seconds=round(time.monotonic() - begun, 3),
         queues=rows,
         warnings=warnings,
     )
 
 
+def _export_in_order(
+    executors: spark_tasks.Tasks,
+    root: Location,
+    manifest: export_files.ExportManifest,
+    recording: Recording,
+    failures: Failures,
+) -> int:
+    """Write the files, and update `manifest`, which the caller stores. Returns how many offsets were missing."""
+    results = executors.map(partial(_export, root, failures), recording.split(2 * executors.slots))
+    first = {each.key: each.held.start for each in _partitions(root, recording)}
+    for positions, _, failed in results:
+        failures |= failed
+        for (name, partition), end in positions.items():
+            manifest.queues[name].offsets[partition] = (first.get((name, partition), end), end)
+    for name in recording.queues.keys() - failures.keys():
+        manifest.queues[name].is_unfinished = False
+    return sum(skipped for _, skipped, _ in results)
+
+
 def _forget_deleted(
-    root: Location, manifest: archive.ExportManifest, queues: Sequence[str], failures: Failures
+    root: Location, manifest: export_files.ExportManifest, queues: Sequence[str], failures: Failures
 ) -> list[str]:
     """Drop deleted queues that left nothing. Unless they are named, their failures become warnings."""
     warnings = []
@@ -160,12 +189,12 @@ def _raise_first(failures: Failures, exported: int) -> None:
 
 
 def _has_files(root: Location, name: str) -> bool:
-    return bool(archive.parquet_files(root, name))
+    return bool(export_files.parquet_files(root, name))
 
 
 @contextmanager
 def _locked(root: Location, warn: Callable[[str], None]) -> Iterator[Location]:
-    if not archive.has_manifest(root) and not _is_empty(root):
+    if not export_files.has_manifest(root) and not _is_empty(root):
         raise InvalidArgument(f"{root} is neither empty nor an export; choose another directory")
     if isinstance(root, s3_files.S3Path):
         with s3_files.locked(root, warn) as writable:
@@ -180,7 +209,7 @@ def _locked(root: Location, warn: Callable[[str], None]) -> Iterator[Location]:
         try:
             yield root
         finally:
-            archive.remove_unfinished(root)
+            export_files.remove_unfinished(root)
 
 
 def _is_empty(root: Location) -> bool:
@@ -192,13 +221,13 @@ def _is_empty(root: Location) -> bool:
 
 def _prepare(
     root: Location, recording: Recording, named: Sequence[str], failures: Failures
-) -> archive.ExportManifest:
+) -> export_files.ExportManifest:
     """Enter the recording's queues in the manifest. Unless `named`, one replaces a predecessor without files."""
-    exists = archive.has_manifest(root)
-    manifest = archive.read_manifest(root) if exists else archive.ExportManifest({})
+    exists = export_files.has_manifest(root)
+    manifest = export_files.read_manifest(root) if exists else export_files.ExportManifest({})
     clusters = {_cluster_of(each.id) for each in manifest.queues.values()}
     for name, queue in recording.queues.items():
-        new = archive.ExportedQueue(queue.id, queue.partitions, queue.config)
+        new = export_files.ExportedQueue(queue.id, queue.partitions, queue.config)
         known = manifest.queues.setdefault(name, new)
         if known.id != queue.id:
             if named or _cluster_of(known.id) != _cluster_of(queue.id) or _has_files(root, name):
@@ -207,6 +236,9 @@ def _prepare(
                     raise failures[name]
                 continue
             known = manifest.queues[name] = new
+        if recording.is_ordered and not recording.allow_gaps:
+            with isolated(name, failures):
+                export_files.refuse_unfinished(root, name, known)
         known.partitions = max(known.partitions, queue.partitions)
         known.config, known.discarded = queue.config, dict(queue.discarded)
         known.has_one_window = queue.has_one_window
@@ -215,7 +247,7 @@ def _prepare(
         for partition, skipped in queue.skipped.items():
             earlier = known.skipped.get(partition, ())
             known.skipped[partition] = list(union((*earlier, *skipped.ranges)))
-    archive.write_manifest(root, manifest)
+    export_files.write_manifest(root, manifest)
     return manifest
 
 
@@ -229,20 +261,23 @@ def _mismatch(root: Location, name: str, known: str, found: str) -> ClusterMisma
         f"Export it to a new directory. An export of all queues takes a recreated one once queue_name={name} "
         "is moved elsewhere. "
         "Only if `raftq federation move` has kept its offsets, continue here: in "
-        f"{archive.MANIFEST}, change the queue's id from {known} to {found}"
+        f"{export_files.MANIFEST}, change the queue's id from {known} to {found}"
     )
 
 
-def _partitions(root: Location, recording: Recording) -> list[archive.ExportedPartition]:
+def _partitions(root: Location, recording: Recording) -> list[export_files.ExportedPartition]:
     """What is exported of the recording's partitions."""
-    if not archive.has_manifest(root):
+    if not export_files.has_manifest(root):
         raise InvalidArgument(f"an executor cannot see {root}; export to a shared file system")
-    queues = archive.read_manifest(root).queues
+    queues = export_files.read_manifest(root).queues
     keys = {key for shard in recording.shards for key in shard.offsets}
+    if not recording.is_ordered:
+        # The intervals that were selected need not have every partition.
+        keys = {(name, n) for name in recording.queues for n in range(queues[name].partitions)}
     return [
         each
         for name in {name for name, _ in keys} & recording.queues.keys()
-        for each in archive.exported_partitions(root, name, queues[name])
+        for each in export_files.exported_partitions(root, name, queues[name])
         if each.key in keys
     ]
 
@@ -255,7 +290,7 @@ async def _export(
     async with recording.client() as client:
         cursor = Cursor(recording, client, resume, failures, skips_old_gaps=True)
         for shard in recording.shards:
-            writers = {key: archive.PartWriter(root, key) for key in shard.offsets}
+            writers = {key: export_files.PartWriter(root, key) for key in shard.offsets}
             try:
                 async with aclosing(cursor.read(shard)) as windows:
                     async for window in windows:
@@ -279,7 +314,9 @@ async def _call(root: Location, work: Callable[..., None], *arguments: Any) -> N
 
 
 def _summary(
-    name: str, partitions: list[archive.ExportedPartition], before: set[archive.ExportedFile]
+    name: str,
+    partitions: list[export_files.ExportedPartition],
+    before: set[export_files.ExportedFile],
 ) -> QueueExport:
     parts = [part for each in partitions if each.key[0] == name for part in each.parts]
     added = [part for part in parts if part not in before]

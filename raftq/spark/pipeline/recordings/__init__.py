@@ -3,6 +3,7 @@
 recording.py                   the types
 sources.py                     opens a cluster or any of the following as a recording
 log_files.py, backup_files.py  data directories and backups
-archive.py, s3_files.py        the files of an export
+log_archive.py                 a log archive; archived_duplicates.py collects its records of duplicates
+export_files.py, s3_files.py   the files of an export
 duplicate_records.py           which messages the source discarded as duplicates
 """

@@ -118,7 +118,7 @@ def read_replica(planned: Planned) -> dict[tuple[int, int], DuplicateRecord]:
     except (Corrupted, FileNotFoundError):
         return {}  # A running node may replace a snapshot while it is read.
     return {
-        (queue, partition): _read_machine(machine, queue, partition)
+        (queue, partition): read_machine(machine, queue, partition)
         for queue, partition, _ in machine.partitions()
     }
 
@@ -132,7 +132,8 @@ def read_partition(partition: PartitionState) -> DuplicateRecord:
     return _read_pages(lambda start: unsettled(partition, start, shared), partition.released)
 
 
-def _read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -> DuplicateRecord:
+def read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -> DuplicateRecord:
+    """Return the record of a partition that is in service."""
     [state] = (state for state in machine.partitions_of(queue) if state.number == partition)
     return _read_pages(partial(machine.unsettled, queue, partition), state.released)
 

@@ -1,4 +1,4 @@
-"""Data directories as a recording, with one shard for each Raft group."""
+"""Data directories as a recording, with one shard for each Raft group. A log archive has such shards too."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
@@ -16,6 +16,7 @@ from raftq.past.inventory import NodeFiles, data_directories, local_nodes
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.logs.copies import Choice, GroupCopies, Series, choose, find_copies
 from raftq.spark.logs.plan import (
+    ArchivedChunk,
     Chunk,
     KeptChunk,
     Planned,
@@ -37,6 +38,7 @@ from raftq.spark.pipeline.recordings.recording import (
     Window,
     select,
 )
+from raftq.spark.time_span import ALL_TIME, TimeSpan
 
 _WINDOW_BYTES: Final = MIB
 _WINDOW_BATCHES: Final = 500
@@ -49,41 +51,44 @@ class _Batch(NamedTuple):
     stop: int
 
 
-class _Part(NamedTuple):
+class ShardPart(NamedTuple):
     """The batches of one log that a shard needs, in log order."""
 
     chunks: Sequence[Chunk]
     series: frozenset[Series] | None = None
     """None stands for the originals of all its partitions."""
+    has_imports: bool = False
+    """Whether None also stands for their imported batches, as far as those are chosen."""
 
 
-class _GroupLog(NamedTuple):
+class GroupShard(NamedTuple):
     """The partitions that a group has now. Earlier messages of some may be in other logs."""
 
-    parts: list[_Part]
+    parts: list[ShardPart]
     names: dict[int, str]
-    offsets: dict[QueuePartition, None]
+    offsets: dict[QueuePartition, range | None]
     choice: Choice
+    span: TimeSpan = ALL_TIME
 
     @property
     def weight(self) -> int:
         return sum(chunk.size for part in self.parts for chunk in part.chunks)
 
-    def _read_part(self, part: _Part) -> Iterator[_Batch]:
+    def _read_part(self, part: ShardPart) -> Iterator[_Batch]:
         queues = frozenset(self.names)
         for chunk in part.chunks:
             for entry in entry_rows(chunk):
                 if entry.error or entry.chain_ok is False:
                     raise _corrupted(
-                        chunk.directory, entry.error or f"entry {entry.index} breaks the hash chain"
+                        chunk, entry.error or f"entry {entry.index} breaks the hash chain"
                     )
                 for row in batch_rows(entry, check=False, queues=queues):
                     if row.error:
-                        raise _corrupted(chunk.directory, row.error)
+                        raise _corrupted(chunk, row.error)
                     stamp = row.stamp
                     key = (self.names[stamp.queue], stamp.partition)
                     is_wanted = (
-                        key in self.offsets and not stamp.is_imported
+                        key in self.offsets and (part.has_imports or not stamp.is_imported)
                         if part.series is None
                         else Series.of(chunk.group, stamp) in part.series
                     )
@@ -100,9 +105,11 @@ class _GroupLog(NamedTuple):
             key = (self.names.get(series.queue, ""), series.partition)
             for each in offsets if key in self.offsets else ():
                 unread.setdefault(key, RangeSet()).add(*each)
+        is_bounded = self.span.is_bounded
         for key, stored, stop in _merged(list(map(self._read_part, self.parts)), unread):
             # A compacted batch has no data.
-            if len(stored.data) and stop > resume.get(key, 0):
+            is_new = len(stored.data) and stop > resume.get(key, 0)
+            if is_new and (not is_bounded or self.span.includes(stored.log_time)):
                 yield key, stored
 
     async def read(
@@ -147,12 +154,12 @@ def _merged(
         yield from part
 
 
-def _with_copies(
-    shard: _GroupLog,
+def with_copies(
+    shard: GroupShard,
     group: int,
     copies: Sequence[GroupCopies],
-    chunks: Callable[[int], list[SegmentChunk]],
-) -> _GroupLog:
+    chunks: Callable[[int], Sequence[SegmentChunk | ArchivedChunk]],
+) -> GroupShard:
     """Add the originals in other groups, and the imported batches that replace missing originals."""
     parts = []
     for log in copies:
@@ -167,14 +174,16 @@ def _with_copies(
             if together:
                 first = min(wanted[series].start for series in together)
                 stop = max(wanted[series].stop for series in together)
-                parts.append(_Part(_within(chunks(log.group), first, stop), frozenset(together)))
+                parts.append(
+                    ShardPart(_within(chunks(log.group), first, stop), frozenset(together))
+                )
     return shard._replace(parts=shard.parts + parts)
 
 
-def _with_kept(shard: _GroupLog, kept: Sequence[KeptChunk]) -> _GroupLog:
+def _with_kept(shard: GroupShard, kept: Sequence[KeptChunk]) -> GroupShard:
     """Add a part for each kept series. They come first, and so precede the log at equal times."""
     parts = [
-        _Part(list(chunks), frozenset([series]))
+        ShardPart(list(chunks), frozenset([series]))
         for series, chunks in groupby(
             kept, lambda each: Series._make((each.group, *each.kept.piece.key, each.is_arriving))
         )
@@ -183,7 +192,7 @@ def _with_kept(shard: _GroupLog, kept: Sequence[KeptChunk]) -> _GroupLog:
     return shard._replace(parts=parts + shard.parts)
 
 
-def _within(chunks: list[SegmentChunk], first: int, stop: int) -> list[SegmentChunk]:
+def _within(chunks: Sequence[SegmentChunk | ArchivedChunk], first: int, stop: int) -> list[Chunk]:
     return [
         chunk._replace(only=only)
         for chunk in chunks
@@ -191,7 +200,13 @@ def _within(chunks: list[SegmentChunk], first: int, stop: int) -> list[SegmentCh
     ]
 
 
-def _corrupted(directory: object, problem: str) -> Corrupted:
+def _corrupted(chunk: Chunk, problem: str) -> Corrupted:
+    if isinstance(chunk, ArchivedChunk):
+        return Corrupted(f"group {chunk.group} in {chunk.directory}: {problem}")
+    return _corrupted_replica(chunk.directory, problem)
+
+
+def _corrupted_replica(directory: object, problem: str) -> Corrupted:
     return Corrupted(
         f"{directory} is corrupt ({problem}); name only the data directories of the other nodes"
     )
@@ -203,7 +218,7 @@ def _replicas(nodes: Sequence[NodeFiles], group: int) -> list[Planned]:
         raise InvalidArgument(f"no replica of group {group} was found; name every data directory")
     for one in planned:
         if one.replica.problems or one.lost_after:
-            raise _corrupted(
+            raise _corrupted_replica(
                 one.directory, "; ".join(one.replica.problems) or "a segment is missing"
             )
     return planned
@@ -218,12 +233,14 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
     try:
         nodes = local_nodes(data_directories(paths))
     except InvalidArgument as error:
-        raise InvalidArgument(f"{error}, or one export, or a raftq:// URL") from error
+        raise InvalidArgument(
+            f"{error}, or one export or log archive, or a raftq:// URL"
+        ) from error
     catalog = catalog_of(nodes)
     if not catalog.groups:
         raise InvalidArgument(f"{where} must hold readable metadata of exactly one cluster")
     cluster = next(node.identity.cluster for node in nodes if node.identity)
-    queues, shards = {}, dict[int, _GroupLog]()
+    queues, shards = {}, dict[int, GroupShard]()
     replicas = cache(partial(_replicas, nodes))
     records = cache(lambda group: duplicate_records.read_replica(most_recent(replicas(group))))
     chunks = cache(lambda group: list(distinct_chunks(replicas(group))))
@@ -239,7 +256,7 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
         has_one_window, repeats = info.version == 1, {}
         for partition, group in enumerate(info.groups):
             if group not in shards:
-                shards[group] = _GroupLog([_Part(chunks(group))], {}, {}, choice)
+                shards[group] = GroupShard([ShardPart(chunks(group))], {}, {}, choice)
             shards[group].names[info.queue] = name
             shards[group].offsets[name, partition] = None
             if not has_one_window and (record := records(group).get((info.queue, partition))):
@@ -253,5 +270,5 @@ def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
             has_one_window,
             {number: each for (queue, number), each in skipped.items() if queue == info.queue},
         )
-    whole = [_with_copies(shard, group, copies, chunks) for group, shard in shards.items()]
+    whole = [with_copies(shard, group, copies, chunks) for group, shard in shards.items()]
     return Recording(where, queues, [_with_kept(shard, kept) for shard in whole])

@@ -81,6 +81,10 @@ class Recording:
     shards: Sequence[Shard]
     connection: Connection | None = None
     allow_gaps: bool = False
+    is_ordered: bool = True
+    """False if the shards are a log archive's intervals. A partition is then in many, so no `Cursor` reads them."""
+    gaps: Sequence[str] = ()
+    """What a log archive lacks, if gaps are allowed."""
 
     @property
     def messages(self) -> int | None:

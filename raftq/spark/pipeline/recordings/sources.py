@@ -1,4 +1,4 @@
-"""Opening a recording: a live cluster, an export, a backup, or data directories."""
+"""Opening a recording: a live cluster, an export, a backup, a log archive, or data directories."""
 
 import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from raftq.archive.repository import ArchiveRepository, find_archive
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.env.stores import is_s3, open_s3
@@ -16,8 +17,9 @@ from raftq.parsing import parse_path
 from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.recordings import archive, duplicate_records, log_files
+from raftq.spark.pipeline.recordings import duplicate_records, export_files, log_files
 from raftq.spark.pipeline.recordings.backup_files import open_backup
+from raftq.spark.pipeline.recordings.log_archive import open_log_archive
 from raftq.spark.pipeline.recordings.recording import (
     Failures,
     QueuePartition,
@@ -27,6 +29,7 @@ from raftq.spark.pipeline.recordings.recording import (
     isolated,
 )
 from raftq.spark.pipeline.recordings.s3_files import S3Path
+from raftq.spark.time_span import ALL_TIME, TimeSpan
 from raftq.tasks import together
 
 Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
@@ -62,39 +65,60 @@ def open_recording(
     *,
     allow_gaps: bool = False,
     failures: Failures | None = None,
+    span: TimeSpan = ALL_TIME,
+    by_interval: bool = False,
 ) -> Recording:
     """What `source` holds now, of the named queues or of all.
 
-    With `failures`, a cluster's queues that cannot be opened are recorded there and left out.
+    With `failures`, the queues of a cluster or a log archive that cannot be opened are recorded there and
+    left out. Only a log archive takes a `span`. With `by_interval`, its shards are its intervals.
 
-    Raises: InvalidArgument, QueueNotFound, ConnectionFailed, Corrupted.
+    Raises: InvalidArgument, QueueNotFound, ConnectionFailed, Corrupted, OffsetOutOfRange.
     """
     queues = [queues] if isinstance(queues, str) else queues
     if is_url(source):
         source = Connection.resolve(str(source))
-    if isinstance(source, Connection):
+    if (repository := _log_archive_at(source)) is not None:
+        found = open_log_archive(
+            repository,
+            queues,
+            span,
+            allow_gaps=allow_gaps,
+            failures=failures,
+            by_interval=by_interval,
+        )
+    elif span.is_bounded:
+        raise InvalidArgument("--since and --until apply only if the source is a log archive")
+    elif isinstance(source, Connection):
         connection = source
         found = connection.call(lambda client: _open_cluster(client, connection, queues, failures))
     elif isinstance(source, BackupLocation):
         found = open_backup(source, queues)
     elif root := _export_in_s3(given := [source] if isinstance(source, str | Path) else source):
-        found = archive.open_export(root, queues, allow_gaps=allow_gaps)
+        found = export_files.open_export(root, queues, allow_gaps=allow_gaps)
     elif backup := backup_at(given):
         found = open_backup(backup, queues)
     else:
         paths = list(map(local_path, given))
-        if len(paths) == 1 and archive.has_manifest(paths[0]):
-            found = archive.open_export(paths[0], queues, allow_gaps=allow_gaps)
+        if len(paths) == 1 and export_files.has_manifest(paths[0]):
+            found = export_files.open_export(paths[0], queues, allow_gaps=allow_gaps)
         else:
             found = log_files.open_directories(paths, queues)
     return replace(found, allow_gaps=allow_gaps)
+
+
+def _log_archive_at(source: Source) -> ArchiveRepository | None:
+    if isinstance(source, Connection | BackupLocation):
+        return None
+    paths = [source] if isinstance(source, str | Path) else source
+    return find_archive([path if is_s3(path) else local_path(path) for path in paths])
 
 
 def _export_in_s3(paths: Sequence[str | Path]) -> S3Path | None:
     if len(paths) != 1 or not is_s3(paths[0]):
         return None
     root = S3Path(open_s3(str(paths[0])))
-    return root if archive.has_manifest(root) else None
+    return root if export_files.has_manifest(root) else None
 
 
 class _LivePartition(NamedTuple):

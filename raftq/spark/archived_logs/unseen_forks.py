@@ -1,0 +1,81 @@
+"""Cuts off lost entries where the archiver could not see at which entry a log forked.
+
+If a cluster is restored, and compacts its new log before the archiver returns, the archive resumes at a later
+snapshot. It then cannot tell which of the old entries the cluster has kept. But an entry that published an
+offset which that snapshot has not reached yet is surely lost, and so is all that followed it. Those are cut
+off, or the same offsets would appear twice.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from raftq.errors import Corrupted
+from raftq.past.events import partitions_in_service
+from raftq.past.record import utc
+from raftq.raft.entry import Entry
+from raftq.spark.archived_logs.layout import Discontinuity
+from raftq.spark.archived_logs.parts import Part, cut, with_indexed_offsets
+from raftq.spark.logs.rows import entry_publishes
+
+_NextOffsets = Mapping[tuple[int, int], int]
+"""By queue id and partition."""
+
+
+class Survivors(NamedTuple):
+    """A group's parts without the lost entries, and the description of each loss."""
+
+    parts: list[Part]
+    losses: list[Discontinuity]
+
+
+def cut_at_unseen_forks(parts: Sequence[Part]) -> Survivors:
+    """It reads nothing unless entries are missing between two of a group's parts."""
+    kept: list[Part] = []
+    losses = []
+    for part in parts:
+        if kept and kept[-1].last != part.start.index:
+            lost = _first_lost_entry(kept, part)
+            if lost is not None:
+                shortened = (cut(earlier, lost.index - 1) for earlier in kept)
+                kept = [earlier for earlier in shortened if not earlier.is_lost]
+                text = (
+                    f"group {part.group}: the entries from {lost.index} ({utc(lost.log_time)}) on "
+                    "were lost, as after a forced recovery or a restore"
+                )
+                until = max(part.interval.since, lost.log_time + 1)
+                losses.append(Discontinuity(part.group, text, since=lost.log_time, until=until))
+        kept.append(part)
+    return Survivors(kept, losses)
+
+
+def _first_lost_entry(earlier: Sequence[Part], resumed: Part) -> Entry | None:
+    try:
+        machine = resumed.begin_replay().machine
+    except Corrupted:
+        return None
+    next_offsets: _NextOffsets = {
+        (partition.queue, partition.number): partition.next_offset
+        for partition in partitions_in_service(machine)
+    }
+    for part, ranges in with_indexed_offsets(earlier):
+        may_be_ahead = ranges is None or any(
+            stored.stop > next_offsets.get((stored.queue, stored.partition), stored.stop)
+            for stored in ranges
+        )
+        if may_be_ahead:
+            # The read that follows reports any damage.
+            with suppress(Corrupted):
+                for entry in part.entries():
+                    if _publishes_beyond(entry, next_offsets):
+                        return entry
+    return None
+
+
+def _publishes_beyond(entry: Entry, next_offsets: _NextOffsets) -> bool:
+    for stamp, _data, _is_compacted in entry_publishes(entry):
+        stop = stamp.base_offset + stamp.count
+        # An import that was cancelled can leave higher offsets in the log than the partition has.
+        if not stamp.is_imported and stop > next_offsets.get((stamp.queue, stamp.partition), stop):
+            return True
+    return False

@@ -1,0 +1,135 @@
+"""Exports a log archive with one task for each interval.
+
+The tasks finish in any order. So unlike after an export from another source, an interruption can leave holes
+between a partition's files, and the last file does not tell where to continue.
+
+Rules:
+
+1. Before any task starts, the manifest gets the end of each partition, and marks its queue `is_unfinished`.
+   Only a run that has found no hole after that end removes the mark.
+2. A task writes the messages after that end that no file has. So a repeated run fills the holes, and
+   does not bring back old days that the user has deleted.
+3. An export from another source refuses a marked queue. It would continue after the last file, and the
+   holes would stay unnoticed.
+"""
+
+from collections.abc import Mapping
+from contextlib import aclosing
+from functools import partial
+from typing import NamedTuple
+
+from raftq.client.reading.skipped import Skipped
+from raftq.errors import Corrupted, InvalidArgument
+from raftq.queue.structures.ranges import union
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.recordings import export_files
+from raftq.spark.pipeline.recordings.export_files import ExportedQueue, ExportManifest, Location
+from raftq.spark.pipeline.recordings.recording import (
+    GAP_ADVICE,
+    Failures,
+    QueuePartition,
+    Recording,
+    Shard,
+    isolated,
+)
+from raftq.spark.tasks import Tasks
+
+
+class _Task(NamedTuple):
+    shard: Shard
+    excluded: Mapping[QueuePartition, Skipped]
+    """The offsets that are not to be written."""
+
+
+def export_intervals(
+    executors: Tasks,
+    root: Location,
+    manifest: ExportManifest,
+    recording: Recording,
+    failures: Failures,
+) -> int:
+    """Write the files, and update `manifest`, which the caller stores. Returns how many offsets were missing."""
+    excluded: dict[QueuePartition, Skipped] = {}
+    for name in recording.queues:
+        excluded |= _begin(root, name, manifest.queues[name])
+    export_files.write_manifest(root, manifest)
+    tasks = []
+    for shard in recording.shards:
+        keys = [key for key in shard.offsets if key in excluded]
+        if any(_may_have_new(shard.offsets[key], excluded[key]) for key in keys):
+            tasks.append(_Task(shard, {key: excluded[key] for key in keys}))
+    for failed in executors.map(partial(_export_interval, root), tasks):
+        for name, error in failed.items():
+            failures.setdefault(name, error)
+    missing = 0
+    for name in recording.queues.keys() - failures.keys():
+        with isolated(name, failures):
+            missing += _finish(root, name, manifest.queues[name], allow_gaps=recording.allow_gaps)
+    return missing
+
+
+def _begin(root: Location, name: str, queue: ExportedQueue) -> dict[QueuePartition, Skipped]:
+    """Mark the queue, and return the offsets of each partition that are not to be written."""
+    ranges = {number: list(queue.skipped.get(number, ())) for number in range(queue.partitions)}
+    for exported in export_files.exported_partitions(root, name, queue):
+        _, number = exported.key
+        if not queue.is_unfinished:
+            # An interrupted export from another source has files beyond the manifest, without holes.
+            queue.offsets[number] = (exported.held.start, exported.held.stop)
+        ranges[number] += [(file.start, file.stop) for file in exported.parts]
+    for number, (_start, end) in queue.offsets.items():
+        if end > 0:
+            ranges[number].append((0, end))
+    queue.is_unfinished = True
+    return {(name, number): Skipped(list(union(pairs))) for number, pairs in ranges.items()}
+
+
+def _may_have_new(offsets: range | None, excluded: Skipped) -> bool:
+    return offsets is None or any(excluded.around(offsets))
+
+
+async def _export_interval(root: Location, task: _Task) -> Failures:
+    """A repeated attempt writes the same files again. An error concerns only the interval's queues."""
+    if not export_files.has_manifest(root):
+        raise InvalidArgument(f"an executor cannot see {root}; export to a shared file system")
+    writers = {key: export_files.PartWriter(root, key) for key in task.excluded}
+    try:
+        async with aclosing(task.shard.read(None, {})) as windows:
+            async for window in windows:
+                for key, writer in writers.items():
+                    for block in window.get(key, ()):
+                        for wanted in task.excluded[key].around(blocks.offsets_of(block)):
+                            writer.write(blocks.trim(block, wanted))
+        for writer in writers.values():
+            writer.close()
+    except Corrupted as error:
+        return {name: error for name, _partition in writers}
+    finally:
+        for writer in writers.values():
+            writer.discard()
+    return {}
+
+
+def _finish(root: Location, name: str, queue: ExportedQueue, *, allow_gaps: bool) -> int:
+    """Enter the new files in the manifest, and return how many offsets they lack.
+
+    Raises: OffsetOutOfRange for a hole. What precedes a partition's first export is none.
+    """
+    missing = 0
+    offsets = {}
+    for exported in export_files.exported_partitions(root, name, queue):
+        _, number = exported.key
+        promoted = Skipped(queue.skipped.get(number, ()))
+        has_begun = number in queue.offsets
+        _, position = queue.offsets.get(number, (0, 0))
+        for file in exported.parts:
+            for hole in promoted.around(range(position, file.start)):
+                if has_begun and not allow_gaps:
+                    raise blocks.missing(name, number, hole, GAP_ADVICE)
+                missing += len(hole)
+            has_begun = True
+            position = max(position, file.stop)
+        offsets[number] = (exported.held.start, exported.held.stop)
+    queue.offsets = offsets
+    queue.is_unfinished = False
+    return missing

@@ -1,0 +1,332 @@
+"""The files of an export.
+
+    _raftq_export.json                                              queues, and the offsets exported
+    queue_name=orders/date=2030-12-24/part-3-<first>-<end>.parquet  consecutive messages of partition 3
+
+`date` is the UTC day of the log time. A file gets its name only when it is complete and synced, in
+offset order, so the names tell where an interrupted export continues. The manifest is updated last;
+it tells that files are missing. An export from a log archive has other rules: see `interval_export`.
+For S3, a file is written to an unnamed local one and then uploaded.
+"""
+
+import asyncio
+import errno
+import os
+import re
+import secrets
+import tempfile
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from datetime import date, timedelta
+from itertools import pairwise
+from pathlib import Path
+from typing import IO, Annotated, Any, Final, NamedTuple, cast
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from raftq.client.partitions import PartitionClient
+from raftq.client.reading.skipped import Skipped
+from raftq.env.lookups import entries, is_present
+from raftq.errors import Corrupted, InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.limits import MAX_PARTITIONS, MIB, SECOND
+from raftq.queue.config import check_queue_name
+from raftq.security.permissions import SYSTEM_QUEUES
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
+from raftq.spark.pipeline.recordings.recording import (
+    GAP_ADVICE,
+    QueuePartition,
+    RecordedQueue,
+    Recording,
+    Window,
+    select,
+)
+from raftq.spark.pipeline.recordings.s3_files import S3Path
+
+Location = Path | S3Path
+
+MANIFEST: Final = "_raftq_export.json"
+FILE_BYTES: Final = 256 * MIB
+ROW_GROUP_BYTES: Final = 4 * MIB
+"""Both before compression. A reader or writer holds one row group for each partition."""
+
+_FORMAT: Final = 1
+_BLOCKS_MAX: Final = 1_000
+_DAY_US: Final = 86_400 * SECOND
+_NAME: Final = re.compile(r"part-(\d+)-(\d+)-(\d+)\.parquet")
+_UNFINISHED: Final = ".raftq-unfinished-"
+_SCHEMA: Final = pa.schema([("partition", pa.int64()), *blocks.BLOCK, ("headers", blocks.HEADERS)])
+
+
+class ExportedQueue(msgspec.Struct):
+    """`offsets` has the first exported offset and the end, by partition.
+
+    The other fields are those of `RecordedQueue`, as of the last run. `repeats` and `skipped` cover all runs.
+    """
+
+    id: str
+    partitions: Annotated[int, msgspec.Meta(ge=1, le=MAX_PARTITIONS)]
+    config: dict[str, Any]
+    offsets: dict[int, tuple[int, int]] = {}
+    discarded: dict[int, tuple[int, int]] = {}
+    repeats: dict[int, DuplicateRecord] = {}
+    has_one_window: bool = False
+    skipped: dict[int, list[tuple[int, int]]] = {}
+    is_unfinished: bool = False
+    """Whether the files beyond `offsets` may have holes; see `interval_export`."""
+
+
+class ExportManifest(msgspec.Struct):
+    """The content of `MANIFEST`."""
+
+    queues: dict[str, ExportedQueue]
+    format: int = _FORMAT
+
+
+def read_manifest(root: Location) -> ExportManifest:
+    """Raises: Corrupted, UnsupportedVersion, InvalidQueueName."""
+    try:
+        manifest = msgspec.json.decode((root / MANIFEST).read_bytes(), type=ExportManifest)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise Corrupted(f"{root / MANIFEST} cannot be read: {error}") from error
+    if manifest.format != _FORMAT:
+        raise UnsupportedVersion(f"{root} has export format {manifest.format}; upgrade raftq")
+    for name in manifest.queues:
+        if name not in SYSTEM_QUEUES:
+            check_queue_name(name)
+    return manifest
+
+
+def write_manifest(root: Location, manifest: ExportManifest) -> None:
+    data = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
+    if isinstance(root, S3Path):
+        (root / MANIFEST).upload(data)
+    else:
+        temporary = _temporary(root)
+        temporary.write_bytes(data)
+        _commit(temporary, root / MANIFEST)
+
+
+def _temporary(root: Path) -> Path:
+    return root / f"{_UNFINISHED}{secrets.token_hex(8)}"
+
+
+def remove_unfinished(root: Path) -> None:
+    for path in root.glob(f"{_UNFINISHED}*"):
+        path.unlink()
+
+
+def _commit(temporary: Path, final: Path) -> None:
+    final.parent.mkdir(parents=True, exist_ok=True)
+    _sync(temporary)
+    temporary.replace(final)
+    for directory in final.parents:
+        if directory.is_relative_to(temporary.parent):
+            _sync(directory)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class ExportedFile(NamedTuple):
+    """One Parquet file and its offsets."""
+
+    start: int
+    stop: int
+    path: Location
+
+    @property
+    def size(self) -> int:
+        return self.path.size if isinstance(self.path, S3Path) else self.path.stat().st_size
+
+
+class ExportedPartition(NamedTuple):
+    """A shard: the files of one partition in offset order, and what they should hold."""
+
+    key: QueuePartition
+    held: range
+    parts: list[ExportedFile]
+
+    @property
+    def offsets(self) -> dict[QueuePartition, range]:
+        return {self.key: self.held}
+
+    @property
+    def weight(self) -> int:
+        return len(self.held)
+
+    async def read(
+        self, _client: PartitionClient | None, resume: Mapping[QueuePartition, int]
+    ) -> AsyncGenerator[Window, None]:
+        for part in self.parts:
+            if part.stop <= resume[self.key]:
+                continue
+            try:
+                with (
+                    part.path.open()
+                    if isinstance(part.path, S3Path)
+                    else nullcontext(part.path) as source,
+                    pq.ParquetFile(
+                        source, page_checksum_verification=True, pre_buffer=False
+                    ) as file,
+                ):
+                    for group in range(file.num_row_groups):
+                        table = file.read_row_group(group, blocks.BLOCK.names, use_threads=False)
+                        if table.schema != blocks.BLOCK or (np.diff(table["offset"]) != 1).any():
+                            raise Corrupted(f"{part.path} was changed after it was exported")
+                        yield {self.key: table.to_batches()}
+                        await asyncio.sleep(0)
+            except RaftqError:  # Some of those of S3 are also OSErrors.
+                raise
+            except (pa.ArrowException, OSError) as error:
+                if isinstance(error, OSError) and error.errno not in {None, errno.ENOENT}:
+                    raise  # The disk or the mount has failed, which says nothing about the file.
+                raise Corrupted(f"{part.path} cannot be read: {error}") from error
+
+
+def has_manifest(root: Location) -> bool:
+    """Raises: OSError, and what a store raises, if the answer is unclear."""
+    path = root / MANIFEST
+    return path.exists() if isinstance(path, S3Path) else is_present(path)
+
+
+def parquet_files(root: Location, name: str) -> list[Location]:
+    """Those of a queue. Raises: OSError, and what a store raises, if some may be hidden."""
+    folder = root / f"queue_name={name}"
+    if isinstance(folder, S3Path):
+        return list(folder.glob("date=*/*.parquet"))
+    days = [each for each in entries(folder) if each.name.startswith("date=")]
+    return [path for day in days for path in entries(day) if path.name.endswith(".parquet")]
+
+
+def exported_partitions(root: Location, name: str, queue: ExportedQueue) -> list[ExportedPartition]:
+    """The partitions of a queue that have files or an entry in the manifest."""
+    files: dict[int, list[ExportedFile]] = {partition: [] for partition in queue.offsets}
+    for path in parquet_files(root, name):
+        if match := _NAME.fullmatch(path.name):
+            files.setdefault(int(match[1]), []).append(
+                ExportedFile(int(match[2]), int(match[3]), path)
+            )
+    found = []
+    for partition, parts in sorted(files.items()):
+        edges = [*queue.offsets.get(partition, ()), *(at for part in parts for at in part[:2])]
+        held = range(min(edges), max(edges))
+        found.append(ExportedPartition((name, partition), held, sorted(parts)))
+    return found
+
+
+def refuse_unfinished(root: Location, name: str, queue: ExportedQueue) -> None:
+    """A hole before a partition's first file would pass for its start. Raises: InvalidArgument."""
+    if queue.is_unfinished:
+        raise InvalidArgument(
+            f"an export of queue {name!r} from a log archive to {root} did not finish, and may have "
+            f"left messages out; repeat that export, or {GAP_ADVICE}"
+        )
+
+
+def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> Recording:
+    """Raises: OffsetOutOfRange if a file is missing, QueueNotFound, Corrupted, UnsupportedVersion."""
+    manifest, queues, shards = read_manifest(root), {}, []
+    for name in select(manifest.queues, wanted, str(root)):
+        queue = manifest.queues[name]
+        if not allow_gaps:
+            refuse_unfinished(root, name, queue)
+        queues[name] = RecordedQueue(
+            queue.id,
+            queue.partitions,
+            queue.config,
+            queue.discarded,
+            queue.repeats,
+            queue.has_one_window,
+            {partition: Skipped(ranges) for partition, ranges in queue.skipped.items()},
+        )
+        shards += exported_partitions(root, name, queue)
+    recording = Recording(str(root), queues, shards)
+    for shard in () if allow_gaps else shards:
+        position = shard.held.start
+        for start, stop, _ in [*shard.parts, (shard.held.stop, shard.held.stop, None)]:
+            for gap in recording.skipped_in(shard.key).around(range(position, start)):
+                raise blocks.missing(*shard.key, gap, GAP_ADVICE)
+            position = max(position, stop)
+    return recording
+
+
+class PartWriter:
+    """Appends the blocks of one partition. A new day, a gap or `FILE_BYTES` starts a new file."""
+
+    def __init__(self, root: Location, key: QueuePartition) -> None:
+        self._root = root
+        self._queue, self._partition = key
+        self._temporary: Path | IO[bytes] | None = None
+        self._file: pq.ParquetWriter | None = None
+        self._buffer: list[pa.RecordBatch] = []
+        self._start = self._stop = self._day = self._size = self._buffered = 0
+
+    def write(self, block: pa.RecordBatch) -> None:
+        days = blocks.micros(block["log_time"]) // _DAY_US
+        for start, stop in pairwise([0, *(np.flatnonzero(np.diff(days)) + 1), len(block)]):
+            self._append(block[start:stop], int(days[start]))
+
+    def _append(self, block: pa.RecordBatch, day: int) -> None:
+        offsets = blocks.offsets_of(block)
+        if (day, offsets.start) != (self._day, self._stop) or self._size >= FILE_BYTES:
+            self.close()
+            self._day, self._start = day, offsets.start
+        partition = pa.repeat(self._partition, len(block))
+        columns = [partition, *block.columns, blocks.header_maps(block["raw_headers"])]
+        self._buffer.append(pa.record_batch(columns, schema=_SCHEMA))
+        self._stop = offsets.stop
+        self._size += block.nbytes
+        self._buffered += block.nbytes
+        if self._buffered >= ROW_GROUP_BYTES or len(self._buffer) >= _BLOCKS_MAX:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._buffer:
+            self._temporary = self._temporary or (
+                _temporary(self._root) if isinstance(self._root, Path) else tempfile.TemporaryFile()  # noqa: SIM115 - see `discard`.
+            )
+            self._file = self._file or pq.ParquetWriter(
+                self._temporary,
+                _SCHEMA,
+                compression="zstd",
+                write_page_checksum=True,
+                write_statistics=["partition", "offset", "timestamp", "log_time"],
+            )
+            self._file.write_table(pa.Table.from_batches(self._buffer))
+            self._buffer, self._buffered = [], 0
+
+    def close(self) -> None:
+        """Finish the current file, if there is one."""
+        self._flush()
+        if self._file is not None:
+            self._file.close()
+            day = date(1970, 1, 1) + timedelta(self._day)
+            name = f"part-{self._partition}-{self._start:020}-{self._stop:020}.parquet"
+            final = self._root / f"queue_name={self._queue}" / f"date={day}" / name
+            if isinstance(final, S3Path):
+                file = cast("IO[bytes]", self._temporary)
+                file.seek(0)
+                final.upload(file)
+            else:
+                _commit(cast("Path", self._temporary), final)
+            self.discard()
+
+    def discard(self) -> None:
+        """Close the current file, and leave it unfinished."""
+        file, temporary = self._file, self._temporary
+        self._file, self._temporary, self._size = None, None, 0
+        with suppress(OSError, pa.ArrowException):
+            if file is not None:
+                file.close()
+        with suppress(OSError):
+            if temporary is not None and not isinstance(temporary, Path):
+                temporary.close()

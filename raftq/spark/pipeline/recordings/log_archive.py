@@ -1,0 +1,188 @@
+"""A log archive as a recording.
+
+A replay must keep each partition's order, so it gets a shard for each group, which reads that group's
+intervals one after another. An export gets a shard for each interval.
+
+The gaps are found before anything is read. Missing offsets would not show a gap at either end of a partition.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
+
+from raftq.archive.format import folder
+from raftq.archive.repository import ArchiveRepository
+from raftq.errors import OffsetOutOfRange
+from raftq.past.record import utc
+from raftq.spark.archived_logs.copies import ArchivedCopies, find_archived_copies
+from raftq.spark.archived_logs.parts import Part, PartKey, with_indexed_offsets
+from raftq.spark.archived_logs.selection import (
+    ArchivedLogs,
+    Gap,
+    Selection,
+    chunk_of,
+    with_batches_of,
+)
+from raftq.spark.logs.plan import ArchivedChunk
+from raftq.spark.pipeline.recordings.archived_duplicates import read_duplicate_records
+from raftq.spark.pipeline.recordings.log_files import GroupShard, ShardPart, with_copies
+from raftq.spark.pipeline.recordings.recording import (
+    GAP_ADVICE,
+    Failures,
+    QueuePartition,
+    RecordedQueue,
+    Recording,
+    isolated,
+    select,
+)
+from raftq.spark.time_span import TimeSpan
+
+
+def open_log_archive(
+    repository: ArchiveRepository,
+    wanted: Sequence[str],
+    span: TimeSpan,
+    *,
+    allow_gaps: bool,
+    failures: Failures | None,
+    by_interval: bool,
+) -> Recording:
+    """A name stands for the newest queue that had it before the span's end, even if it was deleted since.
+
+    Raises: OffsetOutOfRange for a gap, QueueNotFound, Corrupted, UnsupportedVersion, and what the store raises.
+    """
+    logs = ArchivedLogs(repository)
+    catalog = logs.catalog
+    names: dict[int, str] = {
+        catalog.queue_id(name, before=span.until): name
+        for name in select(set(catalog.names.values()), wanted, logs.name)
+    }
+    selection = logs.select(names.keys(), span)
+    missing = _missing_files(repository, selection)
+    gaps = [*selection.gaps, *missing.values()]
+    if gaps and not allow_gaps:
+        names = _without_gaps(logs, names, span, missing, failures)
+        gaps = []
+    # The copy that a move has made can then take the place of an original that is missing.
+    logs.leave_out(missing.keys())
+    copies = find_archived_copies(logs, selection.parts.keys(), names.keys(), span)
+    parts = {
+        group: with_batches_of(copies.parts_to_read(logs.parts.get(group, []), selected), names)
+        for group, selected in selection.parts.items()
+    }
+    records = read_duplicate_records(logs, parts, names.keys())
+    queues = {}
+    for queue_id, name in names.items():
+        queue = catalog.queues[queue_id]
+        partitions = range(len(queue.groups))
+        queues[name] = RecordedQueue(
+            id=f"{logs.contents.origin.owner}/{queue_id}",
+            partitions=len(partitions),
+            config=queue.config,
+            repeats={n: records[queue_id, n] for n in partitions if (queue_id, n) in records},
+            has_one_window=queue.version == 1,
+            skipped={
+                n: copies.skipped[queue_id, n]
+                for n in partitions
+                if (queue_id, n) in copies.skipped
+            },
+        )
+    make_shards = _interval_shards if by_interval else _group_shards
+    shards = [shard._replace(span=span) for shard in make_shards(logs, parts, names, copies)]
+    return Recording(
+        logs.name, queues, shards, is_ordered=not by_interval, gaps=[gap.text for gap in gaps]
+    )
+
+
+def _missing_files(repository: ArchiveRepository, selection: Selection) -> dict[PartKey, Gap]:
+    """The selected parts that lack a file of entries, or the record that named one."""
+    missing = {}
+    for group, parts in selection.parts.items():
+        stored = set(repository.store.names(folder(group))) if parts else set()
+        for part in parts:
+            interval = part.interval
+            problems = [
+                f"{file.name} is missing"
+                for file in interval.chunks
+                if not file.inline and file.name.rpartition("/")[2] not in stored
+            ]
+            if not interval.is_replayable:
+                problems.append(f"a record of interval {interval.number} is lost")
+            if problems:
+                times = f"from {utc(interval.since)} to {utc(interval.end.log_time)}"
+                missing[part.key] = Gap(group, f"group {group}: gap {times}: {problems[0]}")
+    return missing
+
+
+def _without_gaps(
+    logs: ArchivedLogs,
+    names: Mapping[int, str],
+    span: TimeSpan,
+    missing: Mapping[PartKey, Gap],
+    failures: Failures | None,
+) -> dict[int, str]:
+    """The queues that no gap affects. The others are noted in `failures`, or raise OffsetOutOfRange."""
+    whole = {}
+    for queue_id, name in names.items():
+        selection = logs.select([queue_id], span)
+        keys = (part.key for parts in selection.parts.values() for part in parts)
+        gaps = [*selection.gaps, *(missing[key] for key in keys if key in missing)]
+        with isolated(name, failures):
+            if gaps:
+                raise OffsetOutOfRange(
+                    f"the log archive {logs.name} may lack messages of queue {name!r}: "
+                    f"{gaps[0].text}; {GAP_ADVICE}"
+                )
+            whole[queue_id] = name
+    return whole
+
+
+def _group_shards(
+    logs: ArchivedLogs,
+    parts: Mapping[int, Sequence[Part]],
+    names: Mapping[int, str],
+    copies: ArchivedCopies,
+) -> Iterator[GroupShard]:
+    @cache
+    def chunks(group: int) -> list[ArchivedChunk]:
+        return [chunk_of(part) for part in parts.get(group, ())]
+
+    shards: dict[int, GroupShard] = {}
+    for queue_id, name in names.items():
+        for partition, group in enumerate(logs.catalog.queues[queue_id].groups):
+            if group not in shards:
+                shards[group] = GroupShard(
+                    parts=[ShardPart(chunks(group))], names={}, offsets={}, choice=copies.choice
+                )
+            shards[group].names[queue_id] = name
+            shards[group].offsets[name, partition] = None
+    for group, shard in shards.items():
+        yield with_copies(shard, group, copies.groups, chunks)
+
+
+def _interval_shards(
+    logs: ArchivedLogs,
+    parts: Mapping[int, Sequence[Part]],
+    names: Mapping[int, str],
+    copies: ArchivedCopies,
+) -> Iterator[GroupShard]:
+    """Each shard's `offsets` include those that it has. They are None if the interval has no index yet."""
+    catalog = logs.catalog
+    for group, group_parts in parts.items():
+        hosted = {queue: name for queue, name in names.items() if group in catalog.groups_of(queue)}
+        for part, ranges in with_indexed_offsets(group_parts):
+            offsets: dict[QueuePartition, range | None] = {}
+            if ranges is None:
+                for queue, name in hosted.items():
+                    for partition in range(len(catalog.queues[queue].groups)):
+                        offsets[name, partition] = None
+            for stored in ranges or ():
+                if stored.queue in hosted:
+                    key = (hosted[stored.queue], stored.partition)
+                    offsets[key] = range(stored.start, stored.stop)
+            present = {name for name, _partition in offsets}
+            yield GroupShard(
+                parts=[ShardPart([chunk_of(part)], has_imports=True)],
+                names={queue: name for queue, name in hosted.items() if name in present},
+                offsets=offsets,
+                choice=copies.imports_in(part),
+            )
