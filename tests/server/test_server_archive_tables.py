@@ -98,6 +98,14 @@ def test_each_interval_is_a_task_that_does_not_grow_with_the_archive(saved, open
     assert sizes[-1] < 4 * sizes[0]
 
 
+def test_tasks_fetch_the_names_of_many_queues_themselves(saved, monkeypatch):
+    monkeypatch.setattr("raftq.spark.archived_logs.names._NAMES_CARRIED", 2)
+    for table in TABLES:
+        _, partitions = tasks(saved.archive, table)
+        assert b"orders" not in pickle.dumps(partitions[0])
+        assert_equal(saved, table, ["queue", "queue_name"])
+
+
 def test_bounds_skip_intervals(saved, opened):
     chosen = intervals(saved.store, 1)[3]
     bounds = {"since": utc(chosen.first_time + 1), "until": utc(chosen.end.log_time)}

@@ -3,6 +3,7 @@
 import asyncio
 import io
 import json
+import os
 import tempfile
 from contextlib import nullcontext
 from itertools import count
@@ -13,7 +14,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow.parquet as pq
 import seaweed
-from spark_live import InProcess, live_cluster
+from spark_live import InProcess, live_cluster, rows_of
 from typer.testing import CliRunner
 
 from raftq.cli.main import app
@@ -26,6 +27,8 @@ from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.s3_files import LOCKS
 from raftq.spark.pipeline.replay import replay
+from raftq.spark.source import RaftqReader
+from raftq.spark.tables import schema_of
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,7 @@ def test_plans_hide_credentials_and_keys(spark, capsys):
     options = {
         "servers": "raftq://admin:planted@127.0.0.1:1",
         "encryptionKeys": f"visible={'ab12' * 16}",
+        "path": "s3://key:planted@bucket/archive",
         "queue": "visible",
     }
     stream = spark.readStream.format("raftq").options(**options).load()

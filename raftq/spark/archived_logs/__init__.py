@@ -8,6 +8,7 @@ entries after it.
     unseen_forks   cuts off lost entries where the archiver could not see the fork
     selection      the parts that hold some queues in some span of time, and the gaps among them
     copies         chooses among the copies that moves have made of a batch
+    names          gives tasks the names of the queues
     publish_times  looks up when the messages of earlier intervals were published
     events         replays one part
 """

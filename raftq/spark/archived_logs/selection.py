@@ -56,6 +56,7 @@ class ArchivedLogs:
     """
 
     def __init__(self, repository: ArchiveRepository) -> None:
+        self.repository = repository
         self.name = str(repository.store)
         self._chain = read_chain(repository)
         self.contents = contents = self._chain.contents()
@@ -98,7 +99,8 @@ class ArchivedLogs:
         catalog = self.catalog
         if queues is not None and all(queue in catalog.queues for queue in queues):
             return {group for queue in queues for group in catalog.groups_of(queue)}
-        return {*contents.logs, *contents.listing.followed} - {METADATA_GROUP}
+        groups = (*contents.logs, *contents.listing.followed)
+        return {group for group in groups if group != METADATA_GROUP}
 
     def _within_lifetime(
         self, group: GroupId, queues: Collection[int] | None, span: TimeSpan

@@ -14,6 +14,7 @@ from raftq.archive.repository import ArchiveRepository
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.spark.archived_logs.copies import find_archived_copies
 from raftq.spark.archived_logs.events import PartReplay, replays_of
+from raftq.spark.archived_logs.names import names_for_tasks
 from raftq.spark.archived_logs.selection import (
     ArchivedLogs,
     Gap,
@@ -74,7 +75,7 @@ def _event_tasks(
         ranges=options.ranges,
         queues=queues,
         partitions=options.partitions,
-        names=logs.catalog.names,
+        names=names_for_tasks(logs.repository, logs.catalog.names, queues),
         span=options.span,
     )
     for group, selected in selection.parts.items():
@@ -102,7 +103,7 @@ def _batch_tasks(
         rows_at_once=options.rows_at_once,
         queues=queues,
         partitions=options.partitions,
-        names=logs.catalog.names,
+        names=names_for_tasks(logs.repository, logs.catalog.names, queues),
         all_copies=options.all_copies,
         skipped=copies.skipped,
         span=options.span,

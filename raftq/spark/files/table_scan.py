@@ -55,7 +55,7 @@ class TableScan:
             return entry_columns(entries, self.schema, self.rows_at_once)
         batches = (batch for row in entries for batch in self._batches(row, columns))
         if self.span.is_bounded:
-            batches = filter(self._is_in_span, batches)
+            batches = (batch for batch in batches if self._is_in_span(batch))
         if not self.all_copies:
             batches = (batch for batch in batches if batch.chosen)
         if self.table == MESSAGES:

@@ -42,7 +42,7 @@ def read_duplicate_records(
     collector = _Collector(logs)
     for group, selected in parts.items():
         hosted = [queue for queue in queues if group in logs.catalog.groups_of(queue)]
-        by_start = {part.start.index: part for part in logs.parts.get(group, ())}
+        by_start = {int(part.start.index): part for part in logs.parts.get(group, ())}
         needed = {
             part.key: set(_needing_records(logs, hosted, part, selected[0])) for part in selected
         }

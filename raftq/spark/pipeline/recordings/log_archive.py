@@ -155,8 +155,8 @@ def _group_shards(
                 )
             shards[group].names[queue_id] = name
             shards[group].offsets[name, partition] = None
-    for group, shard in shards.items():
-        yield with_copies(shard, group, copies.groups, chunks)
+    for home, shard in shards.items():
+        yield with_copies(shard, home, copies.groups, chunks)
 
 
 def _interval_shards(
