@@ -1,4 +1,4 @@
-"""Spark reads a log archive. tests/server/test_server_archive_tables.py has the cases that need no JVM."""
+"""Spark reads a log archive. test_server_archive_tables.py has the cases that need no JVM."""
 
 import pytest
 
