@@ -222,6 +222,13 @@ async def rare_cases(client, world):
         await client.lease("leased", visibility_timeout=1)
         await asyncio.sleep(2)
 
+    await start("hidden", semantics="sqs")
+    (lease,) = await client.lease("hidden", visibility_timeout=1)
+    await asyncio.sleep(2)
+    await client.set_lease_timeouts("hidden", [(lease.handle, 1)])
+    await asyncio.sleep(2)
+    await client.ack_leases("hidden", [lease.handle])
+
     await start("fifo", semantics="sqs", ordering="key", delay=60)
     await client.update_queue("fifo", delay=4)
     (lease,) = await client.lease("fifo", wait=20)

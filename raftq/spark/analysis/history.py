@@ -4,10 +4,10 @@ Three tables are staged in Spark's disk cache, which works on any master: the ev
 messages, and the periods that `periods` makes of both. The tables of a `History` are views of those.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import Final, NamedTuple, Self
 
 from pyspark import StorageLevel
@@ -21,7 +21,6 @@ from raftq.spark.analysis.scans import Source
 from raftq.spark.tables import EVENTS, schema_of
 from raftq.spark.time_span import Moment, TimeSpan
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _GAPS_MAX: Final = 1_000
 """The driver collects at most this many descriptions of damage from a table."""
 
@@ -59,12 +58,33 @@ class History:
         self._staged.close()
 
 
+class _Input(NamedTuple):
+    """Events as ranges, and messages, without the rows of errors."""
+
+    ranges: DataFrame
+    messages: DataFrame
+
+    def before(self, micros: int | None) -> "_Input":
+        return _Input(
+            ranges=self.ranges.where(_is_before("log_time", micros)),
+            messages=self.messages.where(_is_before("sent_at", micros)),
+        )
+
+    def since(self, micros: int) -> "_Input":
+        return _Input(
+            ranges=self.ranges.where(~_is_before("log_time", micros)),
+            messages=self.messages.where(~_is_before("sent_at", micros)),
+        )
+
+
 class _Summary(NamedTuple):
-    """Aggregates of the staged events. Times are in microseconds."""
+    """Aggregates of events. Times are in microseconds, and 0 if there is none."""
 
     event_count: int
     first_time: int
     last_time: int
+    first_send: int
+    """When the oldest message was sent that has an event or is in a backlog, as far as that is known."""
 
 
 def read_history(
@@ -81,53 +101,98 @@ def read_history(
 
     The arguments and errors are those of `raftq.spark.analysis.attempts.attempts`.
     """
-    bounds = TimeSpan.parse(since, until)
-    reader_options = scans.reader_options(source, queues, options)
-    event_scan = scans.plan_events(reader_options, allow_gaps=allow_gaps)
-    message_scan = scans.plan_messages(reader_options, allow_gaps=allow_gaps)
+    span = TimeSpan.parse(since, until)
+    source_options = scans.reader_options(source, queues, options)
+    archive_end = scans.archive_end(source_options)
+    # Other sources are replayed from their start whatever the span, so one read of them gives everything.
+    read_span = span if archive_end is not None else TimeSpan(until=span.until)
+    start = span.since or 0
     with ExitStack() as staged:
-        positioned = event_scan.rows(spark).withColumn(
-            "position", sql.monotonically_increasing_id()
-        )
-        ranges = _stage(positioned, staged)
-        messages = _stage(message_scan.rows(spark).withColumnRenamed("log_time", "sent_at"), staged)
-        gaps = [*event_scan.gaps, *message_scan.gaps, *_errors(ranges), *_errors(messages)]
-        if gaps and not allow_gaps:
-            raise Corrupted(f"{gaps[0]} (allow_gaps=True reads what is left)")
-        summary = _summarize(ranges)
-        ranges = ranges.where(sql.col("error").isNull() & _is_before("log_time", bounds.until))
-        messages = messages.where(sql.col("error").isNull() & _is_before("sent_at", bounds.until))
+        bounded_options = scans.within(source_options, read_span)
+        read, gaps = _read(spark, bounded_options, staged, allow_gaps=allow_gaps)
+        summary = _summarize(read.ranges)
+        known = read.before(span.until)
+        in_span = known.since(start)
+        event_count = summary.event_count
+        if archive_end is not None and start > 0:
+            earlier = _look_back(spark, source_options, read, summary.first_send, start, staged)
+            event_count += _summarize(earlier.ranges).event_count
+            known = _Input(
+                ranges=earlier.ranges.union(in_span.ranges),
+                messages=earlier.messages.union(in_span.messages),
+            )
         tasks_min = int(spark.conf.get("spark.sql.shuffle.partitions") or 1)
-        all_periods = _stage(
-            periods.periods_of(
-                ranges, messages, event_count=summary.event_count, tasks_min=tasks_min
-            ),
-            staged,
+        all_periods = periods.periods_of(
+            known.ranges, known.messages, event_count=event_count, tasks_min=tasks_min
         )
-        names = _stage(ranges.select("queue", "queue_name").distinct(), staged)
+        _stage(all_periods, staged)
+        names = _stage(known.ranges.select("queue", "queue_name").distinct(), staged)
         attempts = periods.attempts_of(all_periods, names)
-        waiting = periods.waiting_of(all_periods, names, ranges)
-        events = periods.each_message(ranges.where(sql.col("event").isin(*KINDS)))
-        start = bounds.since or 0
-        first_time = max(summary.first_time, start)
-        last_time = (
-            summary.last_time if bounds.until is None else min(summary.last_time, bounds.until)
-        )
+        waiting = periods.waiting_of(all_periods, names, known.ranges)
+        events = periods.each_message(in_span.ranges.where(sql.col("event").isin(*KINDS)))
+        last_time = max(summary.last_time, archive_end or 0)
+        if span.until is not None:
+            last_time = min(last_time, span.until)
         return History(
-            events=events.where(~_is_before("log_time", start)).select(
-                *schema_of(EVENTS).fieldNames(), "due_at"
-            ),
-            messages=messages.where(~_is_before("sent_at", start)).drop("error"),
+            events=events.select(*schema_of(EVENTS).fieldNames(), "due_at"),
+            messages=in_span.messages,
             attempts=attempts.where(~_is_before("delivered_at", start)),
             earlier_attempts=attempts.where(
                 _is_before("delivered_at", start) & _lasts_until("ended_at", start)
             ),
             waiting=waiting.where(_lasts_until("left_at", start)),
-            gaps=list(dict.fromkeys(gaps)),
-            since=_datetime(min(first_time, last_time)),
-            until=_datetime(last_time),
+            gaps=gaps,
+            since=scans.moment(min(max(summary.first_time, start), last_time)),
+            until=scans.moment(last_time),
             _staged=staged.pop_all(),
         )
+
+
+def _read(
+    spark: SparkSession, options: Mapping[str, str], staged: ExitStack, *, allow_gaps: bool
+) -> tuple[_Input, list[str]]:
+    """The staged rows of a source, and its gaps. Raises: Corrupted."""
+    with ExitStack() as log_leases:
+        event_scan = scans.plan_events(options, log_leases, allow_gaps=allow_gaps)
+        message_scan = scans.plan_messages(options, log_leases, allow_gaps=allow_gaps)
+        ranges = event_scan.rows(spark).withColumn("position", sql.monotonically_increasing_id())
+        messages = message_scan.rows(spark).withColumnRenamed("log_time", "sent_at")
+        # The search for errors also fills the cache, so nothing reads the log afterwards.
+        event_gaps = [*event_scan.gaps, *_errors(_stage(ranges, staged))]
+        message_gaps = [*message_scan.gaps, *_errors(_stage(messages, staged))]
+    # Both tables come from the same files, and would report the same damage in other words.
+    gaps = event_gaps
+    if not gaps:
+        gaps = message_gaps
+    if gaps and not allow_gaps:
+        raise Corrupted(f"{gaps[0]} ({scans.GAP_ADVICE})")
+    is_intact = sql.col("error").isNull()
+    return _Input(ranges.where(is_intact), messages.where(is_intact).drop("error")), gaps
+
+
+def _look_back(
+    spark: SparkSession,
+    options: Mapping[str, str],
+    later: _Input,
+    first_send: int,
+    since: int,
+    staged: ExitStack,
+) -> _Input:
+    """What an archive has from before `since` about the messages of the later read.
+
+    A snapshot does not say when a message was sent or became ready, so this goes back to the oldest send.
+    Gaps there are outside the user's span. They only leave some keys and times unknown.
+    """
+    span = TimeSpan(since=min(first_send, since - 1) if first_send else since - 1, until=since)
+    earlier_options = scans.within(options, span)
+    if "queue" in options:
+        # Before `since`, a name may have belonged to another queue.
+        queues = later.ranges.where("queue > 0").select("queue").distinct().collect()
+        if not queues:
+            return later.before(0)
+        earlier_options["queue"] = ",".join(str(row.queue) for row in queues)
+    earlier, _gaps = _read(spark, earlier_options, staged, allow_gaps=True)
+    return earlier.before(since)
 
 
 def _stage(rows: DataFrame, staged: ExitStack) -> DataFrame:
@@ -150,11 +215,13 @@ def _summarize(ranges: DataFrame) -> _Summary:
         sql.sum("count").alias("event_count"),
         sql.min(sql.when(is_covered, micros)).alias("first_time"),
         sql.max(micros).alias("last_time"),
+        sql.min(sql.unix_micros("published_at")).alias("first_send"),
     ).collect()
     return _Summary(
         event_count=row.event_count or 0,
         first_time=row.first_time or 0,
         last_time=row.last_time or 0,
+        first_send=row.first_send or 0,
     )
 
 
@@ -167,7 +234,3 @@ def _is_before(column: str, micros: int | None) -> Column:
 
 def _lasts_until(end: str, micros: int) -> Column:
     return sql.col(end).isNull() | ~_is_before(end, micros)
-
-
-def _datetime(micros: int) -> datetime:
-    return _EPOCH + timedelta(microseconds=micros)

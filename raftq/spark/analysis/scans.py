@@ -8,7 +8,10 @@ source would use the live source, which has no deleted queues and needs the keys
 import json
 import os
 import pickle
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -17,16 +20,26 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
+from raftq.archive.repository import find_archive
 from raftq.errors import ConnectionFailed, Corrupted, InvalidArgument
+from raftq.past.inventory import NodeFiles
+from raftq.spark.archived_logs.selection import ArchivedLogs
+from raftq.spark.files.options import parse_options
 from raftq.spark.files.reader import RaftqReader
+from raftq.spark.files.remote import renewing_log_leases
 from raftq.spark.options import Options
 from raftq.spark.tables import EVENTS, MESSAGES, WAITS, arrow_schema, schema_of
+from raftq.spark.time_span import TimeSpan
 
 Source = str | Path | Iterable[str | Path]
 """A log archive, data directories, or the URL of a cluster."""
 
 Task = Callable[[], Iterable[pa.RecordBatch]]
 
+GAP_ADVICE: Final = "allow gaps to read what is left, or choose another source or span"
+_ADVICE: Final = re.compile(r" \([^()]*onError=row[^()]*\)$")
+"""The data source's advice, which names an option that does not apply here."""
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MESSAGES: Final = schema_of(
     MESSAGES, ["queue", "queue_name", "partition", "offset", "key", "log_time", "error"]
 )
@@ -97,30 +110,71 @@ def _text(value: object) -> str:
     return json.dumps(list(value)) if isinstance(value, list | tuple) else str(value)
 
 
-def plan_events(options: Mapping[str, str], *, allow_gaps: bool) -> Scan:
-    """The ranges of `events`, with the schema `WAITS`."""
-    return _plan({**options, "table": EVENTS, "ranges": "true"}, WAITS, allow_gaps=allow_gaps)
+def within(options: Mapping[str, str], span: TimeSpan) -> dict[str, str]:
+    """The options with the bounds of a span."""
+    bounds = {"since": span.since, "until": span.until}
+    texts = {name: moment(at).isoformat() for name, at in bounds.items() if at is not None}
+    return {**options, **texts}
 
 
-def plan_messages(options: Mapping[str, str], *, allow_gaps: bool) -> Scan:
-    return _plan(
-        {**options, "table": MESSAGES, "replicas": "one"}, _MESSAGES, allow_gaps=allow_gaps
-    )
+def moment(micros: int) -> datetime:
+    return _EPOCH + timedelta(microseconds=micros)
 
 
-def _plan(options: Mapping[str, str], schema: StructType, *, allow_gaps: bool) -> Scan:
+def archive_end(options: Mapping[str, str]) -> int | None:
+    """The log time up to which a log archive is complete, or None if the source is no archive."""
+    archive = find_archive(parse_options({**options, "table": EVENTS}).paths)
+    return None if archive is None else ArchivedLogs(archive).contents.until
+
+
+def plan_events(options: Mapping[str, str], log_leases: ExitStack, *, allow_gaps: bool) -> Scan:
+    """The ranges of `events`, with the schema `WAITS`. Closing `log_leases` ends those on a cluster."""
+    options = {**options, "table": EVENTS, "ranges": "true"}
+    return _plan(options, WAITS, log_leases, allow_gaps=allow_gaps)
+
+
+def plan_messages(options: Mapping[str, str], log_leases: ExitStack, *, allow_gaps: bool) -> Scan:
+    options = {**options, "table": MESSAGES, "replicas": "one"}
+    return _plan(options, _MESSAGES, log_leases, allow_gaps=allow_gaps)
+
+
+def _plan(
+    options: Mapping[str, str], schema: StructType, log_leases: ExitStack, *, allow_gaps: bool
+) -> Scan:
     # A strict plan comes first even if gaps are allowed, because a lenient one passes over a missing
     # group or node without a word.
     try:
-        strict = _tasks(options, schema)
+        strict = _Reader(options, schema, log_leases).tasks()
     except (Corrupted, ConnectionFailed) as error:
-        if not allow_gaps:
+        problem = _ADVICE.sub("", str(error))
+        if problem == str(error) and not allow_gaps:
             raise
-        return Scan(schema, _tasks({**options, "onError": "row"}, schema), gaps=[str(error)])
+        if not allow_gaps:
+            raise type(error)(f"{problem} ({GAP_ADVICE})") from None
+        lenient = _Reader({**options, "onError": "row"}, schema, log_leases).tasks()
+        # The tasks of an archive report each of its gaps, of which the error names only the first.
+        is_archive = archive_end(options) is not None
+        return Scan(schema, lenient, gaps=[] if is_archive else [problem])
     return Scan(schema, strict, gaps=[])
 
 
-def _tasks(options: Mapping[str, str], schema: StructType) -> list[Task]:
-    reader = RaftqReader(options, schema_of(options["table"]))
-    reader.schema = schema  # Its constructor accepts only the public columns.
-    return [partition.value for partition in reader.partitions()]
+class _Reader(RaftqReader):
+    """The data source's reader, with any schema, and with log leases that end when the read does.
+
+    The data source leaves its log leases to time out. A few analyses in a row would use up a user's share.
+    """
+
+    def __init__(
+        self, options: Mapping[str, str], schema: StructType, log_leases: ExitStack
+    ) -> None:
+        super().__init__(options, schema_of(options["table"]))
+        self.schema = schema
+        self._log_leases = log_leases
+
+    def tasks(self) -> list[Task]:
+        return [partition.value for partition in self.partitions()]
+
+    def _nodes(self) -> list[NodeFiles]:
+        nodes = super()._nodes()
+        self._log_leases.enter_context(renewing_log_leases(nodes))
+        return nodes

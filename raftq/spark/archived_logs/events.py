@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 
 from raftq.archive.reader import read_chain
 from raftq.errors import Corrupted
-from raftq.past.events import KINDS, LogEvent
+from raftq.past.events import HELD, KINDS, LogEvent
+from raftq.past.waits import BACKLOG
 from raftq.spark.archived_logs.parts import Part, PartKey, parts_of
 from raftq.spark.archived_logs.publish_times import EarlierPublishes
 from raftq.spark.archived_logs.selection import as_gap
@@ -18,6 +19,8 @@ from raftq.spark.logs.events import EventScan, steps_of
 _PARTS_CARRIED: Final = 2
 """A task that looks further back reads the archive's records. If each carried all earlier parts, the size
 of the plan would grow with the square of their number."""
+_DATED: Final = KINDS | {BACKLOG}
+"""The events that get a `published_at`. That of a backlog says how far the analysis must look back."""
 
 
 class PartReplay(NamedTuple):
@@ -41,9 +44,14 @@ class PartReplay(NamedTuple):
         try:
             replay = part.begin_replay()
             for event in scan.events_of(replay, steps_of(replay, part.entries())):
-                if event.index == start_index and self._repeats(event, scan):
+                if event.index == start_index and self.continues:
                     continue
-                lacks_time = needs_times and event.published_at is None and event.event in KINDS
+                if event.index == start_index and self._was_shown_before_gap(event):
+                    # The analysis of waits needs the whole state after a gap, under other names.
+                    if scan.has_waits:
+                        yield event._replace(event=HELD)
+                    continue
+                lacks_time = needs_times and event.published_at is None and event.event in _DATED
                 if lacks_time and (queues is None or event.queue in queues):
                     yield from publishes.attach(event)
                 else:
@@ -51,12 +59,9 @@ class PartReplay(NamedTuple):
         except Corrupted as error:
             raise as_gap(part, error) from error
 
-    def _repeats(self, event: LogEvent, scan: EventScan) -> bool:
-        """Whether an event from the part's snapshot belongs to an earlier part."""
-        if self.continues:
-            return True
-        # The analysis of waits needs the whole state after a gap, and drops repetitions itself.
-        if scan.has_waits or not self.preceding:
+    def _was_shown_before_gap(self, event: LogEvent) -> bool:
+        """Whether an event from the part's snapshot is a delivery that an earlier part has."""
+        if event.event != "delivered" or not self.preceding:
             return False
         return event.log_time <= self.preceding[-1].interval.end.log_time
 
