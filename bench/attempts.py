@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import cast
 
 from raftq import batch
 from raftq.archive.format import Cataloged, Listing
@@ -26,6 +26,8 @@ from raftq.archive.repository import ArchiveRepository
 from raftq.archive.writer import GroupWriter, Sizes
 from raftq.env.clock import RealClock
 from raftq.env.directory_store import DirectoryStore
+from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
+from raftq.past.cluster import LiveLog
 from raftq.past.record import BEGINNING, ReplayableRange, Start
 from raftq.queue import commands
 from raftq.queue.machine import QueueMachine
@@ -34,7 +36,8 @@ from raftq.raft.entry import COMMANDS, Command, Entry, build
 from raftq.sim.backups.store import MemoryStore
 
 ROOT = Path(__file__).resolve().parent.parent
-GROUP = 1
+GROUP = GroupId(1)
+PARTITION = Partition(0)
 BODY = bytes(20)
 KEYS = [b"customer-%d" % number for number in range(1_000)]
 MICROS_PER_MESSAGE = 2_000
@@ -53,7 +56,7 @@ def empty_cluster() -> ArchiveRepository:
 
 
 def job_commands(
-    queue: Any, session: Any, attempts: int, width: int, truth: Counter[str]
+    queue: QueueId, session: SessionId, attempts: int, width: int, truth: Counter[str]
 ) -> Iterator[Command]:
     """The commands of `attempts` deliveries. `truth` counts the messages and the outcomes."""
     draw = random.Random(1)
@@ -63,17 +66,19 @@ def job_commands(
         start = truth["messages"]
         truth["messages"] += count
         keys = draw.choices(KEYS, k=count)
-        data = batch.encode([BODY] * count, queue=queue, partition=0, keys=keys)
-        yield Command(batch.encode_stamp(queue, 0, start, count), data)
+        data = batch.encode([BODY] * count, queue=queue, partition=PARTITION, keys=keys)
+        yield Command(batch.encode_stamp(queue, PARTITION, Offset(start), count), data)
         fails = draw.random() < 0.1 and attempts >= 2 * count
         for outcome in ("nacked", "acked") if fails else ("acked",):
             delivery += 1
             attempts -= count
             truth[outcome] += count
-            receive, settle = ((session, 0, n, n) for n in (2 * delivery - 1, 2 * delivery))
+            receive, settle = (
+                commands.By(session, 0, n, n) for n in (2 * delivery - 1, 2 * delivery)
+            )
             taker = commands.Taker(*receive, queue, "default", count)
             yield Command(commands.encode_deliver([taker]))
-            items = [(queue, 0, "default", delivery, start, start + count)]
+            items = [(queue, PARTITION, "default", delivery, start, start + count)]
             if outcome == "acked":
                 yield Command(commands.encode_ack(settle, items))
             else:
@@ -83,7 +88,9 @@ def job_commands(
 class GeneratedLog:
     """Stands in for a cluster's log. It makes its entries anew for each reader, and so holds none."""
 
-    def __init__(self, first_entries: list[Entry], queue: int, attempts: int, width: int) -> None:
+    def __init__(
+        self, first_entries: list[Entry], queue: QueueId, attempts: int, width: int
+    ) -> None:
         self._first_entries = first_entries
         self._queue = queue
         self._attempts = attempts
@@ -106,17 +113,17 @@ class GeneratedLog:
     def _following(last: Entry, command: Command, pause_micros: int) -> Entry:
         return build(
             previous_chain=last.chain,
-            index=last.index + 1,
+            index=Index(last.index + 1),
             term=last.term,
             kind=COMMANDS,
-            log_time=last.log_time + pause_micros,
+            log_time=Micros(last.log_time + pause_micros),
             commands=[command],
         )
 
     async def extent(self) -> ReplayableRange:
         """The end is not known before the last entry is made, so it is given as far away."""
         since = self._first_entries[0].log_time
-        return ReplayableRange(GROUP, (BEGINNING,), since=since, last=1 << 62, until=since)
+        return ReplayableRange(GROUP, (BEGINNING,), since=since, last=Index(1 << 62), until=since)
 
     async def entries(self, start: Start, _stop: int) -> AsyncIterator[Entry]:
         for entry in self._all_entries():
@@ -148,9 +155,15 @@ async def write(
         """A benchmark's archive need not survive a kill."""
 
     writer = GroupWriter(
-        repository, journal, GROUP, log, QueueMachine, sizes=Sizes(), commit=commit_later
+        repository,
+        journal,
+        GROUP,
+        cast(LiveLog, log),
+        QueueMachine,
+        sizes=Sizes(),
+        commit=commit_later,
     )
-    await writer.copy(await log.extent(), 0)
+    await writer.copy(await log.extent(), Micros(0))
     journal.contents.listing = Listing(journal.contents.logs[GROUP].until, followed=(GROUP,))
     await journal.commit(is_final=True)
     return log.truth

@@ -47,6 +47,7 @@ SECTIONS = {
         "raftq.spark.session.session",
         "raftq.spark.source.register",
         "raftq.spark.source.read_table",
+        "raftq.spark.analysis.attempts.attempts",
         "raftq.spark.run.audit",
         "raftq.spark.pipeline.export.export",
         "raftq.spark.pipeline.replay.replay",

@@ -11,6 +11,7 @@ Questions about the past
     tracker          follows that message through a replay, and collects its events
     difference       derives those events from the message's state before and after a command
     events           the events of all messages in a group, for audits
+    waits            adds due times and backlogs to those events, for Spark's table `attempts`
     moves            the steps of partition moves, and the groups that a partition has been in
 
 Logs to replay

@@ -21,7 +21,7 @@ def attempts(
     allow_gaps: bool = False,
     **options: object,
 ) -> DataFrame:
-    """Replay a log, and return a row for each delivery. docs/reference/spark.md lists the columns.
+    """Replay a log, and return a row for each delivery. The page on the Spark connector lists the columns.
 
     A message waited from `due_at` to `delivered_at`, and was in flight from then to `ended_at`. The time in
     flight includes prefetching. The rows are on the executors' disks, so queries do not read the log again.
@@ -29,7 +29,7 @@ def attempts(
     Args:
         spark: The session.
         source: A log archive, data directories or their parent, or the URL of a cluster.
-        queues: Names or ids; by default all. A reused name means the newest queue that had it.
+        queues: Names or ids; by default all. A reused name means the newest queue that had it before `until`.
         since: Leave out the deliveries that began earlier. A datetime, ISO 8601 text, seconds since 1970,
             or a duration before now such as "24h". UTC is the default zone.
         until: Ignore the log from this time on. Deliveries that ended later are `open`.

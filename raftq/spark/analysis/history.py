@@ -2,6 +2,8 @@
 
 Three tables are staged in Spark's disk cache, which works on any master: the events as ranges, the
 messages, and the periods that `periods` makes of both. The tables of a `History` are views of those.
+
+A span of an archive takes two reads: the span's, and then one of as much before it as its messages need.
 """
 
 from collections.abc import Iterable, Mapping

@@ -41,7 +41,7 @@ _EVENTS_PER_TASK: Final = 500_000
 
 
 def each_message(ranges: DataFrame) -> DataFrame:
-    """One row for each message of the events, which must not be empty ranges."""
+    """One row for each message of the events, none of which may be an empty range."""
     offsets = sql.sequence("offset", sql.col("offset") + sql.col("count") - 1)
     return ranges.withColumn("offset", sql.explode(offsets)).withColumn(
         "count", sql.lit(1).cast("bigint")
