@@ -158,7 +158,7 @@ async def write(
         repository,
         journal,
         GROUP,
-        cast(LiveLog, log),
+        cast("LiveLog", log),
         QueueMachine,
         sizes=Sizes(),
         commit=commit_later,
