@@ -34,6 +34,8 @@ from raftq.env.entropy import secure_bytes
 from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolError
 from raftq.wire import operations as ops
 
+KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
+"""Commands and integrations read it; a client does not. It is no flag, which other users could read."""
 KEY_BYTES: Final = 32
 FORMAT: Final = 1
 OVERHEAD_BYTES: Final = 45

@@ -12,13 +12,10 @@ from urllib.parse import unquote
 from raftq.cli.framework.options import DEFAULT_URL, ServerOptions
 from raftq.cli.framework.output import is_terminal, print_note
 from raftq.client.client import AsyncClient
-from raftq.client.encryption import read_keys
+from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, TlsError
-
-KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
-"""Comma-separated `queue=64 hex digits`. Not an option, because other users can read arguments."""
 
 LOGINS_VARIABLE: Final = "RAFTQ_CLUSTER_LOGINS"
 
