@@ -1,17 +1,21 @@
 """The persistence module, under the test cases that `eventsourcing` ships and some of our own."""
 
 import asyncio
+import os
 import random
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from decimal import Decimal
 from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
+from eventsourcing import sqlite
 from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate
 from eventsourcing.persistence import (
@@ -20,14 +24,24 @@ from eventsourcing.persistence import (
     IntegrityError,
     OperationalError,
     StoredEvent,
+    Tracking,
 )
 from eventsourcing.system import ProcessApplication, SingleThreadedRunner, System
 from eventsourcing.tests import application, persistence
 from eventsourcing.utils import Environment, get_topic
+from waiting import until_async
 
 from raftq import AsyncClient
+from raftq.client import sharing
+from raftq.client.reading import pages
+from raftq.client.reading.requests import QueueReads
+from raftq.client.transactions.appender import Appender
+from raftq.client.transactions.transaction import Transaction
 from raftq.contrib import eventsourcing as module
+from raftq.contrib.eventsourcing import events, heads, histories
+from raftq.contrib.eventsourcing.settings import client_options
 from raftq.embedded import Node
+from raftq.errors import AccessDenied, Timeout
 
 sys.path.append(str(Path(__file__).parents[1] / "server"))
 from promotion_world import sync_without_commit
@@ -118,8 +132,8 @@ class TestFactory(persistence.InfrastructureFactoryTestCase):
         return module.RaftqProcessRecorder
 
 
-def event(version, state=b""):
-    return StoredEvent("order-1", version, "topic", state)
+def event(version, state=b"", name="order-1"):
+    return StoredEvent(name, version, "topic", state)
 
 
 def test_versions_in_any_order_are_unique_and_selected_in_order(factory):
@@ -136,20 +150,372 @@ def test_versions_in_any_order_are_unique_and_selected_in_order(factory):
         assert found == [event(each) for each in wanted]
 
 
-def test_recent_events_are_found_without_reading_the_history(factory, monkeypatch):
+@pytest.fixture
+def clock(monkeypatch):
+    """The clock of remembered heads stands still, so that a stall does not make them lapse."""
+    clock = SimpleNamespace(seconds=0.0)
+    monkeypatch.setattr(heads, "monotonic_seconds", lambda: clock.seconds)
+    return clock
+
+
+@pytest.fixture
+def other(factory):
+    """The same application in another process."""
+    other = module.Factory(factory.env)
+    yield other
+    other.close()
+
+
+def count_reads(client, monkeypatch):
+    """Return a list that gets the number of messages of each `read_key`."""
+    read_key = client.read_key
+    counts = []
+
+    def counted(*arguments, **options):
+        history = read_key(*arguments, **options)
+        counts.append(len(history.messages))
+        return history
+
+    monkeypatch.setattr(client, "read_key", counted)
+    return counts
+
+
+def test_recent_events_are_found_without_reading_the_history(factory, other, monkeypatch):
+    other.aggregate_recorder().insert_events([event(each) for each in range(500)])
     recorder = factory.aggregate_recorder()
-    recorder.insert_events([event(each) for each in range(500)])
-    read_key, limits = factory.client.read_key, []
-
-    def counted(*arguments, limit, **options):
-        limits.append(limit)
-        return read_key(*arguments, limit=limit, **options)
-
-    monkeypatch.setattr(factory.client, "read_key", counted)
+    reads = count_reads(factory.client, monkeypatch)
     recorder.insert_events([event(500)])
     assert recorder.select_events("order-1", desc=True, limit=1) == [event(500)]
     assert recorder.select_events("order-1", gt=498) == [event(499), event(500)]
-    assert limits == [1, 1, 8]
+    assert reads == [1, 1, 8]
+
+
+def test_a_save_reads_only_after_a_conflict(factory, other, clock, monkeypatch):
+    recorder = factory.process_recorder()
+    assert recorder.max_tracking_id("upstream") is None
+    reads = count_reads(factory.client, monkeypatch)
+    for version in 1, 3:
+        stored = [event(version), event(version, name="order-2"), event(version + 1)]
+        recorder.insert_events(stored, tracking=Tracking("upstream", version))
+    recorder.insert_events([event(5)])
+    recorder.insert_tracking(Tracking("upstream", 4))
+    assert reads == []
+
+    rival = other.process_recorder()
+    rival.insert_events([event(6)], tracking=Tracking("upstream", 6))
+    with pytest.raises(IntegrityError):
+        recorder.insert_events([event(9, name="order-2")], tracking=Tracking("upstream", 5))
+    with pytest.raises(IntegrityError):
+        recorder.insert_events([event(9, name="order-2"), event(6)])
+    rival.insert_events([event(7)])
+    reads.clear()
+    assert recorder.insert_events([event(8)]) == [10]
+    assert reads == [1]
+
+    clock.seconds += heads.SILENCE_SECONDS + 1  # A forced recovery may have voided the heads.
+    recorder.insert_events([event(9)])
+    recorder.insert_events([event(10)])
+    assert reads == [1, 1]
+
+
+def test_saves_share_commits_and_fail_separately(factory, other, monkeypatch):
+    names = [f"order-{number}" for number in range(8)]
+    recorder = factory.application_recorder()
+    recorder.insert_events([event(1, name=name) for name in names])
+    other.application_recorder().insert_events([event(2, name=names[3])])
+    commit_append = Transaction.commit_append
+    appends = []
+    sizes = []
+
+    async def after_all_began(self, append, *arguments):
+        await until_async(lambda: len(appends) == len(names))
+        sizes.append(len(append.bodies))
+        return await commit_append(self, append, *arguments)
+
+    append = Appender.append
+    monkeypatch.setattr(Appender, "append", lambda *given: appends.append(1) or append(*given))
+    monkeypatch.setattr(Transaction, "commit_append", after_all_began)
+    monkeypatch.setattr(sharing, "LINGER_SECONDS", 60)
+    monkeypatch.setattr(heads, "SILENCE_SECONDS", 600)
+    with ThreadPoolExecutor(len(names)) as pool:
+        saves = [pool.submit(recorder.insert_events, [event(2, name=name)]) for name in names]
+    assert max(sizes) > 1
+    assert isinstance(saves.pop(3).exception(), IntegrityError)
+    assert sorted(save.result()[0] for save in saves) == list(range(10, 17))
+
+
+@pytest.mark.parametrize("tracking", [None, Tracking("upstream", 9)])
+def test_nothing_remembered_counts_in_a_log_that_was_created_again(factory, other, clock, tracking):
+    recorder = factory.process_recorder()
+    recorder.insert_events(
+        [event(1), event(2), event(7, name="order-2")], tracking=Tracking("upstream", 1)
+    )
+    assert len(recorder.select_notifications(1, 1)) == 1
+    for name in recorder.tracking_log, recorder.log:
+        other.client.delete_queue(name, force=True)
+    # The key ends at the same offset as before, but with another version.
+    other.process_recorder().insert_events([event(2), event(3)], tracking=Tracking("upstream", 5))
+    with pytest.raises(IntegrityError):
+        recorder.insert_events([event(3)], tracking=tracking)
+    with pytest.raises(IntegrityError):
+        recorder.insert_tracking(Tracking("upstream", 2))
+    recorder.insert_events([event(7, name="order-2")], tracking=tracking)
+    assert [each.originator_version for each in recorder.select_notifications(2, 5)] == [3, 7]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_save_with_an_unknown_outcome_is_stored_once(factory, clock, monkeypatch, is_stored):
+    recorder = factory.application_recorder()
+    recorder.insert_events([event(1)])
+    append = factory.client.append
+
+    def unanswered(*arguments, **options):
+        if is_stored:
+            append(*arguments, **options)
+        raise Timeout("no response", outcome="unknown")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(factory.client, "append", unanswered)
+        with pytest.raises(OperationalError):
+            recorder.insert_events([event(2)])
+    with pytest.raises(IntegrityError) if is_stored else nullcontext():
+        recorder.insert_events([event(2)])
+    recorder.insert_events([event(3)])
+    assert recorder.select_events("order-1") == [event(1), event(2), event(3)]
+
+
+def test_the_remembered_heads_are_bounded(clock):
+    recent = heads.RecentHeads()
+    for number in range(3 * heads.GENERATION_KEYS):
+        recent.remember(b"%d" % number, heads.Head(queue_id=1, token=number, highest=1))
+        assert len(recent) <= 2 * heads.GENERATION_KEYS
+    assert recent.recall(b"0") is None
+    assert recent.recall(b"%d" % (2 * heads.GENERATION_KEYS - 1)) is not None
+
+
+def test_a_page_of_a_long_history_reads_little_more_than_the_page(
+    factory, other, clock, monkeypatch
+):
+    writer = other.aggregate_recorder()
+    for start in range(1, 2_000, 200):
+        writer.insert_events([event(start + each) for each in range(200)])
+        writer.insert_events([event(start + each, name="order-2") for each in range(start // 10)])
+    recorder = factory.aggregate_recorder()
+    reads = count_reads(factory.client, monkeypatch)
+    cases = [
+        ({"limit": 20}, range(1, 21)),
+        ({"lte": 20}, range(1, 21)),
+        ({"gt": 20, "limit": 20}, range(21, 41)),
+        ({"gt": 900, "limit": 20}, range(901, 921)),
+        ({"gt": 900, "lte": 920}, range(901, 921)),
+        ({"lte": 920, "desc": True, "limit": 20}, range(920, 900, -1)),
+    ]
+    for options, versions in cases:
+        reads.clear()
+        assert recorder.select_events("order-1", **options) == list(map(event, versions))
+        assert sum(reads) < 100
+        assert len(reads) < 12
+    reads.clear()
+    assert recorder.select_events("order-1", gt=920, limit=2) == [event(921), event(922)]
+    assert recorder.select_events("order-1", lte=900, desc=True, limit=1) == [event(900)]
+    assert reads == [3, 2]
+
+
+def append_unmarked(client, log, stored, highest):
+    """Write as release 0.5.0 does, which does not mark ascending histories."""
+    headers = events.headers_of(stored, highest, is_ascending=False)
+    client.append(log, [stored.state], keys=events.key_of(stored.originator_id), headers=headers)
+
+
+def test_a_history_of_an_older_writer_is_read_whole_once(factory, other, clock, monkeypatch):
+    recorder = factory.aggregate_recorder()
+    for version in range(1, 11):
+        append_unmarked(factory.client, recorder.log, event(version), version)
+    assert recorder.select_events("order-1", limit=2) == [event(1), event(2)]
+    recorder.insert_events([event(11)])
+    reads = count_reads(other.client, monkeypatch)
+    assert other.aggregate_recorder().select_events("order-1", limit=2) == [event(1), event(2)]
+    assert reads == [2, 1]
+    append_unmarked(factory.client, recorder.log, event(0), 11)
+    recorder.insert_events([event(12)])
+    assert recorder.select_events("order-1", limit=2) == [event(0), event(1)]
+
+
+@pytest.mark.parametrize("per_save", [1, 100])
+def test_followers_download_each_event_about_once(factory, monkeypatch, per_save):
+    recorder = factory.application_recorder()
+    for start in range(0, 200, per_save):
+        recorder.insert_events([event(start + each, bytes(300)) for each in range(per_save)])
+    read = QueueReads.read
+    sizes = []
+
+    async def counted(*arguments, **options):
+        reply = await read(*arguments, **options)
+        sizes.extend(len(batch.data) for batch in reply.batches)
+        return reply
+
+    monkeypatch.setattr(QueueReads, "read", counted)
+    monkeypatch.setattr(pages, "BOOKMARK_US", 600_000_000)
+    assert len(recorder.select_notifications(1, 1_000)) == 200
+    whole = sum(sizes)
+    sizes.clear()
+    for start in range(1, 101, 10):
+        for follower in start, start + 100:
+            page = recorder.select_notifications(follower, 10)
+            assert [each.id for each in page] == list(range(follower, follower + 10))
+    assert sum(sizes) < 1.2 * whole
+
+
+class RandomUse:
+    """Random calls of two applications, each compared with the library's SQLite recorder."""
+
+    NAMES = ("steady", "sparse", "shuffled", "new")
+
+    def __init__(self, seed, recorders, reference):
+        self.random = random.Random(seed)
+        self.recorders = recorders
+        self.reference = reference
+
+    def compare(self, method, *arguments, **options):
+        def outcome(recorder):
+            try:
+                result = getattr(recorder, method)(*arguments, **options)
+            except IntegrityError:
+                return IntegrityError
+            return list(result) if isinstance(result, list | tuple) else result
+
+        ours = outcome(self.random.choice(self.recorders))
+        assert ours == outcome(self.reference), (method, arguments, options)
+        return ours
+
+    def highest(self, name):
+        last = self.reference.select_events(name, desc=True, limit=1)
+        return last[0].originator_version if last else 0
+
+    def new_events(self, name):
+        draw = self.random
+        if name == "new":
+            return [event(draw.randrange(3), name=f"new-{draw.randrange(9)}")]
+        if name == "shuffled":
+            return [event(draw.randrange(300), name=name) for _ in range(draw.randrange(1, 4))]
+        step = 1 if name == "steady" else draw.choice([1, 3, 90])
+        first = self.highest(name) + draw.choice([step, step, step, 0])
+        versions = range(first, first + step * draw.choice([1, 2, 25]), step)
+        return [StoredEvent(name, each, draw.choice("abc"), b"%d" % each) for each in versions]
+
+    def insert(self):
+        names = self.random.sample(self.NAMES, self.random.randrange(1, 3))
+        stored = [each for name in names for each in self.new_events(name)]
+        position = (self.reference.max_tracking_id("upstream") or 1) + self.random.randrange(4)
+        tracking = self.random.choice([None, Tracking("upstream", position)])
+        self.compare("insert_events", stored, tracking=tracking)
+
+    def track(self):
+        position = (self.reference.max_tracking_id("upstream") or 1) + self.random.randrange(2)
+        self.compare("insert_tracking", Tracking("upstream", position))
+        self.compare("max_tracking_id", "upstream")
+
+    def select(self):
+        draw = self.random
+        name = draw.choice(self.NAMES[:3])
+        bounds = [None, draw.randrange(5), *draw.choices(range(self.highest(name) + 3), k=2)]
+        gt, lte = draw.choices(bounds, k=2)
+        limit = draw.choice([None, 1, 3, 40])
+        desc = draw.random() < 0.5
+        page = self.compare("select_events", name, gt=gt, lte=lte, desc=desc, limit=limit)
+        if len(page) == limit:
+            last = page[-1].originator_version
+            following = {"gt": gt, "lte": last - 1} if desc else {"gt": last, "lte": lte}
+            self.compare("select_events", name, **following, desc=desc, limit=limit)
+
+    def follow(self):
+        draw = self.random
+        end = (self.reference.max_notification_id() or 0) + 3
+        start = draw.randrange(1, end)
+        stop = draw.choice([None, None, draw.randrange(1, end)])
+        topics = draw.choice([(), (), ("a",), ("b", "topic")])
+        for _ in range(3):
+            limit = draw.choice([1, 10])
+            self.compare("select_notifications", start, limit, stop, topics)
+            start += limit
+
+    def run(self, steps):
+        actions = [self.insert, self.track, self.select, self.follow]
+        for action in self.random.choices(actions, [6, 1, 8, 1], k=steps):
+            action()
+        self.compare("select_notifications", 1, 1_000_000)
+
+
+@pytest.mark.parametrize(
+    ("seed", "steps"), [(1, 300), pytest.param(2, 2_000, marks=pytest.mark.soak)]
+)
+def test_two_applications_agree_with_sqlite(factory, other, monkeypatch, seed, steps):
+    monkeypatch.setattr(histories, "_SLACK", 4)  # Short histories then need seeks too.
+    settings = {"SQLITE_DBNAME": ":memory:", "ORIGINATOR_ID_TYPE": "text"}
+    reference = sqlite.Factory(Environment("Reference", settings))
+    recorders = [factory.process_recorder(), other.process_recorder()]
+    try:
+        RandomUse(seed, recorders, reference.process_recorder()).run(steps)
+    finally:
+        reference.close()
+
+
+@pytest.mark.parametrize(
+    ("setting", "name", "is_variable"),
+    [
+        ("RAFTQ_ENCRYPTION_KEYS", "*", True),
+        ("RAFTQ_ENCRYPTION_KEYS", "application.events", False),
+        ("APPLICATION_RAFTQ_ENCRYPTION_KEYS", "application.events", True),
+    ],
+)
+def test_the_logs_are_encrypted_with_the_keys_in_the_settings(
+    factory, monkeypatch, setting, name, is_variable
+):
+    env = {"IS_SNAPSHOTTING_ENABLED": "yes"}
+    with monkeypatch.context() as patch:
+        patch.setitem(os.environ if is_variable else env, setting, f"{name}={'ab' * 32}")
+        with Application(env) as app:
+            aggregate = Aggregate()
+            app.save(aggregate)
+            app.take_snapshot(aggregate.id)
+            assert app.repository.get(aggregate.id) == aggregate
+            assert b"timestamp" in app.recorder.select_notifications(1, 10)[0].state
+    for log in "application.events", "application.snapshots":
+        with pytest.raises(AccessDenied):
+            factory.client.read_key(log, events.key_of(aggregate.id))
+    with pytest.raises(InfrastructureFactoryError, match="set RAFTQ_ENCRYPTION_KEYS"):
+        Application()
+
+
+def test_a_key_for_a_log_without_encryption_is_refused():
+    Application().close()
+    with pytest.raises(InfrastructureFactoryError, match="without encryption"):
+        Application({"RAFTQ_ENCRYPTION_KEYS": f"application.events={'ab' * 32}"})
+    with Application({"RAFTQ_ENCRYPTION_KEYS": f"*={'ab' * 32}"}) as app:
+        app.save(Aggregate())
+
+
+def test_an_application_logs_in_with_its_own_settings(tmp_path, monkeypatch):
+    password = "correct horse battery"
+    with Node(data=tmp_path, admin_password=password) as secured:
+        monkeypatch.setenv("RAFTQ_URL", secured.url)
+        monkeypatch.setenv("RAFTQ_TOKEN", "of another application")
+        env = {"RAFTQ_USER": "admin", "APPLICATION_RAFTQ_PASSWORD": password, "RAFTQ_TIMEOUT": "1m"}
+        with Application(env) as app:
+            app.save(Aggregate())
+            assert app.factory.client.timeout == 60
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("raftqs://host", {"tls_ca": "ca.pem", "token_file": "token"}),
+        ("raftq://ada:secret@host", {}),
+    ],
+)
+def test_a_url_decides_which_settings_apply(url, expected):
+    own = {"SHOP_RAFTQ_TLS_CA": "ca.pem", "RAFTQ_TOKEN_FILE": "token", "RAFTQ_PASSWORD": "other"}
+    assert client_options(Environment("Shop", own), url) == expected
 
 
 def test_racing_writers_lose_no_update_through_a_failover(raftq_cluster):

@@ -6,5 +6,6 @@ ahead.py               the early request that overlaps the node's work with the 
 skipped.py             the offsets that the promotion of a standby has skipped
 duplicate_records.py   a partition's records of duplicates, which copies and replays also use
 duplicates.py          how a reader applies those records
+pages.py               short pages of a log, for callers that keep a position and no reader
 by_key.py              the messages of one key, for `read_key`
 """

@@ -140,14 +140,18 @@ class PartitionReader(Generic[AnyMessage]):
             # the end, and report any gap, without it.
             self._note_retained(retained.stop)
 
-    async def fetch(self, *, wait_us: int, share: int = 1) -> None:
+    async def fetch(self, *, wait_us: int, share: int = 1, max_bytes: int | None = None) -> None:
         """Get the next batches, once `unpack` has returned False.
 
         `share` is the number of partitions that are being fetched at once, and so share one buffer.
+        With `max_bytes`, it gets about that much, or one batch, and requests nothing ahead.
         """
         start = Offset(self._next)
         self._decrypt = await self._reads.opener()
-        reply = await self._ahead.read(start, self.end, wait_us=wait_us, share=share)
+        if max_bytes is None:
+            reply = await self._ahead.read(start, self.end, wait_us=wait_us, share=share)
+        else:
+            reply = await self._reads.read(self.number, start, wait_us=wait_us, max_bytes=max_bytes)
         self._check_exists(reply.end_offset)
         batches = fields_of(reply.batches)
         # A node sends the first batch that it has from `start` on. So the offsets before that batch are

@@ -1,7 +1,10 @@
 """A persistence module for the `eventsourcing` library: set PERSISTENCE_MODULE to its name.
 
-factory    settings, the client and the logs of an application
+factory    the client and the logs of an application
+settings   the client's arguments, from the application's settings
 recorders  the library's recorders and subscriptions
+histories  searches among the events of one aggregate
+heads      what a save must know of a key, remembered so that it needs no read
 events     stored events as messages
 """
 

@@ -2,6 +2,10 @@
 
 An aggregate's versions can arrive out of order, as when a snapshot is taken of an earlier one. Such
 a message also names the highest version so far, so a backward search knows where it can stop.
+
+A key's history is *ascending* if its versions have all arrived in order. The last message says so, and thus
+spares a search from reading the others. Only a writer that knows it of the history before adds that mark,
+so an older writer, which adds none, cannot make it wrong.
 """
 
 from typing import TypeVar
@@ -18,13 +22,29 @@ def key_of(originator_id: UUID | str) -> bytes:
     return str(originator_id).encode()
 
 
-def headers_of(event: StoredEvent, highest: int) -> dict[str, str | int]:
+def headers_of(event: StoredEvent, highest: int, *, is_ascending: bool) -> dict[str, str | int]:
+    """`highest` and `is_ascending` describe the key's history with this event in it."""
     headers: dict[str, str | int] = {"topic": event.topic, "version": event.originator_version}
     if isinstance(event.originator_id, UUID):
         headers["uuid"] = True
     if highest > event.originator_version:
         headers["highest"] = highest
+    if is_ascending:
+        headers["asc"] = True
     return headers
+
+
+def queue_id_of(message: BaseMessage) -> int:
+    return message.source.target.queue_id
+
+
+def is_ascending(message: BaseMessage) -> bool:
+    """Whether the history of its key is known to be ascending up to this message."""
+    return bool(message.headers.get("asc"))
+
+
+def topic_of(message: BaseMessage) -> str:
+    return _header(message, "topic", str)
 
 
 def version_of(message: BaseMessage) -> int:
@@ -37,10 +57,10 @@ def highest_of(message: BaseMessage) -> int:
 
 
 def event_of(message: BaseMessage) -> StoredEvent:
-    version, topic = version_of(message), _header(message, "topic", str)
+    version = version_of(message)
     name = (message.key or b"").decode()
     originator_id = UUID(name) if message.headers.get("uuid") else name
-    return StoredEvent(originator_id, version, topic, message.body)
+    return StoredEvent(originator_id, version, topic_of(message), message.body)
 
 
 def notification_of(message: BaseMessage) -> Notification:

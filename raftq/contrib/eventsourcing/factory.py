@@ -7,6 +7,9 @@ from eventsourcing.persistence import InfrastructureFactory, InfrastructureFacto
 from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
 
 from raftq.client.blocking import Client
+from raftq.client.encryption import KEYS_VARIABLE
+from raftq.client.results import QueueSummary
+from raftq.contrib.eventsourcing import settings
 from raftq.contrib.eventsourcing.recorders import (
     RaftqAggregateRecorder,
     RaftqApplicationRecorder,
@@ -14,7 +17,7 @@ from raftq.contrib.eventsourcing.recorders import (
     RaftqTrackingRecorder,
     library_errors,
 )
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, QueueExists
 
 Recorder = TypeVar("Recorder")
 
@@ -38,7 +41,14 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
         if not (url := self.env.get(self.RAFTQ_URL)):
             names = " or ".join(self.env.create_keys(self.RAFTQ_URL))
             raise InfrastructureFactoryError(f"set {names} to the URL of a raftq cluster")
-        self.client = Client(url)
+        keys = settings.encryption_keys(self.env)
+        # Snapshots hold what the events do, so a key for the events must not leave them in plain text.
+        if events_keys := keys.get(self._name("events")):
+            keys.setdefault("*", events_keys)
+        self._names_with_keys = frozenset(keys)
+        options = settings.client_options(self.env, url)
+        options["encryption_keys"] = keys
+        self.client = Client(url, **options)
 
     def aggregate_recorder(self, purpose: str = "events") -> RaftqAggregateRecorder:
         return RaftqAggregateRecorder(self.client, self._log(purpose))
@@ -73,17 +83,41 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
             raise InfrastructureFactoryError(f"{kind} is not a subclass of {base.__name__}")
         return kind
 
+    def _name(self, purpose: str) -> str:
+        return f"{self.env.name.lower() or 'stored'}.{purpose}"
+
     def _log(self, purpose: str) -> str:
-        name = f"{self.env.name.lower() or 'stored'}.{purpose}"
+        name = self._name(purpose)
+        has_own_key = name in self._names_with_keys
+        has_key = has_own_key or "*" in self._names_with_keys
         with library_errors():
-            if strtobool(self.env.get(self.CREATE_TABLE, "yes")):
-                beside = None if purpose == "events" else self._log("events")
-                queue = self.client.create_queue(
-                    name, retain="log", index_keys=True, colocate_with=beside, exist_ok=True
-                )
-            else:
-                queue = self.client.get_queue(name)
+            queue = self._provide(purpose, encrypted=has_key)
         options = {**queue.options, "partitions": queue.partitions}
         if wrong := [f"{k}={v!r}" for k, v in _REQUIRED.items() if options.get(k) != v]:
             raise InfrastructureFactoryError(f"the queue {name!r} needs {', '.join(wrong)}")
+        if options.get("encrypted") and not has_key:
+            raise InfrastructureFactoryError(
+                f"the queue {name!r} is encrypted: set {KEYS_VARIABLE} to {name}=KEY"
+            )
+        if has_own_key and not options.get("encrypted"):
+            raise InfrastructureFactoryError(
+                f"{KEYS_VARIABLE} has a key for {name!r}, which was created without encryption: "
+                "remove the key, or use a new log"
+            )
         return name
+
+    def _provide(self, purpose: str, *, encrypted: bool) -> QueueSummary:
+        name = self._name(purpose)
+        if strtobool(self.env.get(self.CREATE_TABLE, "yes")):
+            beside = None if purpose == "events" else self._log("events")
+            # Despite `exist_ok`, this is refused if the log exists without the encryption that is asked for.
+            with suppress(QueueExists):
+                return self.client.create_queue(
+                    name,
+                    retain="log",
+                    index_keys=True,
+                    encrypted=encrypted,
+                    colocate_with=beside,
+                    exist_ok=True,
+                )
+        return self.client.get_queue(name)

@@ -1,13 +1,18 @@
 """The library's recorders and subscriptions, on logs of one partition with indexed keys.
 
-An insert reads its keys, checks the library's constraints, and appends on the condition that the
-keys have not changed. After a conflict it checks again: only a broken constraint is an error.
+An insert checks the library's constraints against the heads of its keys (`heads.py`), and appends on the
+condition that they have not changed. It first tries the heads that it remembers. After a conflict it reads
+them and checks again: only a broken constraint is an error.
+
+A constraint is reported as broken only after a read. A remembered head may be of a log that has since been
+restored, and that lacks the version in question.
 """
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import islice
-from typing import Any
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
 
 from eventsourcing.persistence import (
@@ -25,17 +30,29 @@ from eventsourcing.persistence import (
 )
 
 from raftq.client.blocking import Client
-from raftq.client.blocking.transaction import BlockingTransaction
-from raftq.client.message import BaseMessage
+from raftq.client.blocking.message import BlockingMessage
+from raftq.client.producing.receipts import Receipt
+from raftq.client.reading.pages import Page, Pages
+from raftq.client.reading.partition import Unpacking
 from raftq.client.reading.requests import QueueReads
 from raftq.client.reading.skipped import Skipped
 from raftq.client.results import QueueDescription
 from raftq.contrib.eventsourcing import events
-from raftq.errors import Conflict, MessageTooLarge, OffsetOutOfRange, RaftqError
+from raftq.contrib.eventsourcing.heads import UNWRITTEN, Head, RecentHeads
+from raftq.contrib.eventsourcing.histories import Histories, Selection
+from raftq.errors import (
+    Conflict,
+    CrossGroupTransaction,
+    MessageTooLarge,
+    QueueNotFound,
+    RaftqError,
+)
 from raftq.ids import Partition
 
-_GROWTH = 8
-"""How many times further each step of a backward search reaches."""
+Result = TypeVar("Result")
+
+_FIRST_VERSIONS: Final = (0, 1)
+"""An aggregate whose first event is saved is almost certainly new, so its key is not read first."""
 
 
 @contextmanager
@@ -48,23 +65,72 @@ def library_errors() -> Iterator[None]:
         raise OperationalError(str(error)) from error
 
 
-def _commit(client: Client, stage: Callable[[BlockingTransaction], None]) -> list[int]:
-    """Repeat a transaction until it has no conflict, and return its offsets."""
-    while True:
-        with library_errors(), suppress(Conflict):
-            with client.transaction() as tx:
-                stage(tx)
-            return [receipt.offset for receipt in tx.receipts]
+class _Write(NamedTuple):
+    """The messages of one insert for one log, and the heads that they were checked against."""
+
+    log: str
+    bodies: list[bytes]
+    keys: list[bytes]
+    headers: list[dict[str, str | int]] | None
+    before: dict[bytes, Head]
+    after: dict[bytes, Head]
+    """The new heads, without their queue ids and tokens."""
+    heads: RecentHeads
+
+    def append_with(self, append: Callable[..., Result]) -> Result:
+        """Call the `append` of a client or of a transaction."""
+        # Ids ascend. So if the heads are of different queues, the lowest is of a deleted one, and fails.
+        queue_ids = [head.queue_id for head in self.before.values() if head.queue_id is not None]
+        return append(
+            self.log,
+            self.bodies,
+            keys=self.keys,
+            headers=self.headers,
+            expected_versions={key: head.token for key, head in self.before.items()},
+            expected_queue_id=min(queue_ids, default=None),
+        )
+
+    def remember(self, receipts: Sequence[Receipt]) -> None:
+        last_positions = {key: position for position, key in enumerate(self.keys)}
+        for key, position in last_positions.items():
+            receipt = receipts[position]
+            head = self.after[key]._replace(queue_id=receipt.queue_id, token=receipt.version)
+            self.heads.remember(key, head)
 
 
-def _below(messages: Iterator[BaseMessage], stop: int) -> Iterator[BaseMessage]:
-    """The messages whose offsets are below `stop`. Counting them would not do, since a promotion skips offsets."""
-    for message in messages:
-        if message.offset >= stop:
-            return
-        yield message
-        if message.offset == stop - 1:
-            return  # Reading one more could take another request, or raise at a gap beyond `stop`.
+def _insert(client: Client, prepare: Callable[[bool], list[_Write]]) -> list[int]:
+    """Commit writes until there is no conflict, and return their offsets.
+
+    The argument of `prepare` says whether it may use remembered heads.
+    """
+    with library_errors():
+        try:
+            return _commit(client, prepare(True))
+        except Conflict:
+            pass
+        except (QueueNotFound, CrossGroupTransaction) as error:
+            # The logs may have been created again, which the reads find out.
+            if error.outcome != "not_applied":
+                raise
+        while True:
+            with suppress(Conflict):
+                return _commit(client, prepare(False))
+
+
+def _commit(client: Client, writes: list[_Write]) -> list[int]:
+    if len(writes) == 1:
+        receipts = list(writes[0].append_with(client.append))
+    else:
+        with client.transaction() as tx:
+            for write in writes:
+                write.append_with(tx.append)
+        receipts = list(tx.receipts)
+    start = 0
+    for write in writes:
+        stop = start + len(write.keys)
+        write.remember(receipts[start:stop])
+        start = stop
+    return [receipt.offset for receipt in receipts]
 
 
 def _skipped_offsets(client: Client, log: QueueDescription) -> Skipped:
@@ -80,53 +146,66 @@ def _skipped_offsets(client: Client, log: QueueDescription) -> Skipped:
     return client._bridge.run(ask())  # noqa: SLF001
 
 
+def _pages_of(client: Client, log: str) -> Pages[BlockingMessage]:
+    inner = client._inner  # noqa: SLF001 - the client has no public call for pages.
+    settler = inner._wrap_settler(inner)  # noqa: SLF001
+    times = inner._times  # noqa: SLF001
+    return Pages(log, Unpacking(BlockingMessage, settler, times, skips_duplicates=False))
+
+
 class RaftqAggregateRecorder(AggregateRecorder):
     """Stores the events or snapshots of aggregates."""
 
     def __init__(self, client: Client, log: str) -> None:
         self.client = client
         self.log = log
+        self._histories = Histories(client, log)
 
     def insert_events(
         self, stored_events: Sequence[StoredEvent], **kwargs: Any
     ) -> Sequence[int] | None:
-        _commit(self.client, lambda tx: self._stage(tx, stored_events, **kwargs))
+        _insert(self.client, partial(self._prepare, stored_events, **kwargs))
         return None
 
-    def _stage(
-        self, tx: BlockingTransaction, stored: Sequence[StoredEvent], **_kwargs: Any
-    ) -> None:
+    def _prepare(
+        self, stored: Sequence[StoredEvent], may_recall: bool, /, **_kwargs: Any
+    ) -> list[_Write]:
         if not stored:
-            return
+            return []
         keys = [events.key_of(event.originator_id) for event in stored]
         versions: dict[bytes, list[int]] = {}
         for key, event in zip(keys, stored, strict=True):
             versions.setdefault(key, []).append(event.originator_version)
-        expected, highest, headers = {}, {}, []
-        for key, new in versions.items():
-            expected[key], highest[key] = self._check_new(key, new)
+        before = {
+            key: self._checked_head(key, new, may_recall=may_recall)
+            for key, new in versions.items()
+        }
+        after = dict(before)
+        headers = []
         for key, event in zip(keys, stored, strict=True):
-            highest[key] = max(highest[key], event.originator_version)
-            headers.append(events.headers_of(event, highest[key]))
+            head = after[key]
+            version = event.originator_version
+            highest = version if head.highest is None else max(head.highest, version)
+            is_ascending = head.is_ascending and head.is_below(version)
+            after[key] = Head(queue_id=None, token=None, highest=highest, is_ascending=is_ascending)
+            headers.append(events.headers_of(event, highest, is_ascending=is_ascending))
         bodies = [event.state for event in stored]
-        tx.append(self.log, bodies, keys=keys, headers=headers, expected_versions=expected)
+        return [_Write(self.log, bodies, keys, headers, before, after, self._histories.heads)]
 
-    def _check_new(self, key: bytes, new: list[int]) -> tuple[int | None, int]:
-        """Return the key's token, and the aggregate's highest version or else its first new one."""
-        found, token = self._search(key, 1, lambda found: events.highest_of(found[-1]) < min(new))
-        if len(set(new).difference(map(events.version_of, found))) < len(new):
+    def _checked_head(self, key: bytes, new: list[int], *, may_recall: bool) -> Head:
+        """Return a head whose history has none of the `new` versions. Raises: IntegrityError."""
+        lowest = min(new)
+        distinct = set(new)
+        if may_recall and len(distinct) == len(new):
+            head = self._histories.heads.recall(key)
+            if head is None and lowest in _FIRST_VERSIONS:
+                head = UNWRITTEN
+            if head is not None and head.is_below(lowest):
+                return head
+        newest = self._histories.search(key, 1, lambda read: events.highest_of(read[-1]) < lowest)
+        if len(distinct.difference(map(events.version_of, newest.messages))) < len(new):
             raise IntegrityError(f"a version of {key.decode()!r} would be recorded twice")
-        return token, events.highest_of(found[0]) if found else new[0]
-
-    def _search(
-        self, key: bytes, limit: int | None, is_enough: Callable[[Sequence[BaseMessage]], bool]
-    ) -> tuple[Sequence[BaseMessage], int | None]:
-        """Return enough of the key's messages, newest first, and its token."""
-        while True:
-            found = self.client.read_key(self.log, key, limit=limit, reverse=True)
-            if limit is None or len(found.messages) < limit or is_enough(found.messages):
-                return found.messages, found.version
-            limit *= _GROWTH
+        return newest.head
 
     def select_events(
         self,
@@ -137,51 +216,47 @@ class RaftqAggregateRecorder(AggregateRecorder):
         desc: bool = False,
         limit: int | None = None,
     ) -> Sequence[StoredEvent]:
-        def is_wanted(version: int) -> bool:
-            return (gt is None or version > gt) and (lte is None or version <= lte)
-
-        def is_enough(found: Sequence[BaseMessage]) -> bool:
-            bound = events.highest_of(found[-1])
-            if gt is not None and bound <= gt:
-                return True
-            top = sum(is_wanted(each) and each >= bound for each in map(events.version_of, found))
-            return desc and limit is not None and top >= limit
-
-        first_step = limit if desc and limit else None if gt is None else _GROWTH
+        selection = Selection(gt=gt, lte=lte, desc=desc, limit=limit)
         with library_errors():
-            found, _ = self._search(events.key_of(originator_id), first_step, is_enough)
-        wanted = [each for each in found if is_wanted(events.version_of(each))]
-        wanted.sort(key=events.version_of, reverse=desc)
-        return [events.event_of(each) for each in wanted[:limit]]
+            messages = self._histories.select(events.key_of(originator_id), selection)
+        return [events.event_of(message) for message in messages]
 
 
 class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
     """Also numbers all events: a notification's id is its offset plus one."""
 
+    def __init__(self, client: Client, log: str) -> None:
+        RaftqAggregateRecorder.__init__(self, client, log)
+        self._pages = _pages_of(client, log)
+
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int]:
-        offsets = _commit(self.client, lambda tx: self._stage(tx, stored_events, **kwargs))
+        offsets = _insert(self.client, partial(self._prepare, stored_events, **kwargs))
         return [offset + 1 for offset in offsets[: len(stored_events)]]
 
     def select_notifications(
         self,
         start: int | None,
-        limit: int,
+        limit: int | None,
         stop: int | None = None,
         topics: Sequence[str] = (),
         *,
         inclusive_of_start: bool = True,
     ) -> Sequence[Notification]:
-        first = max((start or 0) - inclusive_of_start, 0)
-        with library_errors(), self.client.reader(self.log, start=first, follow=False) as reader:
-            if stop is not None and stop <= first:
-                return []
-            found = map(events.notification_of, reader if stop is None else _below(reader, stop))
-            try:
-                return [*islice((n for n in found if not topics or n.topic in topics), limit)]
-            except OffsetOutOfRange:
-                if reader.next_offset != first:  # A gap, and not a start beyond the end.
-                    raise
-                return []
+        def is_wanted(message: BlockingMessage) -> bool:
+            return not topics or events.topic_of(message) in topics
+
+        # The offset after a notification equals its id.
+        first = 0 if start is None else start
+        if inclusive_of_start:
+            first -= 1
+        count = sys.maxsize if limit is None else limit
+        page = Page(start=max(first, 0), stop=stop, limit=count, is_wanted=is_wanted)
+        client = self.client
+        bridge = client._bridge  # noqa: SLF001 - the client has no public call for pages.
+        router = client._inner._router  # noqa: SLF001
+        with library_errors():
+            messages = bridge.run(self._pages.read(router, page, client.timeout))
+        return [events.notification_of(message) for message in messages]
 
     def max_notification_id(self) -> int | None:
         with library_errors():
@@ -232,24 +307,42 @@ class RaftqTrackingRecorder(TrackingRecorder):
     def __init__(self, client: Client, tracking_log: str) -> None:
         self.client = client
         self.tracking_log = tracking_log
+        self._tracking_heads = RecentHeads()
 
     def insert_tracking(self, tracking: Tracking) -> None:
-        _commit(self.client, lambda tx: self._stage_tracking(tx, tracking))
+        _insert(self.client, partial(self._prepare_tracking, tracking))
 
     def max_tracking_id(self, application_name: str) -> int | None:
         with library_errors():
-            return self._position(application_name.encode())[0]
+            return self._read_tracking_head(application_name.encode()).highest
 
-    def _position(self, key: bytes) -> tuple[int | None, int | None]:
-        found = self.client.read_key(self.tracking_log, key, limit=1, reverse=True)
-        return int(found.messages[0].body) if found.messages else None, found.version
+    def _read_tracking_head(self, key: bytes) -> Head:
+        history = self.client.read_key(self.tracking_log, key, limit=1, reverse=True)
+        head = Head(queue_id=None, token=history.version, highest=None)
+        if history.messages:
+            [last] = history.messages
+            head = head._replace(queue_id=events.queue_id_of(last), highest=int(last.body))
+        self._tracking_heads.remember(key, head)
+        return head
 
-    def _stage_tracking(self, tx: BlockingTransaction, tracking: Tracking) -> None:
-        key, new = tracking.application_name.encode(), tracking.notification_id
-        position, token = self._position(key)
-        if position is not None and new <= position:
-            raise IntegrityError(f"{tracking.application_name!r} is processed up to {position}")
-        tx.append(self.tracking_log, [b"%d" % new], keys=[key], expected_versions={key: token})
+    def _prepare_tracking(self, tracking: Tracking, may_recall: bool, /) -> list[_Write]:
+        key = tracking.application_name.encode()
+        position = tracking.notification_id
+        head = self._tracking_heads.recall(key) if may_recall else None
+        if head is None or not head.is_below(position):
+            head = self._read_tracking_head(key)
+        if not head.is_below(position):
+            raise IntegrityError(f"{tracking.application_name!r} is processed up to {head.highest}")
+        write = _Write(
+            log=self.tracking_log,
+            bodies=[b"%d" % position],
+            keys=[key],
+            headers=None,
+            before={key: head},
+            after={key: Head(queue_id=None, token=None, highest=position)},
+            heads=self._tracking_heads,
+        )
+        return [write]
 
 
 class RaftqProcessRecorder(RaftqApplicationRecorder, RaftqTrackingRecorder, ProcessRecorder):
@@ -259,7 +352,10 @@ class RaftqProcessRecorder(RaftqApplicationRecorder, RaftqTrackingRecorder, Proc
         RaftqApplicationRecorder.__init__(self, client, log)
         RaftqTrackingRecorder.__init__(self, client, tracking_log)
 
-    def _stage(self, tx: BlockingTransaction, stored: Sequence[StoredEvent], **kwargs: Any) -> None:
-        super()._stage(tx, stored)
+    def _prepare(
+        self, stored: Sequence[StoredEvent], may_recall: bool, /, **kwargs: Any
+    ) -> list[_Write]:
+        writes = super()._prepare(stored, may_recall)
         if (tracking := kwargs.get("tracking")) is not None:
-            self._stage_tracking(tx, tracking)
+            writes += self._prepare_tracking(tracking, may_recall)
+        return writes

@@ -1,0 +1,134 @@
+"""Reads a log of one partition in short pages, for callers that keep a position and no reader.
+
+An ordinary reader fetches a megabyte at a time, which a page of ten would nearly all waste. Here a request
+asks for about what the page needs. A node sends whole batches, so the rest of the reply is kept in a
+*bookmark*, for the page that begins where this one ended.
+
+Rules:
+
+1. Each page first asks the leader for the retained offsets, in a pinned request (`requests.py`). So it has
+   every message acknowledged before the call, and none from a bookmark of a deleted queue or a trimmed range.
+2. A bookmark is used for `BOOKMARK_US` at most. A forced recovery replaces messages without changing the
+   queue's id, but it follows an outage that is longer than that.
+"""
+
+from collections.abc import Callable
+from typing import Final, Generic, NamedTuple
+
+from raftq.client.message import AnyMessage
+from raftq.client.ports import SECOND_US
+from raftq.client.reading.partition import Beginning, PartitionReader, Unpacking
+from raftq.client.reading.requests import READ_BYTES, QueueReads
+from raftq.client.transport.routing import Router
+from raftq.errors import QueueNotFound
+from raftq.ids import Partition, QueueId
+
+BOOKMARK_US: Final = 3 * SECOND_US
+BOOKMARKS_MAX: Final = 16
+_OVERHEAD_BYTES: Final = 256
+"""About what a message's key, headers and batch header add to its body."""
+_GROWTH: Final = 4
+"""How many times more each further request of one page asks for."""
+_PARTITION: Final = Partition(0)
+
+
+class Page(NamedTuple, Generic[AnyMessage]):
+    """The first `limit` wanted messages from the offset `start` on, and below `stop`."""
+
+    start: int
+    stop: int | None
+    limit: int
+    is_wanted: Callable[[AnyMessage], bool]
+
+
+class _Bookmark(NamedTuple, Generic[AnyMessage]):
+    reader: PartitionReader[AnyMessage]
+    router: Router
+    """A forked child has a router of its own, and must not use its parent's."""
+    queue: QueueId
+    until_us: int
+
+
+class Pages(Generic[AnyMessage]):
+    """The pages of one log. It runs on the client's event loop, where calls may overlap."""
+
+    def __init__(self, log: str, unpacking: Unpacking[AnyMessage]) -> None:
+        self._log = log
+        self._unpacking = unpacking
+        self._bookmarks: dict[int, _Bookmark[AnyMessage]] = {}
+        """By the offset at which their page ended, oldest first."""
+        self._message_bytes = _OVERHEAD_BYTES
+        """The mean size of a message in the last page."""
+
+    async def read(
+        self, router: Router, page: Page[AnyMessage], seconds: float
+    ) -> list[AnyMessage]:
+        """Return the page, which is empty if it begins beyond the log's end.
+
+        Raises: OffsetOutOfRange if it reaches offsets that are no longer retained, QueueNotFound.
+        """
+        info = await router.queue(self._log, seconds)
+        while True:
+            try:
+                return await self._read(router, QueueReads(router, info, seconds), page)
+            except QueueNotFound:
+                # The cached queue may have been deleted and created again.
+                current = await router.current_queue(self._log, seconds)
+                if current.id == info.id:
+                    raise
+                info = current
+
+    async def _read(
+        self, router: Router, reads: QueueReads, page: Page[AnyMessage]
+    ) -> list[AnyMessage]:
+        retained = await reads.held(_PARTITION)
+        stop = retained.stop if page.stop is None else min(page.stop, retained.stop)
+        if page.start >= stop or page.limit <= 0:
+            return []
+        clock = router.outside.clock
+        bookmark = self._bookmarks.pop(page.start, None)
+        if (
+            bookmark is not None
+            and bookmark.router is router
+            and bookmark.queue == reads.info.id
+            and clock.monotonic() <= bookmark.until_us
+            and page.start >= retained.start
+        ):
+            reader = bookmark.reader
+        else:
+            reader = PartitionReader(reads, _PARTITION, Beginning(page.start), self._unpacking)
+        reader.end = retained.stop
+        messages = await self._fill(reader, page, stop)
+        if messages:
+            body_bytes = sum(len(message.body) for message in messages)
+            self._message_bytes = _OVERHEAD_BYTES + body_bytes // len(messages)
+            # If the reader has passed unwanted messages, the next page may want them.
+            if reader.position == messages[-1].offset + 1:
+                until_us = clock.monotonic() + BOOKMARK_US
+                self._keep(_Bookmark(reader, router, reads.info.id, until_us))
+        return messages
+
+    async def _fill(
+        self, reader: PartitionReader[AnyMessage], page: Page[AnyMessage], stop: int
+    ) -> list[AnyMessage]:
+        messages: list[AnyMessage] = []
+        max_bytes = min(page.limit, stop - page.start) * self._message_bytes
+        # The position is tested first, because unpacking could raise for a gap beyond `stop`.
+        while len(messages) < page.limit and reader.position < stop:
+            if reader.unpack():
+                if reader.position >= stop:  # It has passed offsets that a promotion skipped.
+                    break
+                message = reader.ready.popleft()
+                if page.is_wanted(message):
+                    messages.append(message)
+            elif reader.position < stop:
+                max_bytes = min(max_bytes, READ_BYTES)
+                await reader.fetch(wait_us=0, max_bytes=max_bytes)
+                max_bytes *= _GROWTH
+        return messages
+
+    def _keep(self, bookmark: _Bookmark[AnyMessage]) -> None:
+        self._bookmarks[bookmark.reader.position] = bookmark
+        if len(self._bookmarks) > BOOKMARKS_MAX:
+            oldest = next(iter(self._bookmarks))
+            del self._bookmarks[oldest]

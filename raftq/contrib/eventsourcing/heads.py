@@ -1,0 +1,75 @@
+"""Remembers how the histories of recently used keys end, so that a save needs no read.
+
+A key's *head* is what a save must know about its messages. Its *token* is the key's version in raftq; here
+"version" always means the library's number of an event.
+
+Rules:
+
+1. A head is only a guess. A save appends on the condition that the token is unchanged, so a stale head
+   costs a conflict, and never lets a wrong write through. Threads may therefore store heads in any order.
+2. A token counts only in its own queue. A log that was created again or restored uses the same tokens for
+   other histories, so a head has the id of its queue, and the append expects that too.
+3. All heads are forgotten once the log has not responded for `SILENCE_SECONDS`. A forced recovery keeps
+   the queue's id and uses tokens again, but it follows an outage that is longer than that.
+"""
+
+from typing import Final, NamedTuple
+
+from raftq.env.clock import monotonic_seconds
+
+SILENCE_SECONDS: Final = 3.0
+GENERATION_KEYS: Final = 4_096
+
+
+class Head(NamedTuple):
+    """The end of one key's history."""
+
+    queue_id: int | None
+    """None if the key has no message."""
+    token: int | None
+    highest: int | None
+    """The highest version among its events; in a tracking log, the position."""
+    is_ascending: bool = False
+    """Whether the events are known to be stored in the order of their versions."""
+
+    def is_below(self, version: int) -> bool:
+        return self.highest is None or self.highest < version
+
+
+UNWRITTEN: Final = Head(queue_id=None, token=None, highest=None, is_ascending=True)
+
+
+class RecentHeads:
+    """The heads of one log's last `GENERATION_KEYS` keys, and of at most as many before them.
+
+    It has no lock, which a forked child could inherit in a held state. A race can only lose heads.
+    """
+
+    def __init__(self) -> None:
+        self._newer: dict[bytes, Head] = {}
+        self._older: dict[bytes, Head] = {}
+        self._responded_at = monotonic_seconds()
+
+    def __len__(self) -> int:
+        return len(self._newer) + len(self._older)
+
+    def recall(self, key: bytes) -> Head | None:
+        self._forget_after_silence()
+        head = self._newer.get(key)
+        return self._older.get(key) if head is None else head
+
+    def remember(self, key: bytes, head: Head) -> None:
+        """Store a head that the log has just reported or confirmed."""
+        self._forget_after_silence()
+        self._responded_at = monotonic_seconds()
+        if head.token is not None and head.queue_id is None:  # See rule 2.
+            return
+        if len(self._newer) >= GENERATION_KEYS:
+            self._older = self._newer
+            self._newer = {}
+        self._newer[key] = head
+
+    def _forget_after_silence(self) -> None:
+        if monotonic_seconds() - self._responded_at > SILENCE_SECONDS:
+            self._newer = {}
+            self._older = {}
