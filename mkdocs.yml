@@ -65,6 +65,7 @@ nav:
       - Use several clusters: operating/federation.md
   - Audit:
       - Audit a cluster: guide/audit.md
+      - Analyze waits and failures: guide/analyze.md
       - Export and replay: guide/replay.md
   - Evaluate:
       - Coming from another broker: guide/peers.md

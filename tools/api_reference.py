@@ -49,6 +49,7 @@ SECTIONS = {
         "raftq.spark.source.read_table",
         "raftq.spark.analysis.attempts.attempts",
         "raftq.spark.run.audit",
+        "raftq.spark.analysis.analyze.analyze",
         "raftq.spark.pipeline.export.export",
         "raftq.spark.pipeline.replay.replay",
     ],

@@ -57,6 +57,10 @@ COMMANDS: Final = {
         "logs.audit:audit",
         "Check a cluster's logs: checksums, replicas, acknowledgements, deliveries, transactions.",
     ),
+    "analyze": CommandEntry(
+        "logs.analyze:analyze",
+        "Explain how long messages waited, why they waited too long, and what failed.",
+    ),
     "archive": CommandEntry(
         "backup.archive:archive",
         "Copy every group's committed log to a log archive, for audits and history beyond retention.",

@@ -57,6 +57,7 @@ RULES: Final[dict[str, tuple[NoEffect, ...]]] = {
     ),
     "log inspect": (NoEffect("--from --limit", unless="--entries"),),
     "audit": (NoEffect("--complete", unless="--ledger"),),
+    "analyze": (NoEffect("--url", having="SOURCE"),),
     "export": (NoEffect("--url", having="SOURCE"),),
     "usage": (NoEffect("--url", having="SOURCE"),),
     "bench run": (

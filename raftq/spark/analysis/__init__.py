@@ -4,6 +4,11 @@
     periods   the SQL that turns events into deliveries and waits
     history   `read_history`: the tables of one source, each staged once
     attempts  `attempts`: the table with a row for each delivery
+    analyze   `analyze`: what `raftq analyze` does
+    queries   the SQL that reduces a history to `aggregates`, with `timelines` and `error_groups`
+    report    the result, with the `findings` in the aggregates and their `causes`
+    html_report    the result as a page, with `charts`; `figures` writes numbers for people
+    parquet_files  writes `attempts` into a directory
 
 The driver holds only aggregates, and Python handles only ranges of messages.
 """

@@ -46,6 +46,11 @@ class History:
     outcome. `outcome` is "discarded" or "dead", for `reason`, or "waiting", and `left_at` is then null.
     A delayed message can leave before its `due_at`, or be due after `until`. Duplicates never wait.
     """
+    periods: DataFrame
+    """The rows and columns of `attempts`, `earlier_attempts` and `waiting` together.
+
+    Where `due_at` is unknown, the added column `due_by` says when the message was first seen waiting.
+    """
     gaps: list[str]
     """What the source lacks. It is empty unless gaps were allowed."""
     since: datetime
@@ -135,6 +140,9 @@ def read_history(
         last_time = max(summary.last_time, archive_end or 0)
         if span.until is not None:
             last_time = min(last_time, span.until)
+        waiting = waiting.where(_lasts_until("left_at", start))
+        since_start = attempts.where(_lasts_until("ended_at", start))
+        attempts = attempts.drop("due_by")
         return History(
             events=events.select(*schema_of(EVENTS).fieldNames(), "due_at"),
             messages=in_span.messages,
@@ -142,7 +150,8 @@ def read_history(
             earlier_attempts=attempts.where(
                 _is_before("delivered_at", start) & _lasts_until("ended_at", start)
             ),
-            waiting=waiting.where(_lasts_until("left_at", start)),
+            waiting=waiting.drop("due_by"),
+            periods=since_start.unionByName(waiting, allowMissingColumns=True),
             gaps=gaps,
             since=scans.moment(min(max(summary.first_time, start), last_time)),
             until=scans.moment(last_time),

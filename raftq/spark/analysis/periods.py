@@ -100,6 +100,9 @@ def _paired(events: DataFrame) -> DataFrame:
     neighbors = events.withColumns(
         {
             "due_before": sql.lag("due_at").over(life),
+            "waited_at": sql.lag(sql.when(sql.col("event") == BACKLOG, sql.col("log_time"))).over(
+                life
+            ),
             "next_event": sql.lead("event").over(life),
             "next_at": sql.lead("log_time").over(life),
             "next_reason": sql.lead("reason").over(life),
@@ -137,6 +140,7 @@ def _paired(events: DataFrame) -> DataFrame:
         "subscription",
         is_attempt.alias("is_attempt"),
         sql.when(is_attempt, sql.col("due_before")).otherwise(sql.col("due_at")).alias("due_at"),
+        sql.when(is_attempt, sql.col("waited_at")).otherwise(sql.col("log_time")).alias("due_by"),
         "log_time",
         sql.when(has_end, sql.col("next_at")).alias("ended_at"),
         "delivery_count",
@@ -163,7 +167,7 @@ def _is_fatal(end: str, following: str) -> Column:
 
 
 def attempts_of(periods: DataFrame, names: DataFrame) -> DataFrame:
-    """The table `attempts`. `names` has the columns `queue` and `queue_name`."""
+    """The table `attempts`, and the column `due_by`. `names` has the columns `queue` and `queue_name`."""
     # No duration may be negative. The log times of two groups can differ, and an SQS client can lease
     # a message again during its backoff.
     delivered_at = sql.col("log_time")
@@ -181,6 +185,7 @@ def attempts_of(periods: DataFrame, names: DataFrame) -> DataFrame:
         sql.col("reason").alias("error"),
         "session",
         "delivery",
+        "due_by",
     )
 
 
@@ -215,6 +220,7 @@ def waiting_of(periods: DataFrame, names: DataFrame, ranges: DataFrame) -> DataF
         sql.col("ended_at").alias("left_at"),
         "reason",
         "outcome",
+        "due_by",
     )
 
 

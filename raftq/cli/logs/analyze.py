@@ -1,0 +1,160 @@
+"""`raftq analyze`: waits, backlogs and failures, and their causes."""
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from raftq.cli.framework import spark_jobs
+from raftq.cli.framework.options import (
+    DEFAULT_TIMEOUT,
+    DEFAULT_URL,
+    DIRECTORY,
+    DURATION,
+    FILE,
+    JsonOption,
+    TimeoutOption,
+    given_source,
+)
+from raftq.cli.framework.output import print_json, print_text, print_warning
+from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.tables import print_table
+from raftq.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from raftq.spark.analysis.report import AnalysisReport
+
+_ROWS_MAX: Final = 20
+_FINDINGS_MAX: Final = 10
+_GAPS_MAX: Final = 10
+
+SourceArgument = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[SOURCE]...",
+        parser=given_source,
+        help="A log archive, data directories (or their parent), or a cluster's raftq:// URL. Default: --url.",
+    ),
+]
+SinceOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME",
+        help="Begin at this time: ISO 8601 (UTC), seconds since 1970, or a duration before now.",
+    ),
+]
+UntilOption = Annotated[str | None, typer.Option(metavar="TIME", help="End before this time.")]
+SloOption = Annotated[
+    float,
+    typer.Option(**DURATION, help="The longest acceptable wait, from due to delivered."),
+]
+HtmlOption = Annotated[Path | None, typer.Option(**FILE, help="Also write a report with charts.")]
+ToOption = Annotated[
+    str | None,
+    typer.Option(
+        **DIRECTORY | {"parser": given_source},
+        help="Also write the table attempts there, as Parquet. Other files are kept.",
+    ),
+]
+UrlOption = Annotated[
+    str,
+    typer.Option(
+        "--url", envvar="RAFTQ_URL", metavar="URL", help="The cluster, if no SOURCE is given."
+    ),
+]
+
+
+def analyze(
+    source: SourceArgument = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+    queues: spark_jobs.QueuesOption = None,
+    slo: SloOption = 30.0,
+    html: HtmlOption = None,
+    to: ToOption = None,
+    master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
+    url: UrlOption = DEFAULT_URL,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT,
+    as_json: JsonOption = False,
+) -> None:
+    """Explain how long messages waited, why they waited too long, and what failed.
+
+    It replays the log on Spark, and reports on each queue and subscription. Time in flight includes
+    prefetching. Gaps in the source are listed. Findings do not change the exit status. Needs the
+    extra `spark`.
+
+    ```
+    raftq analyze raftq-data
+    raftq analyze s3://archives/raftq --since 30d --slo 1m --html report.html
+    raftq analyze raftq://broker:7400 --queue orders --json
+    raftq analyze /archives/raftq --since 2030-01-01 --until 2030-01-02 --to attempts
+    ```
+    """
+    if html is not None:
+        _check_writable(html)
+    with spark_jobs.spark_errors(), ProgressBar() as progress:
+        # Spark is optional, and slow to import.
+        from raftq.spark.analysis.analyze import analyze as run  # noqa: PLC0415
+        from raftq.spark.analysis.html_report import render_html  # noqa: PLC0415
+
+        report = run(
+            source or url,
+            queues=queues or None,
+            since=since,
+            until=until,
+            slo=slo,
+            to=to,
+            master=master,
+            progress=spark_jobs.steps(progress),
+            timeout=timeout,
+        )
+    if as_json:
+        for gap in report.gaps[:_GAPS_MAX]:
+            print_warning(f"the source has a gap: {gap}", as_json=True)
+        print_json(report.to_map())
+    else:
+        show(report)
+    if html is not None:
+        html.write_text(render_html(report), "utf-8")
+
+
+def _check_writable(path: Path) -> None:
+    """Fail before the analysis runs if its report could not be written."""
+    is_allowed = os.access(path if path.exists() else path.parent, os.W_OK)
+    if path.is_dir() or not path.parent.is_dir() or not is_allowed:
+        raise InvalidArgument(f"cannot write {path}; --html takes a file in an existing directory")
+
+
+def show(report: "AnalysisReport") -> None:
+    """Print the table, and below it, where the eye rests, what needs attention."""
+    from raftq.spark.analysis import figures  # noqa: PLC0415 - slow to import.
+    from raftq.spark.analysis.report import COLUMNS, GAP_NOTE, PREFETCH_NOTE, label  # noqa: PLC0415
+
+    print_text(report.scope())
+    if report.queues:
+        print_table(COLUMNS, [queue.cells() for queue in report.queues[:_ROWS_MAX]])
+        _print_rest(len(report.queues) + report.omitted_subscriptions - _ROWS_MAX)
+        print_text(PREFETCH_NOTE)
+    print_text("")
+    print_text(f"{report.headline()}{':' if report.findings else '.'}")
+    for finding in report.findings[:_FINDINGS_MAX]:
+        heading = f"{label(finding.name, finding.subscription)}: {finding.title}"
+        if finding.start is not None and finding.stop is not None:
+            heading += f", {figures.span(finding.start, finding.stop)}"
+        print_text(f"- {heading}")
+        print_text(f"  {finding.text}")
+    _print_rest(len(report.findings) - _FINDINGS_MAX)
+    if report.gaps:
+        print_text("")
+        print_text(
+            f"INCOMPLETE: the source has {figures.counted(len(report.gaps), 'gap')}. {GAP_NOTE}"
+        )
+        for gap in report.gaps[:_GAPS_MAX]:
+            print_text(f"- {gap}")
+        _print_rest(len(report.gaps) - _GAPS_MAX)
+
+
+def _print_rest(count: int) -> None:
+    if count > 0:
+        print_text(f"and {count:,} more: see --json or --html")

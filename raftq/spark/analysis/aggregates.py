@@ -1,0 +1,201 @@
+"""What Spark's queries hand to the driver: records whose number does not grow with the log.
+
+Times are seconds since 1970, and durations are seconds.
+
+A *wait* runs from when a message is due until it is delivered, or until it is removed or the analysis
+ends if it never is. A wait *misses* the SLO if it is longer. A *bad period* is a stretch of time during
+which some message of a subscription was in a wait that missed.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+SUBSCRIPTIONS_MAX: Final = 10_000
+"""This many subscriptions get totals. Short-lived ones could add up to millions in a month."""
+DETAILED_MAX: Final = 30
+"""This many also get timelines, bad periods, errors and keys."""
+PERIODS_MAX: Final = 5
+ERRORS_MAX: Final = 10
+KEYS_MAX: Final = 10
+
+
+class Percentiles(NamedTuple):
+    """Durations in seconds. All are None if nothing was measured."""
+
+    p50: float | None = None
+    p99: float | None = None
+    max: float | None = None
+
+
+class Retries(NamedTuple):
+    """The attempts after a message's first."""
+
+    attempts: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    failed_seconds: float = 0.0
+    """The time in flight of those that failed."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Totals:
+    """One subscription's figures for the whole span."""
+
+    name: str
+    subscription: str
+    messages: int = 0
+    attempts: int = 0
+    outcomes: dict[str, int] = field(default_factory=dict)
+    """The number of attempts with each outcome."""
+    failed: int = 0
+    failed_seconds: float = 0.0
+    dead: int = 0
+    wait: Percentiles = field(default_factory=Percentiles)
+    """Of the waits that ended in a delivery."""
+    in_flight: Percentiles = field(default_factory=Percentiles)
+    """Of the attempts that ended."""
+    met: int = 0
+    """Messages that were delivered, and none of whose waits missed the SLO."""
+    missed: int = 0
+    """Messages with a wait that missed the SLO, or that were removed while they were due."""
+    waiting: int = 0
+    """The backlog at the end."""
+    oldest_waiting_seconds: float | None = None
+    removed: int = 0
+    """Messages that were discarded or became dead letters while they were due."""
+    retries: Retries = field(default_factory=Retries)
+
+    @property
+    def slo_share(self) -> float | None:
+        """None if no message has met or missed the SLO yet."""
+        judged = self.met + self.missed
+        return self.met / judged if judged else None
+
+
+class Bucket(NamedTuple):
+    """What happened in a subscription during one step of a timeline."""
+
+    start: float
+    seconds: float
+    arrived: int = 0
+    """Messages that became due for their first attempt."""
+    retried: int = 0
+    """Messages that became due again."""
+    delivered: int = 0
+    handled: int = 0
+    """Attempts that a consumer ended with an ack or a nack."""
+    failed: int = 0
+    longest_wait: float = 0.0
+    """Of the waits that began in the bucket."""
+    timed: int = 0
+    """The deliveries of the bucket that a consumer went on to handle, or still holds."""
+    timed_seconds: float = 0.0
+    """The sum of their times in flight."""
+    backlog: float = 0.0
+    """The mean number of messages that were due and not delivered."""
+    backlog_at_end: int = 0
+    in_flight: float = 0.0
+    """The mean number of messages in flight."""
+    sessions: float = 0.0
+    """The mean number of consumers' sessions, each counted from its first activity to its last."""
+
+    @property
+    def stop(self) -> float:
+        return self.start + self.seconds
+
+
+class Activity(NamedTuple):
+    """Means over some buckets. Rates are per second."""
+
+    seconds: float
+    arrival_rate: float
+    retry_rate: float
+    handling_rate: float
+    in_flight: float
+    sessions: float
+    in_flight_seconds: float | None
+    """The mean time in flight; None without deliveries."""
+
+
+def activity_of(buckets: Sequence[Bucket]) -> Activity:
+    """`buckets` must not be empty."""
+    seconds = sum(bucket.seconds for bucket in buckets)
+    timed = sum(bucket.timed for bucket in buckets)
+    timed_seconds = sum(bucket.timed_seconds for bucket in buckets)
+    return Activity(
+        seconds=seconds,
+        arrival_rate=sum(bucket.arrived for bucket in buckets) / seconds,
+        retry_rate=sum(bucket.retried for bucket in buckets) / seconds,
+        handling_rate=sum(bucket.handled for bucket in buckets) / seconds,
+        in_flight=sum(bucket.in_flight * bucket.seconds for bucket in buckets) / seconds,
+        sessions=sum(bucket.sessions * bucket.seconds for bucket in buckets) / seconds,
+        in_flight_seconds=timed_seconds / timed if timed else None,
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class BadPeriod:
+    """It runs from the start of its first missed wait to the end of its last."""
+
+    start: float
+    stop: float
+    missed: int
+    """The number of waits that missed the SLO."""
+    longest_wait: float
+    timeline: Sequence[Bucket] = ()
+    """A close-up, which begins well before the period."""
+
+
+class ErrorGroup(NamedTuple):
+    """The failed attempts whose errors differ only in ids and numbers."""
+
+    error: str
+    example: str
+    attempts: int
+    dead: int
+    in_flight_seconds: float
+    first_at: float
+    last_at: float
+
+
+class KeyLoad(NamedTuple):
+    """The attempts at the messages of one key."""
+
+    key: bytes
+    attempts: int
+    failed: int
+    in_flight_seconds: float
+    share: float
+    """Of the subscription's time in flight."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Details:
+    """The lists begin with the worst item."""
+
+    timeline: Sequence[Bucket] = ()
+    periods: Sequence[BadPeriod] = ()
+    errors: Sequence[ErrorGroup] = ()
+    keys: Sequence[KeyLoad] = ()
+
+
+class SubscriptionAggregates(NamedTuple):
+    """`details` is None for all but the first `DETAILED_MAX` subscriptions."""
+
+    totals: Totals
+    details: Details | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Aggregates:
+    """Everything from which a report is made. The times are None if there are no messages."""
+
+    since: float | None
+    until: float | None
+    slo_seconds: float
+    subscriptions: Sequence[SubscriptionAggregates] = ()
+    """Those with the most missed messages come first, then the most failures, then the busiest."""
+    omitted: int = 0
+    """The number of subscriptions beyond `SUBSCRIPTIONS_MAX`."""
+    gaps: Sequence[str] = ()

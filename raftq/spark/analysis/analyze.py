@@ -1,0 +1,127 @@
+"""`analyze`: what `raftq analyze` does, from Python."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from pyspark.sql import SparkSession
+
+from raftq.client.transport.url import parse_url
+from raftq.env.stores import is_s3
+from raftq.errors import InvalidArgument
+from raftq.limits import SECOND
+from raftq.parsing import Duration
+from raftq.redaction import redact
+from raftq.spark.analysis import parquet_files
+from raftq.spark.analysis.history import History, read_history
+from raftq.spark.analysis.queries import aggregate
+from raftq.spark.analysis.report import AnalysisReport, make_report
+from raftq.spark.analysis.scans import Source
+from raftq.spark.pipeline.recordings.sources import is_url, local_path
+from raftq.spark.session import is_local, session
+from raftq.spark.tasks import DEFAULT_MASTER, Progress, no_progress, task_errors
+from raftq.spark.time_span import Moment, TimeSpan, positive_micros
+
+_SLO_MICROS_MAX: Final = 3_650 * 86_400 * SECOND
+
+
+def analyze(
+    source: Source,
+    *,
+    queues: str | Iterable[str] | None = None,
+    since: Moment | None = None,
+    until: Moment | None = None,
+    slo: Duration = 30.0,
+    to: str | Path | None = None,
+    spark: SparkSession | None = None,
+    master: str = DEFAULT_MASTER,
+    progress: Progress = no_progress,
+    **options: object,
+) -> AnalysisReport:
+    """Explain how long messages waited, why they waited too long, and what failed.
+
+    Parts of the source that are missing or damaged raise no error. The report lists them in `gaps`.
+    docs/guide/analyze.md describes the figures.
+
+    Args:
+        source: A log archive, data directories or their parent, or the URL of a cluster.
+        queues: Names or ids; by default all.
+        since: The start of the analysis: a datetime, ISO 8601 text, seconds since 1970, or a duration
+            before now such as "24h". UTC is the default zone.
+        until: Likewise, its end.
+        slo: The longest acceptable wait, in seconds or as text such as "5m".
+        to: A directory in which to write the table `attempts` as Parquet. Executors must see it at the
+            same path. Only the files of an earlier analysis are replaced.
+        spark: The session to run on. Without one, a session is started and stopped.
+        master: The Spark master of that session.
+        progress: Called with a description, the work done and the total.
+        **options: Options of the data source, such as `tlsCa`.
+
+    Raises: InvalidArgument, QueueNotFound, SparkUnavailableError, SparkQueryError, OSError; with a URL,
+    what a client raises; Busy when a node stops or compacts a file during the analysis.
+    """
+    places = [source] if isinstance(source, str | Path) else list(source)
+    described = ", ".join(map(_describe, places))
+    # Durations before now are resolved once, because Spark takes a while to start.
+    span = TimeSpan.parse(since, until)
+    slo_micros = positive_micros(slo, "--slo")
+    if not 0 < slo_micros <= _SLO_MICROS_MAX:
+        raise InvalidArgument("--slo must be between a microsecond and ten years")
+    directory = None if to is None else parquet_files.checked_directory(to)
+    if spark is None:
+        progress("starting Spark", 0, None)
+    with _own_session(master) if spark is None else nullcontext(spark) as running, task_errors():
+        progress("replaying the log", 0, None)
+        read_at = datetime.now(UTC)
+        with read_history(
+            running,
+            places,
+            queues=queues,
+            since=_datetime(span.since),
+            until=_datetime(span.until),
+            allow_gaps=True,
+            **options,
+        ) as history:
+            if any(map(is_url, places)):
+                history = _lasting_until(history, min(read_at, _datetime(span.until) or read_at))
+            aggregates = aggregate(running, history, slo_micros=slo_micros, progress=progress)
+            if directory is not None:
+                progress("writing attempts", 0, None)
+                parquet_files.write_attempts(history.attempts, directory)
+    return make_report(described, aggregates)
+
+
+def _describe(place: str | Path) -> str:
+    """A part of the source, without credentials. A wrong one raises InvalidArgument before Spark starts."""
+    if is_url(place):
+        return parse_url(str(place)).public_url
+    if is_s3(place):
+        return redact(str(place))
+    if not local_path(place).is_dir():
+        raise InvalidArgument(
+            f"{place} is not a directory; give a log archive, data directories or a cluster's URL"
+        )
+    return str(place)
+
+
+def _datetime(micros: int | None) -> datetime | None:
+    return None if micros is None else datetime.fromtimestamp(micros / SECOND, UTC)
+
+
+def _lasting_until(history: History, end: datetime) -> History:
+    """A cluster writes nothing while nothing happens, but its backlog goes on waiting."""
+    return replace(history, until=max(history.until, end))
+
+
+@contextmanager
+def _own_session(master: str) -> Iterator[SparkSession]:
+    # Other readers take Spark's default timestamps for local times.
+    settings = {"spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS"}
+    with session(app_name="raftq analyze", master=master, settings=settings) as spark:
+        if is_local(master):
+            # A failure is raised, so its logged stack traces add nothing.
+            spark.sparkContext.setLogLevel("OFF")
+        yield spark

@@ -1,0 +1,227 @@
+"""Draws a timeline as small inline SVG charts. They hold only numbers and times, and no user's text."""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
+from statistics import fmean
+from typing import Final, NamedTuple
+
+from raftq.spark.analysis import figures
+from raftq.spark.analysis.aggregates import Bucket
+
+_WIDTH: Final = 280
+_HEIGHT: Final = 112
+_LEFT: Final = 46
+_RIGHT: Final = _WIDTH - 6
+_TOP: Final = 8
+_BOTTOM: Final = _HEIGHT - 20
+
+_MINUTE: Final = 60
+_HOUR: Final = 3_600
+_DAY: Final = 86_400
+_TICK_SECONDS: Final = (
+    *(1, 2, 5, 10, 15, 30),
+    *(minutes * _MINUTE for minutes in (1, 2, 5, 10, 15, 30)),
+    *(hours * _HOUR for hours in (1, 2, 3, 6, 12)),
+    *(days * _DAY for days in (1, 2, 4, 7, 14, 30, 90, 365)),
+)
+_TICKS_MAX: Final = 4
+_SMOOTH_ARRIVALS: Final = 12
+_MERGED_MAX: Final = 3
+_NEGLIGIBLE: Final = 1e-6
+
+
+class Line(NamedTuple):
+    """`value` gives None for a bucket that has nothing to show. `color` is a CSS class."""
+
+    label: str
+    color: str
+    value: Callable[[Bucket], float | None]
+
+
+class Chart(NamedTuple):
+    """What a chart shows. The area under its first line is filled."""
+
+    title: str
+    lines: Sequence[Line]
+    is_duration: bool = False
+    shows_slo: bool = False
+
+
+class Shaded(NamedTuple):
+    """A time to highlight, in seconds since 1970."""
+
+    start: float
+    stop: float
+
+
+def _mean_in_flight_seconds(bucket: Bucket) -> float | None:
+    return bucket.timed_seconds / bucket.timed if bucket.timed else None
+
+
+RATES: Final = Chart(
+    "Messages/s",
+    [
+        Line("arrived", "blue", lambda bucket: bucket.arrived / bucket.seconds),
+        Line("handled", "green", lambda bucket: bucket.handled / bucket.seconds),
+    ],
+)
+BACKLOG: Final = Chart("Backlog", [Line("", "purple", lambda bucket: bucket.backlog)])
+IN_FLIGHT: Final = Chart("Messages in flight", [Line("", "green", lambda bucket: bucket.in_flight)])
+TIME_IN_FLIGHT: Final = Chart(
+    "Time in flight, with prefetching",
+    [Line("", "orange", _mean_in_flight_seconds)],
+    is_duration=True,
+)
+LONGEST_WAIT: Final = Chart(
+    "Longest wait, by due time",
+    [Line("", "blue", lambda bucket: bucket.longest_wait)],
+    is_duration=True,
+    shows_slo=True,
+)
+FAILED: Final = Chart(
+    "Failed attempts per minute",
+    [Line("", "red", lambda bucket: _MINUTE * bucket.failed / bucket.seconds)],
+)
+
+
+class _Scale(NamedTuple):
+    """Converts times and values to coordinates."""
+
+    start: float
+    stop: float
+    top: float
+
+    def x(self, time: float) -> float:
+        share = (time - self.start) / (self.stop - self.start)
+        return round(_LEFT + min(max(share, 0), 1) * (_RIGHT - _LEFT), 1)
+
+    def y(self, value: float) -> float:
+        return round(_BOTTOM - value / self.top * (_BOTTOM - _TOP), 1)
+
+
+def draw(
+    chart: Chart, timeline: Sequence[Bucket], *, shaded: Sequence[Shaded], slo_seconds: float
+) -> str:
+    """The chart as an HTML figure. `timeline` must not be empty."""
+    timeline = _smoothed(timeline)
+    values = [line.value(bucket) for line in chart.lines for bucket in timeline]
+    highest = max((value for value in values if value is not None), default=0)
+    if chart.shows_slo:
+        highest = max(highest, slo_seconds)
+    top = _round_duration_up(highest) if chart.is_duration else _round_up(highest)
+    scale = _Scale(start=timeline[0].start, stop=timeline[-1].stop, top=top)
+    shapes = [_shade(scale, time) for time in shaded]
+    shapes += _value_axis(scale, figures.duration if chart.is_duration else _short_number)
+    shapes += _time_axis(scale)
+    for line in chart.lines:
+        shapes += _paths(scale, line, timeline, is_filled=line is chart.lines[0])
+    if chart.shows_slo:
+        y = scale.y(slo_seconds)
+        shapes.append(f'<path class="slo" d="M{_LEFT} {y}H{_RIGHT}"/>')
+    legend = "".join(
+        f'<span class="{line.color}">{line.label}</span>' for line in chart.lines if line.label
+    )
+    if chart.shows_slo:
+        legend += '<span class="red">SLO</span>'
+    return (
+        f"<figure><figcaption>{chart.title}{legend}</figcaption>"
+        f'<svg viewBox="0 0 {_WIDTH} {_HEIGHT}" role="img" aria-label="{chart.title}">'
+        f"{''.join(shapes)}</svg></figure>"
+    )
+
+
+def _smoothed(timeline: Sequence[Bucket]) -> Sequence[Bucket]:
+    """Fewer and longer steps if each has only a few messages, whose chance would hide the trend."""
+    arrived = sum(bucket.arrived for bucket in timeline)
+    size = min(math.ceil(_SMOOTH_ARRIVALS * len(timeline) / max(arrived, 1)), _MERGED_MAX)
+    return [_merged(timeline[first : first + size]) for first in range(0, len(timeline), size)]
+
+
+def _merged(buckets: Sequence[Bucket]) -> Bucket:
+    """One bucket with the fields that charts show."""
+    return Bucket(
+        start=buckets[0].start,
+        seconds=sum(bucket.seconds for bucket in buckets),
+        arrived=sum(bucket.arrived for bucket in buckets),
+        handled=sum(bucket.handled for bucket in buckets),
+        failed=sum(bucket.failed for bucket in buckets),
+        longest_wait=max(bucket.longest_wait for bucket in buckets),
+        timed=sum(bucket.timed for bucket in buckets),
+        timed_seconds=sum(bucket.timed_seconds for bucket in buckets),
+        backlog=fmean(bucket.backlog for bucket in buckets),
+        in_flight=fmean(bucket.in_flight for bucket in buckets),
+    )
+
+
+def _round_up(value: float) -> float:
+    """The next round number whose half is round too."""
+    if value < _NEGLIGIBLE:
+        return 1
+    power = 10.0 ** math.floor(math.log10(value))
+    return next(
+        factor * power for factor in (1, 1.2, 1.6, 2, 3, 4, 6, 8, 10, 12) if factor * power >= value
+    )
+
+
+def _round_duration_up(seconds: float) -> float:
+    unit = next((unit for unit in (_DAY, _HOUR, _MINUTE) if seconds > 3 * unit), 1)
+    return _round_up(seconds / unit) * unit
+
+
+def _short_number(value: float) -> str:
+    if value >= 1e6:
+        return f"{value / 1e6:g}M"
+    return f"{value / 1e3:g}k" if value >= 1e4 else f"{value:.4g}"
+
+
+def _shade(scale: _Scale, time: Shaded) -> str:
+    left = scale.x(time.start)
+    width = max(scale.x(time.stop) - left, 1.5)
+    return (
+        f'<rect class="bad" x="{left}" y="{_TOP}" width="{width:.1f}" height="{_BOTTOM - _TOP}"/>'
+    )
+
+
+def _value_axis(scale: _Scale, write: Callable[[float], str]) -> Iterator[str]:
+    for value in (0, scale.top / 2, scale.top):
+        y = scale.y(value)
+        text = write(value) if value else "0"
+        yield f'<path class="grid" d="M{_LEFT} {y}H{_RIGHT}"/>'
+        yield f'<text x="{_LEFT - 5}" y="{y + 3.5:.1f}" text-anchor="end">{text}</text>'
+
+
+def _time_axis(scale: _Scale) -> Iterator[str]:
+    length = scale.stop - scale.start
+    step = next((step for step in _TICK_SECONDS if length <= _TICKS_MAX * step), length / 2)
+    for count in range(math.ceil(scale.start / step), math.floor(scale.stop / step) + 1):
+        time = count * step
+        if step < _MINUTE:
+            pattern = "%H:%M:%S"
+        elif step >= _DAY or time % _DAY == 0:
+            pattern = "%b %d"
+        else:
+            pattern = "%H:%M"
+        x = scale.x(time)
+        anchor = "end" if x > _RIGHT - 18 else "middle"
+        yield f'<path class="grid" d="M{x} {_BOTTOM}v4"/>'
+        yield (
+            f'<text x="{x}" y="{_HEIGHT - 5}" text-anchor="{anchor}">'
+            f"{figures.moment(time, pattern)}</text>"
+        )
+
+
+def _paths(
+    scale: _Scale, line: Line, timeline: Sequence[Bucket], *, is_filled: bool
+) -> Iterator[str]:
+    """A path for each run of buckets with values. A run of one bucket shows as a dot."""
+    for has_values, run in groupby(timeline, key=lambda bucket: line.value(bucket) is not None):
+        if not has_values:
+            continue
+        buckets = list(run)
+        xs = [scale.x(bucket.start + bucket.seconds / 2) for bucket in buckets]
+        ys = [scale.y(line.value(bucket) or 0) for bucket in buckets]
+        points = "L".join(f"{x:g} {y:g}" for x, y in zip(xs, ys, strict=True))
+        if is_filled:
+            yield f'<path class="area {line.color}" d="M{points}V{_BOTTOM}H{xs[0]:g}z"/>'
+        yield f'<path class="line {line.color}" d="M{points}h0"/>'

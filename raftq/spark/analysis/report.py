@@ -1,0 +1,218 @@
+"""The result of `raftq analyze`: the aggregates with their findings, as JSON and as a short table."""
+
+import base64
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from raftq.limits import SECOND
+from raftq.past.record import utc
+from raftq.spark.analysis import figures
+from raftq.spark.analysis.aggregates import (
+    Aggregates,
+    Bucket,
+    Details,
+    ErrorGroup,
+    KeyLoad,
+    Totals,
+)
+from raftq.spark.analysis.findings import (
+    ExplainedPeriod,
+    Problem,
+    explain,
+    most_urgent_first,
+    problems_of,
+)
+
+PREFETCH_NOTE: Final = "Time in flight runs from delivery to ack or nack, and includes prefetching."
+GAP_NOTE: Final = "The figures leave out what happened there, and can be wrong next to it."
+
+COLUMNS: Final = (
+    *("queue", "subscription", "messages", "attempts", "dead", "waiting"),
+    *("wait p50", "wait p99", "in flight p50", "in flight p99", "met SLO"),
+)
+
+
+class SubscriptionReport(NamedTuple):
+    """`details` is None, and `periods` empty, if too many other subscriptions ranked higher."""
+
+    totals: Totals
+    details: Details | None
+    periods: Sequence[ExplainedPeriod]
+
+    def cells(self) -> tuple[str, ...]:
+        """Its row under `COLUMNS`."""
+        totals = self.totals
+        counts = (totals.messages, totals.attempts, totals.dead, totals.waiting)
+        durations = (totals.wait.p50, totals.wait.p99, totals.in_flight.p50, totals.in_flight.p99)
+        return (
+            totals.name,
+            totals.subscription,
+            *map(str, counts),
+            *map(figures.duration, durations),
+            figures.percentage(totals.slo_share),
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class AnalysisReport:
+    """What an analysis found. Times are seconds since 1970, and None if there are no messages.
+
+    `findings` and `queues` begin with the worst. `gaps` says what the source lacks. `to_map()` gives the
+    JSON of `raftq analyze --json`.
+    """
+
+    source: str
+    since: float | None
+    until: float | None
+    slo_seconds: float
+    gaps: Sequence[str]
+    findings: Sequence[Problem]
+    queues: Sequence[SubscriptionReport]
+    omitted_subscriptions: int
+
+    def to_map(self) -> dict[str, Any]:
+        return {
+            "source": self.source,
+            "since": _time(self.since),
+            "until": _time(self.until),
+            "slo_seconds": self.slo_seconds,
+            "in_flight_includes_prefetching": True,
+            "gaps": list(self.gaps),
+            "findings": list(map(_problem_map, self.findings)),
+            "queues": list(map(_subscription_map, self.queues)),
+            "omitted_subscriptions": self.omitted_subscriptions,
+        }
+
+    def headline(self) -> str:
+        if len(self.findings) == 1:
+            return "1 finding needs attention"
+        if self.findings:
+            return f"{len(self.findings):,} findings need attention"
+        if self.gaps:
+            return "The source has gaps; nothing in the rest needs attention"
+        return "Nothing needs attention" if self.queues else "No messages were found"
+
+    def scope(self) -> str:
+        """A sentence that gives the span and the SLO."""
+        slo = f"The SLO is a wait of at most {figures.duration(self.slo_seconds)}."
+        if self.since is None or self.until is None:
+            return slo
+        return f"{figures.span(self.since, self.until)}. {slo}"
+
+
+def make_report(source: str, aggregates: Aggregates) -> AnalysisReport:
+    slo_seconds = aggregates.slo_seconds
+    queues = []
+    problems: list[Problem] = []
+    for totals, details in aggregates.subscriptions:
+        assert aggregates.until is not None, "a source with messages has a span"
+        periods = explain(details, slo_seconds) if details else []
+        queues.append(SubscriptionReport(totals, details, periods))
+        problems += problems_of(
+            totals, details, periods, slo_seconds=slo_seconds, until=aggregates.until
+        )
+    return AnalysisReport(
+        source=source,
+        since=aggregates.since,
+        until=aggregates.until,
+        slo_seconds=slo_seconds,
+        gaps=aggregates.gaps,
+        findings=most_urgent_first(problems),
+        queues=queues,
+        omitted_subscriptions=aggregates.omitted,
+    )
+
+
+def label(name: str, subscription: str) -> str:
+    return name if subscription == "default" else f"{name} / {subscription}"
+
+
+def _time(seconds: float | None) -> str | None:
+    return None if seconds is None else utc(round(seconds * SECOND))
+
+
+def _problem_map(problem: Problem) -> dict[str, Any]:
+    return {
+        "kind": problem.kind,
+        "name": problem.name,
+        "subscription": problem.subscription,
+        "title": problem.title,
+        "text": problem.text,
+        "count": problem.count,
+        "causes": list(problem.causes),
+        "ongoing": problem.is_ongoing,
+        "since": _time(problem.start),
+        "until": _time(problem.stop),
+    }
+
+
+def _subscription_map(subscription: SubscriptionReport) -> dict[str, Any]:
+    totals = subscription.totals
+    details = subscription.details or Details()
+    return {
+        "name": totals.name,
+        "subscription": totals.subscription,
+        "messages": totals.messages,
+        "attempts": totals.attempts,
+        "dead": totals.dead,
+        "wait_seconds": totals.wait._asdict(),
+        "in_flight_seconds": totals.in_flight._asdict(),
+        "slo_share": totals.slo_share,
+        "slo_met": totals.met,
+        "slo_missed": totals.missed,
+        "waiting": totals.waiting,
+        "oldest_waiting_seconds": totals.oldest_waiting_seconds,
+        "removed": totals.removed,
+        "outcomes": totals.outcomes,
+        "failed": totals.failed,
+        "failed_seconds": totals.failed_seconds,
+        "retries": totals.retries._asdict(),
+        "detailed": subscription.details is not None,
+        "worst_periods": list(map(_period_map, subscription.periods)),
+        "errors": list(map(_error_map, details.errors)),
+        "keys": list(map(_key_map, details.keys)),
+        "timeline": list(map(_bucket_map, details.timeline)),
+    }
+
+
+def _period_map(explained: ExplainedPeriod) -> dict[str, Any]:
+    period = explained.period
+    return {
+        "since": _time(period.start),
+        "until": _time(period.stop),
+        "missed": period.missed,
+        "longest_wait_seconds": period.longest_wait,
+        "peak_backlog": explained.peak_backlog,
+        "causes": [cause.kind for cause in explained.causes],
+        "evidence": [cause.evidence for cause in explained.causes],
+    }
+
+
+def _error_map(group: ErrorGroup) -> dict[str, Any]:
+    return group._asdict() | {"first_at": _time(group.first_at), "last_at": _time(group.last_at)}
+
+
+def _key_map(load: KeyLoad) -> dict[str, Any]:
+    """As in the other commands, a key that is not UTF-8 is given as `key_base64`."""
+    fields = load._asdict()
+    del fields["key"]
+    try:
+        return {"key": load.key.decode(), **fields}
+    except UnicodeDecodeError:
+        return {"key_base64": base64.b64encode(load.key).decode(), **fields}
+
+
+def _bucket_map(bucket: Bucket) -> dict[str, Any]:
+    return {
+        "since": _time(bucket.start),
+        "seconds": bucket.seconds,
+        "arrived": bucket.arrived,
+        "retried": bucket.retried,
+        "delivered": bucket.delivered,
+        "handled": bucket.handled,
+        "failed": bucket.failed,
+        "longest_wait_seconds": bucket.longest_wait,
+        "backlog": round(bucket.backlog, 3),
+        "in_flight": round(bucket.in_flight, 3),
+    }

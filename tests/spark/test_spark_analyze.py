@@ -1,0 +1,352 @@
+"""`raftq analyze` on Spark, against a workload that notes the truth, and against a model."""
+
+import json
+import math
+import shutil
+from collections import Counter
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from spark_queue_model import EPOCH, aggregates_of, during, run_fleet
+from spark_workload import POISON, Shop
+from typer.testing import CliRunner
+
+import raftq
+from raftq.cli.main import app
+from raftq.embedded import Cluster
+from raftq.errors import InvalidArgument, QueueNotFound
+from raftq.spark.analysis import aggregates, parquet_files
+from raftq.spark.analysis import analyze as analyze_module
+from raftq.spark.analysis.analyze import analyze
+from raftq.spark.analysis.error_groups import error_group
+from raftq.spark.analysis.queries import aggregate
+from raftq.spark.pipeline.connection import loop_thread
+from raftq.spark.tasks import no_progress
+
+SLO = 10
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    data = tmp_path_factory.mktemp("shop")
+    recorded = Shop(seconds=300, rate=0.5).record(data)
+    recorded.data = data
+    return recorded
+
+
+@pytest.fixture(scope="module")
+def analyzed(spark, shop, tmp_path_factory):
+    """One run of the command, into a directory with a user's files and those of an earlier run."""
+    output = tmp_path_factory.mktemp("analyzed 100% [new]")
+    (output / "_notes.txt").write_text("mine")
+    (output / "raftq-attempts-00007.parquet").write_text("of an earlier run")
+    arguments = [shop.data, "--slo", f"{SLO}s", "--to", output, "--html", output / "_report.html"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(analyze_module, "_own_session", lambda _: nullcontext(spark))
+        result = CliRunner().invoke(app, ["analyze", *map(str, arguments), "--json"])
+    assert result.exit_code == 0, result.output
+    report = json.loads(result.stdout)
+    queues = {(queue["name"], queue["subscription"]): queue for queue in report["queues"]}
+    return SimpleNamespace(report=report, queues=queues, output=output)
+
+
+def percentiles(values):
+    ordered = sorted(values)
+    shares = {"p50": 0.5, "p99": 0.99, "max": 1}
+    ranked = {name: ordered[math.ceil(share * len(ordered)) - 1] for name, share in shares.items()}
+    return pytest.approx(ranked, rel=0.02, abs=0.02)
+
+
+def test_the_figures_are_those_that_the_workload_noted(analyzed, shop):
+    assert analyzed.queues.keys() == shop.truths.keys()
+    assert analyzed.report["gaps"] == []
+    for name, truth in shop.truths.items():
+        queue = analyzed.queues[name]
+        attempts = truth.all_attempts()
+        outcomes = Counter(attempt.outcome for attempt in attempts)
+        assert queue["messages"] == len(truth.attempts.keys() | truth.due.keys())
+        assert queue["attempts"] == len(attempts)
+        assert Counter(queue["outcomes"]) == outcomes
+        assert queue["dead"] == outcomes["dead"]
+        assert queue["waiting"] == len(truth.due)
+        assert queue["wait_seconds"] == percentiles(each.delivered - each.due for each in attempts)
+        assert queue["in_flight_seconds"] == percentiles(each.in_flight for each in attempts)
+        # Whatever still waits has done so for more than the SLO.
+        met = sum(
+            body not in truth.due and all(each.delivered - each.due <= SLO for each in tries)
+            for body, tries in truth.attempts.items()
+        )
+        assert queue["slo_share"] == met / queue["messages"]
+
+
+def test_each_planted_incident_is_named_and_the_healthy_queue_is_not(analyzed):
+    findings = [
+        (finding["name"], finding["kind"], *finding["causes"])
+        for finding in analyzed.report["findings"]
+    ]
+    assert set(findings) == {
+        ("payments", "slo_missed", "jobs_slowed"),
+        ("payments", "dead_letters"),
+        ("emails", "slo_missed", "arrivals_rose"),
+        ("thumbnails", "slo_missed", "consumers_gone"),
+    }
+    page = (analyzed.output / "_report.html").read_text()
+    assert all(finding["title"] in page for finding in analyzed.report["findings"])
+
+
+def test_the_backlog_of_a_dead_fleet_stays(analyzed, shop):
+    never_delivered = len(shop.truths["thumbnails", "default"].due)
+    timeline = analyzed.queues["thumbnails", "default"]["timeline"]
+    assert timeline[-1]["backlog"] == never_delivered > 20
+    assert timeline[-1]["in_flight"] == 0
+
+
+def test_errors_retries_and_keys(analyzed, shop):
+    payments = analyzed.queues["payments", "default"]
+    attempts = shop.truths["payments", "default"].all_attempts()
+    failed = [attempt for attempt in attempts if attempt.outcome != "acked"]
+    declined = sum(attempt.key == POISON for attempt in failed)
+    assert {group["error"]: group["attempts"] for group in payments["errors"]} == {
+        "CardDeclined: card # of order #": declined,
+        "TimeoutError: no answer from # after #": len(failed) - declined,
+    }
+    retries = [attempt for attempt in attempts if attempt.number > 1]
+    wasted = [attempt.in_flight for attempt in retries if attempt.outcome != "acked"]
+    assert payments["retries"] == {
+        "attempts": len(retries),
+        "succeeded": len(retries) - len(wasted),
+        "failed": len(wasted),
+        "failed_seconds": pytest.approx(sum(wasted), rel=0.02),
+    }
+    loads = Counter()
+    for attempt in attempts:
+        loads[attempt.key.decode()] += attempt.in_flight
+    heaviest = {load["key"]: load["in_flight_seconds"] for load in payments["keys"][:3]}
+    assert heaviest == pytest.approx(dict(loads.most_common(3)), rel=0.02)
+
+
+def test_parquet_files_replace_only_those_of_an_earlier_run(analyzed):
+    names = {path.name for path in analyzed.output.iterdir()}
+    assert names == {"_notes.txt", "_report.html", "raftq-attempts-00000.parquet"}
+    table = pq.read_table(analyzed.output)
+    assert len(table) == sum(queue["attempts"] for queue in analyzed.queues.values())
+    assert "due_by" not in table.column_names
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ({"slo": 0}, "--slo must be a positive duration"),
+        ({"slo": "nan"}, "--slo must be a positive duration"),
+        ({"slo": 1e30}, "--slo must be between"),
+        ({"since": "1h", "until": "2h"}, "--since must be before --until"),
+        ({"since": "yesterday"}, "--since"),
+        ({"to": "s3://bucket/attempts"}, "local or mounted directory"),
+        ({"to": f"{__file__}/attempts"}, "not a writable directory"),
+        ({"source": f"{__file__}-missing"}, "not a directory"),
+    ],
+)
+def test_bad_arguments_are_refused_before_spark_starts(arguments, advice, tmp_path, monkeypatch):
+    monkeypatch.setattr(analyze_module, "_own_session", None)
+    with pytest.raises(InvalidArgument, match=advice):
+        analyze(**{"source": tmp_path} | arguments)
+
+
+def test_an_unwritable_report_is_refused_before_spark_starts(tmp_path, monkeypatch):
+    monkeypatch.setattr(analyze_module, "_own_session", None)
+    result = CliRunner().invoke(app, ["analyze", str(tmp_path), "--html", str(tmp_path / "a/b")])
+    assert result.exit_code == 1
+    assert "--html takes a file in an existing directory" in result.stderr
+
+
+def test_a_failed_write_leaves_the_earlier_files(tmp_path):
+    def fail(_path):
+        raise OSError("the disk is full")
+
+    earlier = tmp_path / "raftq-attempts-00000.parquet"
+    earlier.write_text("of an earlier run")
+    with pytest.raises(OSError, match="full"):
+        parquet_files.write_attempts(SimpleNamespace(write=SimpleNamespace(parquet=fail)), tmp_path)
+    assert list(tmp_path.iterdir()) == [earlier]
+
+
+TIME = pa.timestamp("us", "UTC")
+PERIODS = pa.schema(
+    {
+        **dict.fromkeys(("queue_name", "subscription", "outcome", "error", "reason"), pa.string()),
+        **dict.fromkeys(("queue", "partition", "offset", "attempt", "session"), pa.int64()),
+        **dict.fromkeys(("due_at", "due_by", "delivered_at", "ended_at", "left_at"), TIME),
+        "delivery": pa.int64(),
+        "key": pa.binary(),
+    }
+)
+
+
+def at(seconds):
+    if seconds is None:
+        return None
+    return datetime.fromtimestamp(EPOCH, UTC) + timedelta(seconds=seconds)
+
+
+def aggregate_rows(spark, rows, *, seconds):
+    """The rows give times in seconds, and are by default different messages of the queue `jobs`."""
+    defaults = {"queue_name": "jobs", "subscription": "default", "queue": 1, "partition": 0}
+    complete = [
+        defaults
+        | {"offset": offset}
+        | {
+            name: at(value) if PERIODS.field(name).type == TIME else value
+            for name, value in row.items()
+        }
+        for offset, row in enumerate(rows)
+    ]
+    periods = spark.createDataFrame(pa.Table.from_pylist(complete, PERIODS))
+    history = SimpleNamespace(periods=periods, since=at(0), until=at(seconds), gaps=[])
+    return aggregate(spark, history, slo_micros=SLO * 1_000_000, progress=no_progress)
+
+
+def attempt(due, delivered, ended, outcome="acked", **columns):
+    times = {"due_at": due, "delivered_at": delivered, "ended_at": ended}
+    return {"attempt": 1, "outcome": "open" if ended is None else outcome, **times, **columns}
+
+
+@pytest.mark.soak
+def test_periods_and_timelines_equal_their_definitions(spark):
+    waits = run_fleet(
+        seconds=600, seed=1, prefetch=2, job=during(100, 160, 6, 1), fleet=during(500, 600, 0, 4)
+    )
+    rows = [
+        attempt(wait.due, wait.delivered, wait.ended, session=wait.session)
+        if wait.delivered is not None
+        else {"due_at": wait.due, "outcome": "waiting"}
+        for wait in waits
+    ]
+    [(totals, details)] = aggregate_rows(spark, rows, seconds=600).subscriptions
+    [(expected_totals, expected)] = aggregates_of(waits, seconds=600, slo=SLO).subscriptions
+    assert (totals.met, totals.missed) == (expected_totals.met, expected_totals.missed)
+    assert [each.missed for each in details.periods] == [each.missed for each in expected.periods]
+    assert len(details.periods) >= 2
+    for actual, wanted in zip(
+        [details, *details.periods], [expected, *expected.periods], strict=True
+    ):
+        assert actual.timeline == [
+            pytest.approx(each, abs=0.001, rel=0) for each in wanted.timeline
+        ]
+
+
+@pytest.mark.soak
+def test_what_counts_against_the_slo(spark):
+    cases = {
+        "prompt": [attempt(0, SLO, 50)],
+        "slow-retry": [
+            attempt(0, 1, 2, "nacked", offset=0),
+            attempt(5, 30, 31, attempt=2, offset=0),
+        ],
+        "overdue": [{"due_at": 50, "outcome": "waiting"}],
+        "just-sent": [{"due_at": 95, "outcome": "waiting"}],
+        "scheduled": [{"due_at": 500, "outcome": "waiting"}],
+        "expired": [{"due_at": 5, "left_at": 6, "outcome": "dead", "reason": "expired"}],
+        "cancelled": [{"due_at": 5, "left_at": 6, "outcome": "discarded", "reason": "cancelled"}],
+        "purged-early": [{"due_at": 50, "left_at": 6, "outcome": "discarded", "reason": "purged"}],
+        "old-backlog": [attempt(None, 40, 41, due_by=0)],
+        "undated": [attempt(None, 40, 41)],
+    }
+    rows = [row | {"queue_name": name} for name, rows in cases.items() for row in rows]
+    rows.append(attempt(-90, -1, 50, queue_name="prompt"))
+    found = {
+        totals.name: (totals.messages, totals.slo_share, totals.waiting, totals.dead)
+        for totals, _ in aggregate_rows(spark, rows, seconds=100).subscriptions
+    }
+    assert found == {
+        "prompt": (1, 1, 0, 0),
+        "slow-retry": (1, 0, 0, 0),
+        "overdue": (1, 0, 1, 0),
+        "just-sent": (1, None, 1, 0),
+        "scheduled": (1, None, 0, 0),
+        "expired": (1, 0, 0, 1),
+        "cancelled": (1, None, 0, 0),
+        "purged-early": (1, None, 0, 0),
+        "old-backlog": (1, 0, 0, 0),
+        "undated": (1, None, 0, 0),
+    }
+
+
+@pytest.mark.soak
+def test_the_driver_gets_few_rows_of_a_month_of_many_queues_errors_and_keys(spark, monkeypatch):
+    monkeypatch.setattr(aggregates, "SUBSCRIPTIONS_MAX", 100)
+    month = 30 * 86_400
+    errors = [
+        "".join(chr(ord("g") + int(digit)) for digit in f"{n:04}") + f" é-{n} a@b.io 0xff [1, -2.5]"
+        for n in range(2000)
+    ]
+    rows = [attempt(0, 1, 2, queue_name=f"queue-{n}") for n in range(2000)]
+    rows += [
+        attempt(n * 1000, n * 1000 + 20, n * 1000 + 21, "nacked", error=error, key=b"%d" % n)
+        for n, error in enumerate(errors)
+    ]
+    result = aggregate_rows(spark, rows, seconds=month)
+    assert (len(result.subscriptions), result.omitted) == (100, 1901)
+    assert sum(each.details is not None for each in result.subscriptions) == aggregates.DETAILED_MAX
+    totals, details = result.subscriptions[0]
+    assert (totals.name, totals.missed) == ("jobs", 2000)
+    sizes = map(len, (details.timeline, details.periods, details.errors, details.keys))
+    assert list(sizes) == [120, 5, 10, 10]
+    assert all(group.error == error_group(group.example) for group in details.errors)
+
+
+@pytest.mark.soak
+def test_a_span_and_a_queue_can_be_chosen(spark, shop, analyzed):
+    [outage] = analyzed.queues["thumbnails", "default"]["worst_periods"]
+    start = datetime.fromisoformat(outage["since"])
+    before = analyze(shop.data, queues=["thumbnails"], until=start, slo=SLO, spark=spark)
+    assert [queue.totals.slo_share for queue in before.queues] == [1]
+    assert before.findings == []
+    since = start + timedelta(seconds=30)
+    after = analyze(shop.data, queues=["thumbnails"], since=since, slo=SLO, spark=spark)
+    [queue] = after.queues
+    assert (queue.totals.attempts, queue.totals.slo_share) == (0, 0)
+    assert queue.totals.waiting == len(shop.truths["thumbnails", "default"].due)
+    assert [finding.causes for finding in after.findings] == [["consumers_gone"]]
+    with pytest.raises(QueueNotFound):
+        analyze(shop.data, queues=["missing"], spark=spark)
+
+
+@pytest.mark.soak
+def test_damage_is_a_gap(spark, shop, tmp_path):
+    data = shutil.copytree(shop.data, tmp_path / "data")
+    shutil.rmtree(data / "n1" / "group-1")
+    report = analyze(data, spark=spark, to=tmp_path / "attempts")
+    assert any("group 1" in gap for gap in report.gaps)
+    assert len(pq.read_table(tmp_path / "attempts")) == 0
+
+
+@pytest.mark.soak
+def test_a_cluster_and_its_archive(spark, tmp_path):
+    """The log ends with the sends, so only the clock tells how long the backlog has waited."""
+    with loop_thread() as thread:
+        cluster = Cluster(1, data=tmp_path / "data", groups=1)
+        thread.run(cluster.start())
+        try:
+            with raftq.Client(cluster.url) as client:
+                client.create_queue("jobs")
+                client.send_many("jobs", [b"job"] * 10)
+                client.ack(client.receive("jobs", max_messages=4, wait=60))
+            command = ["archive", str(tmp_path / "archive"), "--url", cluster.url]
+            result = CliRunner().invoke(app, command)
+            assert result.exit_code == 0, result.output
+            began = datetime.now(UTC).timestamp()
+            live = analyze(cluster.url, spark=spark)
+        finally:
+            thread.run(cluster.stop())
+    assert live.until >= began
+    for report in (live, analyze(tmp_path / "archive", spark=spark)):
+        [totals] = [queue.totals for queue in report.queues]
+        assert (totals.messages, totals.attempts, totals.waiting) == (10, 4, 6)
+        assert report.gaps == []
