@@ -33,10 +33,10 @@ from waiting import until_async
 
 from raftq import AsyncClient
 from raftq.client import sharing
+from raftq.client.client import BaseClient
 from raftq.client.reading import pages
 from raftq.client.reading.requests import QueueReads
-from raftq.client.transactions.appender import Appender
-from raftq.client.transactions.transaction import Transaction
+from raftq.client.transport.session import GroupSession
 from raftq.contrib import eventsourcing as module
 from raftq.contrib.eventsourcing import events, heads, histories
 from raftq.contrib.eventsourcing.settings import client_options
@@ -218,28 +218,31 @@ def test_a_save_reads_only_after_a_conflict(factory, other, clock, monkeypatch):
     assert reads == [1, 1]
 
 
-def test_saves_share_commits_and_fail_separately(factory, other, monkeypatch):
+def test_saves_share_commits_and_fail_separately(factory, other, clock, monkeypatch):
     names = [f"order-{number}" for number in range(8)]
     recorder = factory.application_recorder()
     recorder.insert_events([event(1, name=name) for name in names])
     other.application_recorder().insert_events([event(2, name=names[3])])
-    commit_append = Transaction.commit_append
+    append = BaseClient.append
+    command = GroupSession.command
     appends = []
-    sizes = []
+    commits = []
 
-    async def after_all_began(self, append, *arguments):
+    async def counted(*arguments, **options):
+        appends.append(arguments)
+        return await append(*arguments, **options)
+
+    async def after_all_began(*arguments, **options):
         await until_async(lambda: len(appends) == len(names))
-        sizes.append(len(append.bodies))
-        return await commit_append(self, append, *arguments)
+        commits.append(arguments)
+        return await command(*arguments, **options)
 
-    append = Appender.append
-    monkeypatch.setattr(Appender, "append", lambda *given: appends.append(1) or append(*given))
-    monkeypatch.setattr(Transaction, "commit_append", after_all_began)
+    monkeypatch.setattr(BaseClient, "append", counted)
+    monkeypatch.setattr(GroupSession, "command", after_all_began)
     monkeypatch.setattr(sharing, "LINGER_SECONDS", 60)
-    monkeypatch.setattr(heads, "SILENCE_SECONDS", 600)
     with ThreadPoolExecutor(len(names)) as pool:
         saves = [pool.submit(recorder.insert_events, [event(2, name=name)]) for name in names]
-    assert max(sizes) > 1
+    assert len(commits) < len(names)
     assert isinstance(saves.pop(3).exception(), IntegrityError)
     assert sorted(save.result()[0] for save in saves) == list(range(10, 17))
 
