@@ -9,6 +9,7 @@ from raftq.bench.results import Measured, Row, row_of
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.measurements import ReplayReport
 from raftq.spark.pipeline.recordings.sources import Source
 from raftq.spark.pipeline.replay import replay
 
@@ -19,14 +20,24 @@ async def _delete_queues(prefix: str, client: AsyncClient) -> None:
             await client.delete_queue(queue.name, force=True)
 
 
-def measure_replay(spark: SparkSession, source: Source, url: str, *, speed: str, keep: bool) -> Row:
+def measure_replay(
+    spark: SparkSession,
+    source: Source,
+    url: str,
+    *,
+    speed: str,
+    keep: bool,
+    consumers: int | None = None,
+) -> Row:
     """Replay into new queues, which are deleted unless `keep`, and return a row of results.
 
     Raises: RaftqError, also if the target does not hold what the source held.
     """
     target, prefix = Connection.resolve(url), f"bench-{secrets.token_hex(4)}-"
     try:
-        report = replay(source, target, speed=speed, prefix=prefix, spark=spark)
+        report = replay(
+            source, target, speed=speed, consumers=consumers, prefix=prefix, spark=spark
+        )
     finally:
         if not keep:
             target.call(partial(_delete_queues, prefix))
@@ -40,4 +51,25 @@ def measure_replay(spark: SparkSession, source: Source, url: str, *, speed: str,
         **{f"{name}_ms": value for name, value in report.latency_ms.items()},
         "speed": report.speed,
         "lag_ms": report.lag_ms,
+        **_consumer_fields(report, prefix),
     }
+
+
+def _consumer_fields(report: ReplayReport, prefix: str) -> Row:
+    """The figures of each played subscription, and at the top those of the worst one."""
+    if report.consumers is None:
+        return {}
+    subscriptions = report.to_map()["subscriptions"]
+    fields: Row = {"consumers": report.consumers, "subscriptions": subscriptions}
+    for subscription in subscriptions:
+        subscription["queue"] = subscription["queue"].removeprefix(prefix)
+    for side, start in (("recorded", "recorded_"), ("replayed", "")):
+        figures = [subscription[side] for subscription in subscriptions]
+        waits = [one["wait_seconds"] for one in figures if one["wait_seconds"]]
+        for name in ("p50", "p99"):
+            longest = max((wait[name] for wait in waits), default=0)
+            fields[f"{start}wait_{name}_ms"] = round(longest * 1e3, 3)
+        fields[f"{start}backlog_max"] = max(one["backlog_max"] for one in figures)
+        for one in figures:
+            del one["backlog"]  # Its hundreds of points would swamp a line of results.
+    return fields

@@ -184,7 +184,7 @@ class PartitionClient(AsyncClient):
 class _PinnedBatch(OutgoingBatch):
     """A batch that is valid under one sequence number only."""
 
-    __slots__ = ("_columns", "_pinned", "on_ack")
+    __slots__ = ("_columns", "_pinned", "on_ack", "on_stored")
 
     def __init__(
         self, columns: Columns, sequence: int, until: int, on_ack: Callable[[], None] | None
@@ -192,6 +192,7 @@ class _PinnedBatch(OutgoingBatch):
         super().__init__(until=until, shared=Shared(acks=ACKS_QUORUM))
         self.bodies = columns.bodies
         self.on_ack = on_ack
+        self.on_stored: Callable[[range], None] | None = None
         self._columns = columns
         self._pinned = sequence
 
@@ -249,8 +250,14 @@ class PartitionWriter:
         """Wait for room in the window. Raises the first error of any batch."""
         await self._drain(WINDOW - 1)
 
-    def write(self, columns: Columns, on_ack: Callable[[], None] | None = None) -> None:
-        """Send one batch; await `ready` first. Raises: InvalidArgument."""
+    def write(
+        self,
+        columns: Columns,
+        on_ack: Callable[[], None] | None = None,
+        *,
+        on_stored: Callable[[range], None] | None = None,
+    ) -> None:
+        """Send one batch; await `ready` first. `on_stored` gets its offsets. Raises: InvalidArgument."""
         count = len(self._queue.groups)
         keys = columns.keys if self._queue.config.get("index_keys") else None
         if keys and any(partition_for(key, count) != self._partition for key in keys if key):
@@ -264,6 +271,7 @@ class PartitionWriter:
         until = self._clock.monotonic() + self._timeout_us
         batch = _PinnedBatch(columns, self._sequence, until, on_ack)
         batch.time = now
+        batch.on_stored = on_stored
         self._sequence += len(columns.bodies)
         self._pending.append(batch)
         self._outbox.put(batch)
@@ -284,8 +292,12 @@ class PartitionWriter:
         self._pending.remove(batch)
         if batch.error is not None:
             self.ended(batch.error)
-        elif batch.on_ack is not None:
+            return
+        if batch.on_ack is not None:
             batch.on_ack()
+        if batch.on_stored is not None and batch.published is not None:
+            start = batch.published.base_offset
+            batch.on_stored(range(start, start + batch.published.count))
 
     def other_outbox(self, _batch: OutgoingBatch) -> None:
         """A writer has one partition."""

@@ -16,6 +16,7 @@ from raftq.spark.session import is_local, session
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch
+    from pyspark import RDD
     from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.types import StructType
 
@@ -59,13 +60,21 @@ class Tasks:
         assert self.spark is not None
         if not items:
             return []
-        try:
-            rdd = self.spark.sparkContext.parallelize(items, len(items))
-            return rdd.map(partial(_run, task)).collect()
-        except Exception as error:
-            if found := _FAILURE.search(str(error)):
-                raise from_code(int(found[1]), found[2], outcome="unknown") from None
-            raise
+        rdd = self.spark.sparkContext.parallelize(items, len(items))
+        return _collect(rdd.map(partial(_run, task)))
+
+    def map_with(
+        self,
+        task: Callable[[Item, Iterable[bytes]], Coroutine[Any, Any, Result]],
+        items: Sequence[Item],
+        inputs: "RDD[tuple[int, bytes]]",
+    ) -> list[Result]:
+        """As `map`, but the task for `items[n]` also gets the inputs with the key n, as a stream."""
+
+        def run(number: int, own: Iterable[tuple[int, bytes]]) -> list[Result]:
+            return [_run(partial(task, items[number]), (data for _, data in own))]
+
+        return _collect(inputs.partitionBy(len(items), int).mapPartitionsWithIndex(run))
 
     def run(self, work: Sequence[Callable[[], Result]]) -> list[Result]:
         """The results, in order. A RaftqError in a task is raised here with its type."""
@@ -133,6 +142,15 @@ def _pickled(work: Callable[[], object]) -> Iterator["RecordBatch"]:
     except RaftqError as error:
         result = error
     yield pa.record_batch({"result": [pickle.dumps(result)]})
+
+
+def _collect(results: "RDD[Result]") -> list[Result]:
+    try:
+        return results.collect()
+    except Exception as error:
+        if found := _FAILURE.search(str(error)):
+            raise from_code(int(found[1]), found[2], outcome="unknown") from None
+        raise
 
 
 def _run(task: Task[Item, Result], item: Item) -> Result:

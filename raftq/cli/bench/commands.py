@@ -21,6 +21,7 @@ from raftq.cli.framework.passwords import local_admin_password
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.embedded.ledger import write_ledger
 from raftq.env import loop
+from raftq.limits import MAX_RECEIVE_MESSAGES
 from raftq.parsing import is_empty
 
 _LOCAL: Final = tuple(name for name in WORKLOADS if name not in SHARED)
@@ -52,6 +53,15 @@ Recorded = Annotated[
         help=f"Replay a recorded log instead of running cases. {spark_jobs.SOURCE_HELP}",
     ),
 ]
+Consumers = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        max=MAX_RECEIVE_MESSAGES,
+        metavar="N",
+        help="With --replay: also play the recorded consumers, with N slots for each subscription.",
+    ),
+]
 
 
 def run(
@@ -80,6 +90,7 @@ def run(
     secure: Secure = False,
     recorded: Recorded = None,
     speed: Annotated[str, typer.Option(help="With --replay: a factor like 10, or max.")] = "max",
+    consumers: Consumers = None,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
     as_json: JsonOption = False,
 ) -> None:
@@ -96,6 +107,8 @@ def run(
     """
     if recorded and (workload or ledger):
         raise typer.BadParameter("--replay cannot be combined with cases or --ledger")
+    if consumers is not None and not recorded:
+        raise typer.BadParameter("--consumers needs --replay")
     if secure and (url or recorded):
         raise typer.BadParameter("--secure cannot be combined with --url or --replay")
     names = choose(workload or SHARED, (*SHARED, *_LOCAL), "unknown case")
@@ -115,7 +128,16 @@ def run(
     total = rounds * (1 if recorded else len(names))
     with reporting(total, as_json=as_json, path=results) as reporter:
         if recorded:
-            _replay(reporter, recorded, rounds, url=url, keep=keep, speed=speed, master=master)
+            _replay(
+                reporter,
+                recorded,
+                rounds,
+                url=url,
+                keep=keep,
+                speed=speed,
+                consumers=consumers,
+                master=master,
+            )
         elif cases:
             with ExitStack() as stack:
                 data = keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -134,23 +156,32 @@ def _replay(
     url: str | None,
     keep: Path | None,
     speed: str,
+    consumers: int | None,
     master: str,
 ) -> None:
     def replay_once(_case: str) -> Row:
         before = loop.run(broker.totals())
-        row = measure_replay(spark, source, broker.url, speed=speed, keep=bool(keep and not url))
+        keeps_queues = keep is not None and not url
+        row = measure_replay(
+            spark, source, broker.url, speed=speed, consumers=consumers, keep=keeps_queues
+        )
         return row | loop.run(broker.costs_since(before, row["messages"]))
 
     with spark_jobs.spark_errors():
         from raftq.bench.recorded import measure_replay  # noqa: PLC0415
         from raftq.spark import tasks as spark_tasks  # noqa: PLC0415
         from raftq.spark.pipeline import replay  # noqa: PLC0415
+        from raftq.spark.pipeline.consumers.recorded import open_logs  # noqa: PLC0415
         from raftq.spark.pipeline.recordings import sources  # noqa: PLC0415
 
         # Refuse wrong arguments before starting anything.
         replay.parse_speed(speed)
         source = spark_jobs.read_source(recorded, DEFAULT_TIMEOUT)
-        sources.open_recording(source)
+        if consumers is None:
+            sources.open_recording(source)
+        else:
+            with open_logs(source, (), allow_gaps=False):
+                pass
         with (
             blocking_cluster(SharedRaftq(url), keep) as broker,
             spark_tasks.own_session(master, "raftq bench") as spark,

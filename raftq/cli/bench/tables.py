@@ -58,6 +58,16 @@ _TABLES: Final = {
     },
 }
 """Cases, and the heading of each field. Other cases have those of `_THROUGHPUT`."""
+_CONSUMERS: Final = {
+    "consumers": "slots",
+    "wait_p50_ms": "wait p50 ms",
+    "recorded_wait_p50_ms": "recorded",
+    "wait_p99_ms": "wait p99 ms",
+    "recorded_wait_p99_ms": "recorded",
+    "backlog_max": "largest backlog",
+    "recorded_backlog_max": "recorded",
+}
+"""The second table of a replay that played the consumers."""
 _RELATIVE: Final = ("drain_cpu_seconds", "node_cpu_seconds", "restart_seconds")
 _CLIENT_IS_BUSY: Final = 0.85
 """A share of one core."""
@@ -146,6 +156,9 @@ def _print_cases(rows: Sequence[Row]) -> None:
         if shown := [case for case in summaries if case in cases]:
             lines = [[case, *(cell(case, name) for name in columns)] for case in shown]
             print_table(["case", *columns.values()], lines)
+    if "recorded_backlog_max" in rows[0]:
+        lines = [[case, *(cell(case, name) for name in _CONSUMERS)] for case in summaries]
+        print_table(["case", *_CONSUMERS.values()], lines)
     _print_hint("Compare rows of one run only.")
 
 

@@ -8,15 +8,16 @@ import typer
 
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.options import FILE, JsonOption, TimeoutOption, choice
-from raftq.cli.framework.output import print_error, print_json, print_note
+from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.transport.url import parse_url
 from raftq.errors import InvalidArgument, NotInstalled
+from raftq.limits import MAX_RECEIVE_MESSAGES
 
 if TYPE_CHECKING:
-    from raftq.spark.pipeline.measurements import ReplayReport
+    from raftq.spark.pipeline.measurements import ConsumerFigures, ReplayReport
 
 Timing = Annotated[
     str,
@@ -28,9 +29,18 @@ Timing = Annotated[
 Tasks = Annotated[
     int | None, typer.Option(min=1, help="Most Spark tasks. Default: one for each executor core.")
 ]
+Consumers = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        max=MAX_RECEIVE_MESSAGES,
+        metavar="N",
+        help="Also play the recorded consumers, with N slots for each subscription, and compare the waits.",
+    ),
+]
 Plot = Annotated[
     Path | None,
-    typer.Option(**FILE, help="Plot throughput, lag and latency to a .png, .svg or .pdf file."),
+    typer.Option(**FILE, help="Plot the measurements to a .png, .svg or .pdf file."),
 ]
 
 
@@ -40,6 +50,7 @@ def replay(
     speed: Annotated[
         str, typer.Option(metavar="FACTOR|max", help="1 is the recorded pace; max does not wait.")
     ] = "1",
+    consumers: Consumers = None,
     queues: spark_jobs.QueuesOption = None,
     prefix: Annotated[str, typer.Option(help="Put this before each queue's name.")] = "",
     backup: spark_jobs.BackupOption = None,
@@ -58,8 +69,12 @@ def replay(
     kept. Exit status 1 if the target does not hold what the source held, or its consumers cannot
     get it. Needs the extra `spark`.
 
+    With --consumers, each message is also held for its recorded handling time, and fails where it did.
+    --speed scales only the arrivals. The source must be a log: an export or a backup has no deliveries.
+
     ```
     raftq replay raftq-data --to raftq://staging:7400 --speed 10
+    raftq replay raftq-data --to raftq://staging:7400 --speed 10 --consumers 40
     raftq replay history --to raftq://staging:7400 --speed max --plot replay.png
     raftq replay raftq://broker:7400 --to raftq://broker:7400 --queue orders --prefix copy-
     ```
@@ -79,6 +94,7 @@ def replay(
             spark_jobs.read_source(source, timeout, backup=backup),
             connection.Connection.resolve(to, timeout=timeout),
             speed=speed,
+            consumers=consumers,
             queues=queues or (),
             prefix=prefix,
             timing=timing,
@@ -136,5 +152,33 @@ def _show(report: "ReplayReport") -> None:
         None: "not checked",
     }
     print_table(("", ""), [*rows, ("verified", verdicts[report.verified])])
+    if report.subscriptions:
+        _show_subscriptions(report)
     for note in report.notes:
         print_note(note)
+
+
+def _show_subscriptions(report: "ReplayReport") -> None:
+    def cells(figures: "ConsumerFigures") -> list[object]:
+        waits = figures.wait_seconds
+        shown = [f"{waits[name]:,.3f}" if waits else None for name in ("p50", "p99", "max")]
+        return [figures.slots, figures.attempts, figures.dead, *shown, figures.backlog_max]
+
+    for subscription in report.subscriptions:
+        print_text("")
+        print_text(f"queue {subscription.queue}, subscription {subscription.subscription}")
+        print_table(
+            ("", "slots", "attempts", "dead", "wait p50 (s)", "p99", "max", "largest backlog"),
+            [
+                ["recorded", *cells(subscription.recorded)],
+                ["replayed", *cells(subscription.replayed)],
+            ],
+        )
+        if subscription.assumed:
+            print_text(
+                f"{subscription.assumed:,} attempts have no recorded handling time, and took the mean."
+            )
+    print_note(
+        "a wait lasts until a handler has the message, so it includes prefetching; "
+        "the recorded slots, and the time in a prefetch buffer, are estimates"
+    )

@@ -2,6 +2,7 @@
 
     export.py          copies a recording to partitioned Parquet; interval_export.py does so for a log archive
     replay.py          publishes a recording to a cluster, with replaying/; measurements.py is its result
+    consumers/         plays the recorded consumers during a replay
     mirror_audit.py    compares a mirror with its source
     recordings/        the inputs of export and replay
     live.py, writing/  `format("raftq")` with the option `servers`: the source and the sink

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from raftq.client.encryption import Keyring, Open, QueueFacts
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying.paging import PagedRanges
@@ -29,8 +30,17 @@ def producer_id(name: str) -> int:
     return xxh3_64_intdigest(name.encode()) or 1
 
 
+class _NoDecryption(Keyring):
+    def unscoped_opener(self, queue: QueueFacts) -> Open:  # noqa: ARG002
+        return lambda body: body
+
+
 class PipelineClient(PartitionClient):
     """The client of drivers and executors."""
+
+    def leave_bodies_encrypted(self) -> None:
+        """From now on, receive messages as they are stored, so that no key is needed."""
+        self._router.keyring = _NoDecryption(None, self._outside.entropy)
 
     async def counter(self, queue: QueueInfo, partition: int, name: str, minimum: int = 0) -> int:
         """Atomically raise a counter to at least `minimum`, and return its value.

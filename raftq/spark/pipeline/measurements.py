@@ -21,6 +21,15 @@ class LatencyHistogram(Counter[int]):
         for bucket, count in zip(*np.unique(buckets, return_counts=True), strict=True):
             self[int(bucket)] += int(count) * weight
 
+    def add(self, seconds: float) -> None:
+        self[math.ceil(math.log(max(seconds * 1e6, 1), _GROWTH))] += 1
+
+    def percentiles_seconds(self) -> dict[str, float] | None:
+        percentiles = self.percentiles_ms()
+        if percentiles is None:
+            return None
+        return {name: round(milliseconds / 1e3, 6) for name, milliseconds in percentiles.items()}
+
     def percentiles_ms(self) -> dict[str, float] | None:
         if not self:
             return None
@@ -86,6 +95,56 @@ class Measurements:
 
 
 @dataclass(frozen=True, kw_only=True)
+class BacklogPoint:
+    """The most messages that waited in an interval, which starts `seconds` after the first was due."""
+
+    seconds: float
+    messages: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConsumerFigures:
+    """How a subscription fared, in the recording or in the replay.
+
+    Attributes:
+        slots: The slots that were played. For the recording, an estimate of those that it had.
+        attempts: Those that reached a handler in the recording.
+        dead: The messages that ended as dead letters.
+        wait_seconds: Percentiles and the mean of the time from being due to reaching a handler, for those
+            attempts. It includes the wait in a prefetch buffer, which is an estimate for the recording.
+        backlog_max: The most messages that were due and had not reached a handler.
+        backlog: That number over time.
+    """
+
+    slots: int
+    attempts: int
+    dead: int
+    wait_seconds: dict[str, float] | None
+    backlog_max: int
+    backlog: list[BacklogPoint]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SubscriptionReport:
+    """A subscription whose consumers were played.
+
+    Attributes:
+        queue: The queue's name in the target.
+        messages: Those that the replay gave the subscription.
+        assumed: Attempts without a recorded handling time, which took the subscription's mean.
+        handling_seconds: Percentiles of the estimated handling times.
+    """
+
+    queue: str
+    subscription: str
+    messages: int
+    assumed: int
+    handling_seconds: dict[str, float] | None
+    recorded: ConsumerFigures
+    replayed: ConsumerFigures
+
+
+@dataclass(frozen=True, kw_only=True)
 class ReplayReport:
     """The result of a replay.
 
@@ -102,6 +161,8 @@ class ReplayReport:
             messages or can get them; None if that was not checked.
         mismatches: What the check found.
         notes: Settings of target queues that change when, or in which order, they deliver.
+        consumers: The slots that were played for each subscription; None if there were none.
+        subscriptions: The waits and the backlog of each played subscription, beside the recorded ones.
 
     """
 
@@ -125,6 +186,8 @@ class ReplayReport:
     mismatches: list[str]
     timeline: list[dict[str, float]]
     notes: list[str] = field(default_factory=list)
+    consumers: int | None = None
+    subscriptions: list[SubscriptionReport] = field(default_factory=list)
 
     def to_map(self) -> dict[str, Any]:
         return asdict(self)

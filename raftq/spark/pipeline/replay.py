@@ -4,9 +4,10 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -18,10 +19,14 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.limits import SECOND
 from raftq.parsing import parse_choice
-from raftq.queue_options import STORED, options_of
+from raftq.queue_options import DELIVERY_OPTIONS, STORED, options_of
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.connection import Connection
-from raftq.spark.pipeline.measurements import Measurements, ReplayReport
+from raftq.spark.pipeline.consumers import playing, recorded
+from raftq.spark.pipeline.consumers import target as consumed_target
+from raftq.spark.pipeline.consumers.shares import split_by_queue
+from raftq.spark.pipeline.consumers.slots import SLOTS_MAX
+from raftq.spark.pipeline.measurements import Measurements, ReplayReport, SubscriptionReport
 from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.pipeline.replaying import player
@@ -29,10 +34,28 @@ from raftq.spark.pipeline.replaying.deliverable import Outcomes
 from raftq.spark.pipeline.replaying.player import Check, Played, ReplaySchedule, ReplayTarget
 
 _NOT_COPIED: Final = frozenset(name for name, each in STORED.items() if not each.replay)
+_NOT_COPIED_FOR_CONSUMERS: Final = _NOT_COPIED - set(DELIVERY_OPTIONS) | {"paused"}
+"""The recorded waits include those for the delivery limits, so played consumers get the same limits."""
+_LISTED_MAX: Final = 10
 _LEAD_SECONDS: Final = 0.5
 """Added to the time that tasks were seen to need for starting."""
 
 _Subscriptions = dict[QueuePartition, Mapping[str, SubscriptionCounts]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Settings:
+    """The checked arguments of `replay`. `speed` is None for "max"."""
+
+    connection: Connection
+    speed: float | None
+    column: str
+    prefix: str
+    verify: bool
+    tasks: int | None
+    spark: SparkSession | None
+    master: str
+    progress: spark_tasks.Progress
 
 
 def replay(
@@ -40,6 +63,7 @@ def replay(
     to: str | Connection,
     *,
     speed: float | str = 1,
+    consumers: int | None = None,
     queues: Sequence[str] = (),
     prefix: str = "",
     timing: str = "log_time",
@@ -55,7 +79,9 @@ def replay(
     Args:
         source: A cluster's URL or `Connection`, data directories, or an export.
         to: The target cluster's URL or `Connection`.
-        speed: A multiple of the recorded pace, or "max".
+        speed: A multiple of the recorded pace of the arrivals, or "max".
+        consumers: Also play the consumers, with this many slots for each subscription. A slot holds a
+            message for its recorded handling time, and fails where the recording did.
         queues: The queues to replay; all if empty.
         prefix: Put before each queue's name in the target.
         timing: Pace by "log_time" (when the source appended a message) or "timestamp".
@@ -68,35 +94,149 @@ def replay(
         progress: Called with a description, the work done and the total.
 
     Raises:
-        InvalidArgument: An argument is wrong, or a target queue cannot take the messages.
+        InvalidArgument: An argument is wrong, or a target queue cannot take the messages. With
+            `consumers`, also if the source has no deliveries, or a target queue has other traffic.
         OffsetOutOfRange: Offsets are missing and `allow_gaps` is false.
         RaftqError: The source or the target failed. What was published stays.
 
     """
     spark_tasks.refuse_connect(spark, master, "a replay")
-    factor, column = parse_speed(speed), parse_choice(timing, ("log_time", "timestamp"), "timing")
     if tasks is not None and tasks < 1:
         raise InvalidArgument(f"tasks must be at least 1, not {tasks}")
-    connection = to if isinstance(to, Connection) else Connection.resolve(to)
-    recording = open_recording(source, queues, allow_gaps=allow_gaps)
-    if not recording.queues:
-        raise QueueNotFound(f"{recording.name} has no queues to replay")
-    infos, created = connection.call(partial(_prepare, recording, prefix))
-    target = ReplayTarget(connection, infos, secrets.token_hex(16))
-    progress("starting Spark", 0, None)
-    with spark_tasks.executors(spark, master, "raftq replay") as executors:
+    check_consumers(consumers)
+    settings = _Settings(
+        speed=parse_speed(speed),
+        column=parse_choice(timing, ("log_time", "timestamp"), "timing"),
+        connection=to if isinstance(to, Connection) else Connection.resolve(to),
+        prefix=prefix,
+        verify=verify,
+        tasks=tasks,
+        spark=spark,
+        master=master,
+        progress=progress,
+    )
+    if consumers is None:
+        return _replay_messages(open_recording(source, queues, allow_gaps=allow_gaps), settings)
+    with recorded.open_logs(source, queues, allow_gaps=allow_gaps) as recording:
+        return _replay_with_consumers(source, recording, consumers, settings)
+
+
+def _replay_messages(recording: Recording, settings: _Settings) -> ReplayReport:
+    is_live = recording.connection is not None
+    existing = _existing_queues(recording, settings, refuses_source=is_live)
+    target, created = _create_missing(recording, existing, settings, _NOT_COPIED)
+    settings.progress("starting Spark", 0, None)
+    with spark_tasks.executors(settings.spark, settings.master, "raftq replay") as executors:
         executors.map(player.warm_up, [None] * executors.slots)
-        parts = recording.split(tasks or executors.slots)
-        counts, before = _subscriptions(target), _ends(target)
-        schedule = None if factor is None else _schedule(executors, parts, column, factor)
-        with _watching(target, sum(before.values()), recording.messages, progress):
+        parts = recording.split(settings.tasks or executors.slots)
+        counts = _subscriptions(target)
+        before = _ends(target)
+        first_times = partial(executors.map, partial(player.first_time, settings.column), parts)
+        schedule = _schedule(first_times, settings)
+        with _watching(target, sum(before.values()), recording.messages, settings.progress):
             played = executors.map(partial(player.play, target, schedule), parts)
-        report = _report(recording, target, played, created, factor)
-        if not verify:
+        report = _report(recording, target, played, created, settings.speed)
+        if not settings.verify:
             return report
-        progress("verifying the target", 0, None)
+        settings.progress("verifying the target", 0, None)
         mismatches = _verify(executors, target, played, before, counts)
     return replace(report, verified=not mismatches, mismatches=mismatches)
+
+
+def _replay_with_consumers(
+    source: Source, recording: Recording, slots: int, settings: _Settings
+) -> ReplayReport:
+    """Nothing in the target is changed until the source and the target are known to be suitable."""
+    existing = _existing_queues(recording, settings, refuses_source=True)
+    settings.progress("starting Spark", 0, None)
+    with spark_tasks.executors(settings.spark, settings.master, "raftq replay") as executors:
+        settings.progress("reading the recorded attempts", 0, None)
+        with recorded.read_attempts(executors, source, recording) as attempts:
+            subscriptions = attempts.subscriptions
+            if not subscriptions:
+                raise InvalidArgument(
+                    f"{recording.name} has no deliveries of {_listed(recording.queues)}, so there are "
+                    "no consumers to play; leave out --consumers"
+                )
+            consumed_target.refuse_unsuitable(
+                settings.connection,
+                existing,
+                subscriptions,
+                prefix=settings.prefix,
+                verify=settings.verify,
+            )
+            target, created = _create_missing(
+                recording, existing, settings, _NOT_COPIED_FOR_CONSUMERS
+            )
+            fleet = playing.Fleet(subscriptions, slots=slots, speed=settings.speed)
+            with consumed_target.subscribed(target, subscriptions, verify=settings.verify):
+                report = _play_consumers(executors, attempts, recording, target, fleet, settings)
+    return replace(report, created=created)
+
+
+def _play_consumers(
+    executors: spark_tasks.Tasks,
+    attempts: recorded.RecordedAttempts,
+    recording: Recording,
+    target: ReplayTarget,
+    fleet: playing.Fleet,
+    settings: _Settings,
+) -> ReplayReport:
+    weights = Counter[str]()
+    for subscription in fleet.subscriptions:
+        weights[subscription.queue] += subscription.attempts
+    parts = split_by_queue(recording, weights, settings.tasks or executors.slots)
+    counts = _subscriptions(target)
+    before = _ends(target)
+    dead_before = consumed_target.dead_letters(target)
+    first_times = partial(attempts.map, partial(playing.rehearse, settings.column), parts)
+    schedule = _schedule(first_times, settings)
+    with _watching(target, sum(before.values()), recording.messages, settings.progress):
+        results = attempts.map(partial(playing.play, target, schedule, fleet), parts)
+    played = [result.played for result in results]
+    subscriptions = consumed_target.with_dead_letters(
+        target, [report for result in results for report in result.subscriptions], dead_before
+    )
+    report = _report(recording, target, played, [], settings.speed, consumed=weights.keys())
+    notes = [
+        *report.notes,
+        *(f"the recorded attempts are incomplete: {gap}" for gap in attempts.gaps),
+    ]
+    notes += [note for result in results for note in result.notes]
+    if unconsumed := recording.queues.keys() - weights.keys():
+        notes.append(f"no consumers were played for {_listed(unconsumed)}, which had no deliveries")
+    report = replace(report, consumers=fleet.slots, subscriptions=subscriptions, notes=notes)
+    if not settings.verify:
+        return report
+    settings.progress("verifying the target", 0, None)
+    mismatches = _verify(executors, target, played, before, counts, consumed=weights.keys())
+    mismatches += [problem for result in results for problem in result.problems]
+    mismatches += _other_dead_letters(subscriptions)
+    return replace(report, verified=not mismatches, mismatches=mismatches)
+
+
+def _other_dead_letters(subscriptions: list[SubscriptionReport]) -> list[str]:
+    return [
+        f"queue {report.queue!r}: subscription {report.subscription!r} has "
+        f"{report.replayed.dead:,} new dead letters instead of {report.recorded.dead:,}"
+        for report in subscriptions
+        if report.replayed.dead != report.recorded.dead
+    ]
+
+
+def _listed(queues: Collection[str]) -> str:
+    names = ", ".join(map(repr, sorted(queues)[:_LISTED_MAX]))
+    if len(queues) > _LISTED_MAX:
+        names += f" and {len(queues) - _LISTED_MAX:,} more"
+    return f"queue {names}" if len(queues) == 1 else f"queues {names}"
+
+
+def check_consumers(consumers: int | None) -> None:
+    """Raises: InvalidArgument."""
+    if consumers is not None and not (type(consumers) is int and 1 <= consumers <= SLOTS_MAX):
+        raise InvalidArgument(
+            f"consumers must be a whole number from 1 to {SLOTS_MAX:,}, not {consumers!r:.100}"
+        )
 
 
 def parse_speed(speed: float | str) -> float | None:
@@ -112,9 +252,9 @@ def parse_speed(speed: float | str) -> float | None:
     )
 
 
-def _target_options(queue: RecordedQueue) -> dict[str, Any]:
+def _target_options(queue: RecordedQueue, not_copied: frozenset[str]) -> dict[str, Any]:
     """The options to create a target with."""
-    copied = {name: value for name, value in queue.config.items() if name not in _NOT_COPIED}
+    copied = {name: value for name, value in queue.config.items() if name not in not_copied}
     options = options_of({"partitions": queue.partitions} | copied)
     if options.get("ordering") == "timestamp":
         # Every recorded timestamp would be too late. The messages are published in that order.
@@ -122,32 +262,61 @@ def _target_options(queue: RecordedQueue) -> dict[str, Any]:
     return options
 
 
-async def _prepare(
-    recording: Recording, prefix: str, client: PartitionClient
-) -> tuple[dict[str, QueueInfo], list[str]]:
-    """The target's queues by source name, and those that had to be created."""
-    cluster, found, created = await client.cluster_id(), {}, []
-    for name, queue in recording.queues.items():
-        try:
-            info = found[name] = await client.queue_info(prefix + name)
-        except QueueNotFound:
-            continue
-        if recording.connection is not None and queue.id == f"{cluster}/{info.id}":
-            raise InvalidArgument(
-                f"queue {name!r} would be replayed into itself; use another cluster or --prefix"
-            )
-        if info.is_encrypted != bool(queue.config.get("encrypted")):
-            side = "target" if info.is_encrypted else "source"
-            raise InvalidArgument(
-                f"queue {info.name!r} is encrypted only in the {side}, and replay copies bodies "
-                "as they are stored; use --prefix to replay into a new queue"
-            )
-    for name, queue in recording.queues.items():
-        if name not in found:
-            await client.create_queue(prefix + name, **_target_options(queue))
-            found[name] = await client.queue_info(prefix + name)
-            created.append(prefix + name)
-    return found, created
+def _existing_queues(
+    recording: Recording, settings: _Settings, *, refuses_source: bool
+) -> dict[str, QueueInfo]:
+    """The queues that the target already has, by source name.
+
+    Raises: QueueNotFound; InvalidArgument if one cannot take the messages, or with `refuses_source` is
+    the source itself.
+    """
+
+    async def look(client: PartitionClient) -> dict[str, QueueInfo]:
+        cluster = await client.cluster_id()
+        existing = {}
+        for name, queue in recording.queues.items():
+            try:
+                info = existing[name] = await client.queue_info(settings.prefix + name)
+            except QueueNotFound:
+                continue
+            if refuses_source and queue.id == f"{cluster}/{info.id}":
+                raise InvalidArgument(
+                    f"queue {name!r} would be replayed into itself; use another cluster or --prefix"
+                )
+            if info.is_encrypted != bool(queue.config.get("encrypted")):
+                side = "target" if info.is_encrypted else "source"
+                raise InvalidArgument(
+                    f"queue {info.name!r} is encrypted only in the {side}, and replay copies bodies "
+                    "as they are stored; use --prefix to replay into a new queue"
+                )
+        return existing
+
+    if not recording.queues:
+        raise QueueNotFound(f"{recording.name} has no queues to replay")
+    return settings.connection.call(look)
+
+
+def _create_missing(
+    recording: Recording,
+    existing: dict[str, QueueInfo],
+    settings: _Settings,
+    not_copied: frozenset[str],
+) -> tuple[ReplayTarget, list[str]]:
+    """The target with all its queues, and the names of those that had to be created."""
+
+    async def create(client: PartitionClient) -> dict[str, QueueInfo]:
+        created = {}
+        for name, queue in recording.queues.items():
+            if name not in existing:
+                await client.create_queue(
+                    settings.prefix + name, **_target_options(queue, not_copied)
+                )
+                created[name] = await client.queue_info(settings.prefix + name)
+        return created
+
+    created = settings.connection.call(create)
+    target = ReplayTarget(settings.connection, existing | created, secrets.token_hex(16))
+    return target, [info.name for info in created.values()]
 
 
 def _ends(target: ReplayTarget) -> dict[QueuePartition, int]:
@@ -173,13 +342,18 @@ def _subscriptions(target: ReplayTarget) -> _Subscriptions:
 
 
 def _schedule(
-    executors: spark_tasks.Tasks, parts: list[Recording], column: str, speed: float
-) -> ReplaySchedule:
-    """Start far enough in the future for every task to be running by then."""
+    first_times: Callable[[], list[int | None]], settings: _Settings
+) -> ReplaySchedule | None:
+    """Start far enough in the future for every task to be running by then.
+
+    `first_times` runs tasks that start as slowly as those of the replay. The speed "max" has no schedule.
+    """
+    if settings.speed is None:
+        return None
     begun = time.monotonic()
-    times = executors.map(partial(player.first_time, column), parts)
+    origin_us = min(filter(None, first_times()), default=0)
     start = time.time() + _LEAD_SECONDS + 2 * (time.monotonic() - begun)
-    return ReplaySchedule(column, min(filter(None, times), default=0), start, speed)
+    return ReplaySchedule(settings.column, origin_us, start, settings.speed)
 
 
 @contextmanager
@@ -211,7 +385,10 @@ def _verify(
     played: list[Played],
     before: dict[QueuePartition, int],
     counts_before: _Subscriptions,
+    *,
+    consumed: Collection[str] = (),
 ) -> list[str]:
+    """`consumed` names the source queues whose consumers were played."""
     checks, counts = [], _subscriptions(target)
     for (name, partition), end in _ends(target).items():
         expected: dict[int, player.Fingerprint] = {}
@@ -219,7 +396,9 @@ def _verify(
             expected |= each.expected.get((name, partition), {})
         offsets = range(before[name, partition], end)
         repeats = sum(each.repeats[name, partition] for each in played)
-        outcomes = Outcomes(counts_before[name, partition], counts[name, partition], repeats)
+        outcomes = None
+        if name not in consumed:
+            outcomes = Outcomes(counts_before[name, partition], counts[name, partition], repeats)
         checks.append(Check(target.queues[name], partition, offsets, expected, outcomes))
     count = min(executors.slots, len(checks))
     shares = [checks[at::count] for at in range(count)]
@@ -234,7 +413,7 @@ def _verify(
     return sorted(problem for problems in [*results, doubts] for problem in problems)
 
 
-def _notes(recording: Recording, target: ReplayTarget) -> Iterator[str]:
+def _notes(recording: Recording, target: ReplayTarget, consumed: Collection[str]) -> Iterator[str]:
     """Settings that make a target queue deliver otherwise than its source."""
     for name, source in recording.queues.items():
         info = target.queues[name]
@@ -248,7 +427,10 @@ def _notes(recording: Recording, target: ReplayTarget) -> Iterator[str]:
             yield f"queue {info.name!r} has another ordering than its source"
         if ours.get("priorities", 1) < theirs.get("priorities", 1):
             yield f"queue {info.name!r} has fewer priorities than its source"
-        if delay := ours.get("delay_us"):
+        delay = ours.get("delay_us")
+        if (
+            delay and name not in consumed
+        ):  # Played consumers get each message after its recorded delay.
             yield f"queue {info.name!r} delivers each message {delay / SECOND:g} s after its replay"
         if ttl := ours.get("message_ttl_us"):
             yield f"queue {info.name!r} expires each message {ttl / SECOND:g} s after its replay"
@@ -262,6 +444,8 @@ def _report(
     played: list[Played],
     created: list[str],
     speed: float | None,
+    *,
+    consumed: Collection[str] = (),
 ) -> ReplayReport:
     total = Measurements()
     queues = {target.queues[name].name: 0 for name in recording.queues}
@@ -292,5 +476,5 @@ def _report(
         verified=None,
         mismatches=[],
         timeline=total.timeline(),
-        notes=list(_notes(recording, target)),
+        notes=list(_notes(recording, target, consumed)),
     )

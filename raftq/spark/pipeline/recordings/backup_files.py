@@ -89,4 +89,4 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
             repeats,
             skipped=beyond_cut,
         )
-    return Recording(where, queues, shards)
+    return Recording(where, queues, shards, has_deliveries=False)

@@ -249,7 +249,7 @@ def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> R
             {partition: Skipped(ranges) for partition, ranges in queue.skipped.items()},
         )
         shards += exported_partitions(root, name, queue)
-    recording = Recording(str(root), queues, shards)
+    recording = Recording(str(root), queues, shards, has_deliveries=False)
     for shard in () if allow_gaps else shards:
         position = shard.held.start
         for start, stop, _ in [*shard.parts, (shard.held.stop, shard.held.stop, None)]:

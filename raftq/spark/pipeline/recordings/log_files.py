@@ -225,17 +225,21 @@ def _replicas(nodes: Sequence[NodeFiles], group: int) -> list[Planned]:
 
 
 def open_directories(paths: Sequence[Path], wanted: Sequence[str]) -> Recording:
-    """A name stands for the newest queue that had it, even if that queue was deleted since.
-
-    Raises: InvalidArgument, QueueNotFound, Corrupted.
-    """
-    where = ", ".join(map(str, paths))
+    """Raises: InvalidArgument, QueueNotFound, Corrupted."""
     try:
         nodes = local_nodes(data_directories(paths))
     except InvalidArgument as error:
         raise InvalidArgument(
             f"{error}, or one export or log archive, or a raftq:// URL"
         ) from error
+    return open_nodes(nodes, wanted, ", ".join(map(str, paths)))
+
+
+def open_nodes(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) -> Recording:
+    """A name stands for the newest queue that had it, even if that queue was deleted since.
+
+    Raises: InvalidArgument, QueueNotFound, Corrupted.
+    """
     catalog = catalog_of(nodes)
     if not catalog.groups:
         raise InvalidArgument(f"{where} must hold readable metadata of exactly one cluster")

@@ -85,6 +85,8 @@ class Recording:
     """False if the shards are a log archive's intervals. A partition is then in many, so no `Cursor` reads them."""
     gaps: Sequence[str] = ()
     """What a log archive lacks, if gaps are allowed."""
+    has_deliveries: bool = True
+    """Whether its source also records what consumers did, as a log does and a copy of messages does not."""
 
     @property
     def messages(self) -> int | None:

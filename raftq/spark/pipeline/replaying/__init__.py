@@ -1,6 +1,7 @@
 """The parts of a replay.
 
 player.py         publishes on schedule and reads the target back, on an executor
+audience.py       what the player tells the consumers that are played beside it
 dedup_ids.py      makes the target discard the duplicates that the source discarded
 time_order.py     sorts a partition into the source's delivery order
 deliverable.py    checks that consumers can receive what was stored

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -38,6 +39,7 @@ from raftq.spark.pipeline.recordings.recording import (
     Shard,
 )
 from raftq.spark.pipeline.replaying import deliverable
+from raftq.spark.pipeline.replaying.audience import Audience, Flow, Numbered
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
 from raftq.tasks import at_most, together
@@ -67,6 +69,9 @@ class ReplayTarget(NamedTuple):
     connection: Connection
     queues: dict[str, QueueInfo]
     run: str
+
+    def producer_name(self, source_partition: int) -> str:
+        return f"replay/{self.run}/{source_partition}"
 
 
 class Fingerprint(NamedTuple):
@@ -149,7 +154,12 @@ class _Flow:
     """The messages from one source partition to one target partition."""
 
     def __init__(
-        self, writer: PartitionWriter, queue: QueueInfo, measurements: Measurements
+        self,
+        flow: Flow,
+        writer: PartitionWriter,
+        queue: QueueInfo,
+        measurements: Measurements,
+        audience: Audience | None,
     ) -> None:
         self.writer = writer
         self.hasher = _Hasher()
@@ -158,6 +168,9 @@ class _Flow:
         self._ids = TargetIds(queue.config.get("dedup_window_us", 0))
         self._measurements = measurements
         self._last_due = 0.0
+        self._flow = flow
+        self._audience = audience
+        self._sequence = 0
 
     @property
     def already_stored(self) -> int:
@@ -167,6 +180,8 @@ class _Flow:
     async def play(self, rows: pa.RecordBatch, schedule: ReplaySchedule | None) -> None:
         if stored := self.already_stored:
             self._ids.resume(rows[:stored], time.monotonic())
+            if self._audience is not None:
+                self._audience.sending(self._number(rows[:stored]), rows[:stored], is_stored=True)
         self.hasher.update(rows)
         self.repeats += rows[IS_REPEAT].true_count
         for piece in blocks.cut(rows[stored:], self._queue):
@@ -192,8 +207,25 @@ class _Flow:
     def _send(self, rows: pa.RecordBatch) -> None:
         if self._queue.config.get("dedup_window_us"):
             rows = self._ids.assign(rows, time.monotonic())
-        columns, count, sent = _columns(rows, self._queue), len(rows), time.time()
-        self.writer.write(columns, lambda: self._measurements.record_ack(sent, time.time(), count))
+        columns = _columns(rows, self._queue)
+        on_stored = None
+        if self._audience is not None:
+            first = self._number(rows)
+            columns = columns._replace(due=self._audience.sending(first, rows, is_stored=False))
+            on_stored = partial(self._audience.stored, first)
+        count = len(rows)
+        sent = time.time()
+        self.writer.write(
+            columns,
+            lambda: self._measurements.record_ack(sent, time.time(), count),
+            on_stored=on_stored,
+        )
+
+    def _number(self, rows: pa.RecordBatch) -> Numbered:
+        """Count the rows as the producer does, and return the first."""
+        first = Numbered(self._flow, self._sequence)
+        self._sequence += len(rows)
+        return first
 
 
 def _columns(rows: pa.RecordBatch, queue: QueueInfo) -> Columns:
@@ -216,7 +248,9 @@ class _Player:
         schedule: ReplaySchedule | None,
         recording: Recording,
         cursor: Cursor,
+        audience: Audience | None,
     ) -> None:
+        self._audience = audience
         self._client = client
         self._target = target
         self._schedule = schedule
@@ -269,9 +303,16 @@ class _Player:
 
     async def _publish(self, source: QueuePartition, partition: int, rows: pa.RecordBatch) -> None:
         if (source, partition) not in self._flows:
-            queue, name = self._target.queues[source[0]], f"replay/{self._target.run}/{source[1]}"
-            writer = await self._client.writer(queue, partition, name)
-            self._flows[source, partition] = _Flow(writer, queue, self._played.measurements)
+            name, source_partition = source
+            queue = self._target.queues[name]
+            producer = self._target.producer_name(source_partition)
+            self._flows[source, partition] = _Flow(
+                Flow(name, source_partition=source_partition, target_partition=partition),
+                await self._client.writer(queue, partition, producer),
+                queue,
+                self._played.measurements,
+                self._audience,
+            )
         flow = self._flows[source, partition]
         if flow.already_stored and source in self._cursor.overtaken:
             raise OffsetOutOfRange(
@@ -299,13 +340,17 @@ async def first_time(column: str, recording: Recording) -> int | None:
 
 
 async def play(
-    target: ReplayTarget, schedule: ReplaySchedule | None, recording: Recording
+    target: ReplayTarget,
+    schedule: ReplaySchedule | None,
+    recording: Recording,
+    audience: Audience | None = None,
 ) -> Played:
     """Publish a part of a recording; without a schedule, as fast as possible."""
     await warm_up(None)
     cpu_before = time.process_time()
     async with recording.client() as source, target.connection.client() as client:
-        played = await _Player(client, target, schedule, recording, Cursor(recording, source)).run()
+        cursor = Cursor(recording, source)
+        played = await _Player(client, target, schedule, recording, cursor, audience).run()
     played.cpu_seconds = time.process_time() - cpu_before
     return played
 
@@ -317,7 +362,8 @@ class Check(NamedTuple):
     partition: int
     offsets: range
     expected: dict[int, Fingerprint]
-    outcomes: deliverable.Outcomes
+    outcomes: deliverable.Outcomes | None
+    """None if consumers were played, which have then counted the messages that they got."""
 
 
 async def verify(connection: Connection, checks: list[Check]) -> list[str]:
@@ -343,6 +389,8 @@ async def _compare(client: PipelineClient, check: Check) -> str | None:
                 hashers[producer].update(block)
     where = f"queue {check.queue.name!r}, partition {check.partition}"
     if {producer: each.fingerprint() for producer, each in hashers.items()} == check.expected:
+        if check.outcomes is None:
+            return None
         problem = await deliverable.find_problem(
             client, check.queue, check.partition, replayed, check.outcomes
         )

@@ -1,0 +1,424 @@
+"""Estimates when each recorded attempt reached a handler, and how long it was handled.
+
+The log has only the delivery and the settlement. Between them, a prefetched message first waits behind
+the earlier messages of its consumer:
+
+    delivered          started             ended
+        |---- buffer ----|---- handling ----|
+
+The model of a consumer is a number of slots that take its messages in the order of delivery, perhaps
+one message of a key at a time. Given the model, the start of each message follows from the ends of the
+others. The log does not name the model, so each session gets the one that explains it best:
+
+1. A model is ruled out if messages end that it has not started yet. That excludes too few slots, unless
+   all messages take equally long.
+2. Of the other models, the one with the most predictable handling times (the lowest entropy) wins. This is
+   the maximum likelihood estimate: a wrong model mixes the waits into them.
+3. If that does not decide, the model with fewer slots wins. One slot that ends a message every 10 ms looks
+   like five that take 50 ms, but five slots would hardly be so evenly out of step. They can be in step,
+   however. So if a consumer mostly ends all its messages at once, the model with more slots wins.
+4. A consumer that prefetches five messages at a time repeats the timing of its acks every five messages,
+   which favors five slots or a multiple. But a message that was first in line waited for nothing. So a
+   model with fewer slots is taken instead if it makes the other messages as slow as those.
+
+Acks are sent in batches, so several messages may end at one time. Those that the model has not started by
+then share the time of those that it has.
+
+This module is pure. Times are microseconds.
+"""
+
+import math
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate, islice, pairwise
+from statistics import fmean, median
+from typing import Final, NamedTuple
+
+from raftq.spark.pipeline.consumers.held_acks import held_micros
+from raftq.spark.pipeline.consumers.scripts import ACKED, DEAD, NACKED, REQUEUED, Attempt
+
+_SAMPLE_ATTEMPTS: Final = 1_500
+"""Models are compared on this many consecutive attempts of a session."""
+_EXACT_SLOTS_MAX: Final = 32
+_SLOTS_GROWTH: Final = 1.15
+"""Every number of slots up to `_EXACT_SLOTS_MAX` is tried, and larger ones in steps of this factor."""
+_OVERTAKING_SHARE_MAX: Final = 0.02
+"""Rule 1 allows for a few exceptions, such as a nack that overtakes a buffered ack."""
+_OBSERVATIONS_MIN: Final = 4
+"""With fewer, the entropy means nothing, and the fewest slots that rule 1 allows are taken."""
+_ENTROPY_MARGIN: Final = 0.03
+"""A smaller difference, in nats, does not decide."""
+_RESOLUTION_US: Final = 200
+"""Times that differ by less are equal for rule 2."""
+_FIRST_IN_LINE_TOLERANCE: Final = 0.18
+_KEY_SEARCH_MAX: Final = 64
+"""How far a slot looks past messages whose key is busy. It bounds the work for each message."""
+_UNDISTURBED_MIN: Final = 8
+_HANDLED: Final = frozenset((ACKED, NACKED, DEAD))
+
+
+class _Model(NamedTuple):
+    slots: int
+    is_by_key: bool = False
+
+
+class _Observation(NamedTuple):
+    """A slot's time until an ack, in which it handled `messages` that took `handling` each."""
+
+    handling: float
+    messages: int
+
+
+class _Consumer:
+    """Runs a model over the attempts of one session. Attempts are named by their position."""
+
+    def __init__(self, attempts: Sequence[Attempt], model: _Model) -> None:
+        self.started: dict[int, int] = {}
+        self.handling: dict[int, int] = {}
+        self.given_back: set[int] = set()
+        self.observations: list[_Observation] = []
+        self.overtakings = 0
+        self._attempts = attempts
+        self._model = model
+        self._buffer = OrderedDict[int, None]()
+        self._running: set[int] = set()
+        self._busy_keys: set[bytes] = set()
+        self._previous_end = 0
+        self._run()
+
+    def _run(self) -> None:
+        endings = defaultdict[int, list[int]](list)
+        for position, attempt in enumerate(self._attempts):
+            if attempt.ended is not None:
+                endings[max(attempt.ended, _delivered(attempt))].append(position)
+        end_times = sorted(endings, reverse=True)
+        for position, attempt in enumerate(self._attempts):
+            while end_times and end_times[-1] < _delivered(attempt):
+                now = end_times.pop()
+                self._end(endings[now], now)
+            self._buffer[position] = None
+            self._fill_slots(_delivered(attempt))
+        for now in reversed(end_times):
+            self._end(endings[now], now)
+
+    def _fill_slots(self, now: int) -> None:
+        while self._buffer and len(self._running) < self._model.slots:
+            position = self._next_to_start()
+            if position is None:
+                return
+            del self._buffer[position]
+            self._running.add(position)
+            self.started[position] = now
+            key = self._attempts[position].key
+            if key and self._model.is_by_key:
+                self._busy_keys.add(key)
+
+    def _next_to_start(self) -> int | None:
+        for position in islice(self._buffer, _KEY_SEARCH_MAX):
+            if self._attempts[position].key not in self._busy_keys:
+                return position
+        return None
+
+    def _end(self, ending: list[int], now: int) -> None:
+        self._note_given_back(ending)
+        handled = [
+            position
+            for position in ending
+            if self._attempts[position].outcome in _HANDLED and position not in self.given_back
+        ]
+        running = [position for position in handled if position in self._running]
+        unstarted = [position for position in handled if position not in self._running]
+        if unstarted and not running:
+            first = unstarted.pop(0)
+            self.started[first] = max(_delivered(self._attempts[first]), self._previous_end)
+            running.append(first)
+            self.overtakings += 1
+        for slot, first in enumerate(running):
+            self._share_time([first, *unstarted[slot :: len(running)]], now)
+        for position in ending:
+            if position in self._running:
+                self._running.remove(position)
+                self._busy_keys.discard(self._attempts[position].key or b"")
+            self._buffer.pop(position, None)
+        self._previous_end = now
+        self._fill_slots(now)
+
+    def _note_given_back(self, ending: list[int]) -> None:
+        """A consumer gives back the end of its buffer with a nack that has no error text."""
+        nacked_without_error = {
+            position
+            for position in ending
+            if self._attempts[position].outcome == NACKED and not self._attempts[position].error
+        }
+        for position in reversed(self._buffer):
+            if position not in nacked_without_error:
+                return
+            self.given_back.add(position)
+
+    def _share_time(self, in_turn: list[int], now: int) -> None:
+        """One slot has handled these messages, and the start of the first is known."""
+        start = self.started[in_turn[0]]
+        self.observations.append(_Observation((now - start) / len(in_turn), len(in_turn)))
+        for turn, position in enumerate(in_turn):
+            start = max(start, _delivered(self._attempts[position]))
+            self.started[position] = start
+            self.handling[position] = (now - start) // (len(in_turn) - turn)
+            start += self.handling[position]
+
+
+def _delivered(attempt: Attempt) -> int:
+    assert attempt.delivered is not None
+    return attempt.delivered
+
+
+def _entropy(observations: Iterable[_Observation]) -> float:
+    """Of the observed ends, from the spacings of the sorted handling times (Vasicek's estimator).
+
+    A spacing is scaled to the time that was observed. Otherwise a model could win merely by dividing
+    that time among more messages.
+    """
+    ordered = sorted(observations, key=lambda observation: observation.handling)
+    reach = max(math.isqrt(len(ordered)) // 2, 1)
+    total = 0.0
+    for position, observation in enumerate(ordered):
+        low = ordered[max(position - reach, 0)]
+        high = ordered[min(position + reach, len(ordered) - 1)]
+        spacing = (high.handling - low.handling) * observation.messages
+        total += math.log(max(spacing * len(ordered) / (2 * reach), _RESOLUTION_US))
+    return total / len(ordered)
+
+
+def _most_in_flight(attempts: Iterable[Attempt]) -> int:
+    changes = Counter[int]()
+    for attempt in attempts:
+        changes[_delivered(attempt)] += 1
+        if attempt.ended is not None:
+            changes[attempt.ended] -= 1
+    return max(1, *accumulate(changes[time] for time in sorted(changes)))
+
+
+def _sample(attempts: Sequence[Attempt]) -> Sequence[Attempt]:
+    """The stretch with the most messages in flight. Where few are, all models agree."""
+    starts = range(0, max(len(attempts) - _SAMPLE_ATTEMPTS, 0) + 1, _SAMPLE_ATTEMPTS)
+    return max(
+        (attempts[start : start + _SAMPLE_ATTEMPTS] for start in starts), key=_most_in_flight
+    )
+
+
+def _is_in_step(attempts: Sequence[Attempt]) -> bool:
+    """Whether messages that are delivered together mostly end together, and before the next delivery."""
+    in_step = 0
+    out_of_step = 0
+    for earlier, later in pairwise(attempts):
+        if earlier.ended == later.ended and earlier.delivered == later.delivered:
+            continue
+        if earlier.ended is not None and earlier.ended <= _delivered(later):
+            in_step += 1
+        else:
+            out_of_step += 1
+    return in_step > out_of_step
+
+
+def _candidates(sample: Sequence[Attempt]) -> list[_Model]:
+    """The models that differ on this sample, in the order in which rule 3 prefers them."""
+    in_flight = _most_in_flight(sample)
+    counts = [1]
+    while counts[-1] < in_flight:
+        is_exact = counts[-1] < _EXACT_SLOTS_MAX
+        larger = counts[-1] + 1 if is_exact else round(counts[-1] * _SLOTS_GROWTH)
+        counts.append(min(larger, in_flight))
+    if _is_in_step(sample):
+        counts.reverse()
+    models = [_Model(slots) for slots in counts]
+    by_key = defaultdict[bytes, list[Attempt]](list)
+    for attempt in sample:
+        if attempt.key:
+            by_key[attempt.key].append(attempt)
+    if any(_most_in_flight(same_key) > 1 for same_key in by_key.values()):
+        models += [model._replace(is_by_key=True) for model in models if model.slots > 1]
+    return models
+
+
+def _first_in_line(attempts: Sequence[Attempt]) -> list[int]:
+    """The positions of the messages that were delivered when the consumer held no other."""
+    positions = []
+    busy_until = 0.0
+    for position, attempt in enumerate(attempts):
+        if _delivered(attempt) >= busy_until:
+            positions.append(position)
+        busy_until = max(busy_until, math.inf if attempt.ended is None else attempt.ended)
+    return positions
+
+
+def _is_plausible(model: _Model, attempts: Sequence[Attempt]) -> bool:
+    """Rule 4: whether the messages that were first in line take about as long as all."""
+    handling = _Consumer(attempts, model).handling
+    firsts = [handling[position] for position in _first_in_line(attempts) if position in handling]
+    return bool(firsts) and math.isclose(
+        median(firsts), fmean(handling.values()), rel_tol=_FIRST_IN_LINE_TOLERANCE
+    )
+
+
+def _most_predictable(entropies: Mapping[_Model, float]) -> _Model:
+    good_enough = min(entropies.values()) + _ENTROPY_MARGIN
+    return next(model for model, entropy in entropies.items() if entropy <= good_enough)
+
+
+def _best_model(attempts: Sequence[Attempt]) -> _Model:
+    sample = _sample(attempts)
+    in_flight = _most_in_flight(sample)
+    unlimited = _Model(slots=len(attempts))
+    if in_flight == 1:
+        return unlimited
+    entropies: dict[_Model, float] = {}
+    possible: list[_Model] = []
+    for model in _candidates(sample):
+        consumer = _Consumer(sample, model)
+        if consumer.overtakings > _OVERTAKING_SHARE_MAX * len(consumer.observations):
+            continue
+        possible.append(model)
+        if len(consumer.observations) >= _OBSERVATIONS_MIN:
+            entropies[model] = _entropy(consumer.observations)
+    if not entropies or len(entropies) < len(possible):
+        return min(possible, key=lambda model: model.slots, default=unlimited)
+    best = _most_predictable(entropies)
+    if best.slots in {1, in_flight}:
+        return best
+    opening = attempts[:_SAMPLE_ATTEMPTS]
+    plausible = [
+        model for model in entropies if model.slots <= best.slots and _is_plausible(model, opening)
+    ]
+    if not plausible:
+        return best
+    fewest = min(model.slots for model in plausible)
+    return _most_predictable(
+        {model: entropies[model] for model in plausible if model.slots < 2 * fewest}
+    )
+
+
+def _estimate_session(attempts: Sequence[Attempt]) -> list[Attempt]:
+    consumer = _Consumer(attempts, _best_model(attempts))
+    return [
+        attempt._replace(
+            outcome=REQUEUED if position in consumer.given_back else attempt.outcome,
+            started=consumer.started.get(position),
+            handling=consumer.handling.get(position),
+        )
+        for position, attempt in enumerate(attempts)
+    ]
+
+
+def _without_held_time(attempts: Sequence[Attempt], positions: list[int]) -> list[Attempt]:
+    """The attempts of one group, with each ack at the time when it was probably sent."""
+    of_group = [attempts[position] for position in positions]
+    held = held_micros(of_group)
+    return [
+        attempt._replace(ended=max(attempt.ended - held[attempt.ended], _delivered(attempt)))
+        if attempt.outcome == ACKED and attempt.ended in held
+        else attempt
+        for attempt in of_group
+    ]
+
+
+def _without_other_groups(attempts: list[Attempt]) -> list[Attempt]:
+    """Take off the wait behind the messages that a consumer has prefetched from other Raft groups.
+
+    A consumer has a session in each group, and the log does not say which of them belong together. But
+    the messages of one delivery follow each other in its buffer. So a message that started when another of
+    its delivery ended is *undisturbed*, and the others of a backlog are scaled to the mean of those.
+    """
+    first_ends: dict[tuple[int, int], int] = {}
+    for attempt in attempts:
+        if attempt.ended is not None:
+            delivery = (attempt.partition, attempt.delivery)
+            first_ends[delivery] = min(attempt.ended, first_ends.get(delivery, attempt.ended))
+    undisturbed: list[int] = []
+    disturbed: dict[int, int] = {}
+    for position, attempt in enumerate(attempts):
+        if attempt.started is None or attempt.handling is None:
+            continue
+        if attempt.started >= first_ends[attempt.partition, attempt.delivery]:
+            undisturbed.append(attempt.handling)
+        elif attempt.due is not None and attempt.due < _delivered(attempt):
+            disturbed[position] = attempt.handling
+    if len(undisturbed) < _UNDISTURBED_MIN or not any(disturbed.values()):
+        return attempts
+    excess_share = max(1 - fmean(undisturbed) / fmean(disturbed.values()), 0)
+    corrected = list(attempts)
+    for position, handling in disturbed.items():
+        started = attempts[position].started
+        assert started is not None
+        excess = round(handling * excess_share)
+        corrected[position] = attempts[position]._replace(
+            started=started + excess, handling=handling - excess
+        )
+    return corrected
+
+
+def estimate(attempts: Sequence[Attempt]) -> list[Attempt]:
+    """The deliveries of one subscription, which are in the order of delivery, with their estimates.
+
+    `handling` stays None unless a handler ended the attempt. One that was given back becomes `REQUEUED`.
+    """
+    by_group = defaultdict[int, list[int]](list)
+    for position, attempt in enumerate(attempts):
+        by_group[attempt.group].append(position)
+    estimated = list(attempts)
+    for positions in by_group.values():
+        sessions = defaultdict[object, dict[int, Attempt]](dict)
+        for position, attempt in zip(
+            positions, _without_held_time(attempts, positions), strict=True
+        ):
+            # A lease has no session. Only the messages of one receive are known to share a consumer.
+            consumer = attempt.session or (attempt.partition, attempt.delivery)
+            sessions[consumer][position] = attempt
+        for session in sessions.values():
+            results = _estimate_session(list(session.values()))
+            for position, result in zip(session, results, strict=True):
+                estimated[position] = result
+    return _without_other_groups(estimated) if len(by_group) > 1 else estimated
+
+
+def estimate_after(earlier: Sequence[Attempt], attempts: Sequence[Attempt]) -> list[Attempt]:
+    """As `estimate`, for deliveries that may have waited behind the `earlier` ones, which have estimates."""
+    if not attempts:
+        return []
+    start = _delivered(attempts[0])
+    # What these waited for is left out, so each is taken as delivered when its wait was over.
+    in_flight = [
+        attempt._replace(
+            delivered=start if attempt.started is None else min(attempt.started, start)
+        )
+        for attempt in earlier
+        if attempt.ended is None or attempt.ended > start
+    ]
+    return estimate([*sorted(in_flight, key=_delivered), *attempts])[len(in_flight) :]
+
+
+def busy_slots(attempts: Iterable[Attempt]) -> int:
+    """How many slots handled these estimated attempts.
+
+    That is the number that were usually busy while messages waited. The peak would be too high, because a
+    late ack makes two messages of one slot overlap. It is the only figure if no message ever waited.
+    """
+    busy_changes = Counter[int]()
+    waiting_changes = Counter[int]()
+    for attempt in attempts:
+        if attempt.started is None or attempt.handling is None:
+            continue
+        busy_changes[attempt.started] += 1
+        busy_changes[attempt.started + attempt.handling] -= 1
+        if attempt.due is not None:
+            waiting_changes[attempt.due] += 1
+            waiting_changes[attempt.started] -= 1
+    busy = 0
+    peak = 0
+    waiting = 0
+    micros_by_busy = Counter[int]()
+    for time, following in pairwise(sorted(busy_changes.keys() | waiting_changes.keys())):
+        busy += busy_changes[time]
+        waiting += waiting_changes[time]
+        peak = max(peak, busy)
+        if busy and waiting:
+            micros_by_busy[busy] += following - time
+    return max(micros_by_busy, key=micros_by_busy.__getitem__, default=peak)

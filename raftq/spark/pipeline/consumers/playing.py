@@ -1,0 +1,304 @@
+"""An executor's part of a replay with consumers: it publishes some queues and plays their subscriptions.
+
+Rules:
+
+1. A slot settles a message only if this replay has published it. Any other ends the replay with an error,
+   and is requeued without a failure.
+2. A retried task continues. Its publisher passes over what is stored, which tells the slots the origins
+   again, and the batches' headers tell where they were stored. Only the earlier attempt's waits are lost.
+"""
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import aclosing, closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+
+from raftq.batch import read_header
+from raftq.client.message import Message
+from raftq.errors import InvalidArgument
+from raftq.limits import SECOND
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.client import PipelineClient, producer_id
+from raftq.spark.pipeline.consumers.figures import Tally
+from raftq.spark.pipeline.consumers.origins import Origins, Sent
+from raftq.spark.pipeline.consumers.scripts import Attempt, Step, own_delay, scaled, script_of
+from raftq.spark.pipeline.consumers.slots import Job, Slots
+from raftq.spark.pipeline.measurements import LatencyHistogram, SubscriptionReport
+from raftq.spark.pipeline.recordings.recording import Recording
+from raftq.spark.pipeline.replaying import player
+from raftq.spark.pipeline.replaying.audience import Flow, Numbered
+from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT
+from raftq.spark.pipeline.replaying.player import Played, ReplaySchedule, ReplayTarget
+from raftq.tasks import together
+
+_ACKNOWLEDGEMENT_SECONDS: Final = 1.0
+"""A delivery can overtake the acknowledgement of its publish. After this long, the batch is read instead."""
+
+
+class RecordedSubscription(NamedTuple):
+    """A subscription that had deliveries. `queue` is its name in the source."""
+
+    queue: str
+    name: str
+    attempts: int
+    typical_us: int
+    """The mean handling time."""
+    slots: int
+    """An estimate of how many handled them."""
+
+
+class Fleet(NamedTuple):
+    """The consumers to play. `slots` is for each subscription, and `speed` is None for "max"."""
+
+    subscriptions: list[RecordedSubscription]
+    slots: int
+    speed: float | None
+
+
+@dataclass
+class Consumed:
+    """What one task did. `problems` describes messages that were published but reached no slot."""
+
+    played: Played
+    subscriptions: list[SubscriptionReport]
+    problems: list[str]
+    notes: list[str]
+
+
+class _Subscription:
+    """A subscription's slots, and its recorded figures for the messages that were published so far."""
+
+    def __init__(self, source: RecordedSubscription, slots: Slots) -> None:
+        self.source = source
+        self.slots = slots
+        self.messages = 0
+        self._assumed = 0
+        self._handling = LatencyHistogram()
+        self._recorded = Tally()
+
+    def add(self, script: list[Step]) -> None:
+        self.messages += 1
+        for step in script:
+            self._recorded.add(step, due=step.due, left=step.left)
+            if step.is_assumed:
+                self._assumed += 1
+            elif step.is_recorded:
+                self._handling.add(step.hold / SECOND)
+
+    def report(self, target_queue: str, slots: int) -> SubscriptionReport:
+        return SubscriptionReport(
+            queue=target_queue,
+            subscription=self.source.name,
+            messages=self.messages,
+            assumed=self._assumed,
+            handling_seconds=self._handling.percentiles_seconds(),
+            recorded=self._recorded.figures(self.source.slots),
+            replayed=self.slots.tally.figures(slots),
+        )
+
+
+class Consumers:
+    """The played consumers of one task. It is the `Audience` of that task's publisher."""
+
+    def __init__(
+        self,
+        client: PipelineClient,
+        target: ReplayTarget,
+        recording: Recording,
+        fleet: Fleet,
+        origins: Origins,
+    ) -> None:
+        self._client = client
+        self._target = target
+        self._recording = recording
+        self._fleet = fleet
+        self._origins = origins
+        self._is_resumed = False
+        self._published = asyncio.Event()
+        self._noted = asyncio.Event()
+        """Wakes the slots that wait for the origin of a message."""
+        self._by_queue: dict[str, list[_Subscription]] = {name: [] for name in recording.queues}
+        for source in fleet.subscriptions:
+            if source.queue in recording.queues:
+                slots = Slots(
+                    client,
+                    target.queues[source.queue],
+                    source.name,
+                    partial(self._find_job, source),
+                    count=fleet.slots,
+                    typical_us=source.typical_us,
+                )
+                self._by_queue[source.queue].append(_Subscription(source, slots))
+
+    async def run(self, schedule: ReplaySchedule | None) -> Consumed:
+        async def publish() -> None:
+            played.append(await player.play(self._target, schedule, self._recording, self))
+            self._published.set()
+            self._noted.set()
+
+        played: list[Played] = []
+        subscriptions = [one for of_queue in self._by_queue.values() for one in of_queue]
+        await together([*(one.slots.run(self._published) for one in subscriptions), publish()])
+        consumed = Consumed(played[0], subscriptions=[], problems=[], notes=[])
+        for subscription in subscriptions:
+            queue = self._target.queues[subscription.source.queue].name
+            consumed.subscriptions.append(subscription.report(queue, self._fleet.slots))
+            where = f"queue {queue!r}: subscription {subscription.source.name!r}"
+            missing = subscription.messages - subscription.slots.settled
+            if self._is_resumed:
+                consumed.notes.append(
+                    f"{where} was interrupted when its task failed; the replayed attempts, waits and "
+                    "backlog are those since Spark retried it"
+                )
+            elif missing > 0:
+                consumed.problems.append(
+                    f"{where} dropped {missing:,} replayed messages, or another consumer took them"
+                )
+        return consumed
+
+    def _script(self, source: RecordedSubscription, attempts: list[Attempt]) -> list[Step]:
+        return script_of(attempts, typical=source.typical_us, speed=self._fleet.speed)
+
+    # --- What the publisher reports ------------------------------------------------------------
+
+    def sending(
+        self, first: Numbered, rows: pa.RecordBatch, *, is_stored: bool
+    ) -> list[int] | None:
+        """Note the origins of the rows, and return their delays as the column `due` of a batch."""
+        if not self._by_queue[first.flow.queue]:
+            return None
+        self._is_resumed |= is_stored
+        offsets = blocks.to_list(rows["offset"])
+        repeats = blocks.to_list(rows[IS_REPEAT])
+        messages = [
+            Sent(offset, 0 if is_repeat else self._add(first.flow, offset, is_stored=is_stored))
+            for offset, is_repeat in zip(offsets, repeats, strict=True)
+        ]
+        self._origins.note_sent(first, messages)
+        self._noted.set()
+        delays = [message.delay_us for message in messages]
+        return delays if any(delays) else None
+
+    def _add(self, flow: Flow, offset: int, *, is_stored: bool) -> int:
+        """Count a message in the recorded figures, and return the delay to publish it with."""
+        subscriptions = self._by_queue[flow.queue]
+        delays = []
+        retry_delay_us = 0
+        for subscription in subscriptions:
+            source = subscription.source
+            attempts = self._origins.attempts(
+                flow.queue, source.name, flow.source_partition, offset
+            )
+            script = self._script(source, attempts)
+            subscription.add(script)
+            if (delay := own_delay(attempts)) is not None:
+                delays.append(delay)
+            if is_stored:  # The task's earlier attempt may have nacked it.
+                retry_delay_us = max(retry_delay_us, *(step.retry_delay for step in script))
+        # In a subscription that began later, a message was due later. The shortest delay is its own.
+        delay_us = self._delay_in_target(flow.queue, min(delays, default=0))
+        for subscription in subscriptions:
+            subscription.slots.expect_at(self._client.wall_us() + max(delay_us, retry_delay_us))
+        return delay_us
+
+    def _delay_in_target(self, queue: str, recorded_us: int) -> int:
+        target = self._target.queues[queue].config
+        orderings = (self._recording.queues[queue].config.get("ordering"), target.get("ordering"))
+        if "timestamp" in orderings:
+            return 0  # Such a queue has no delays. What the recording shows is its reorder window.
+        delay_us = scaled(recorded_us, self._fleet.speed)
+        # A delay of 0 would select the queue's delay, which the recorded one already includes.
+        return max(delay_us, 1) if target.get("delay_us") else delay_us
+
+    def stored(self, first: Numbered, offsets: range) -> None:
+        if self._by_queue[first.flow.queue]:
+            self._origins.note_stored(first, offsets)
+            self._noted.set()
+
+    # --- What the slots ask --------------------------------------------------------------------
+
+    async def _find_job(self, source: RecordedSubscription, message: Message) -> Job:
+        """Raises: InvalidArgument for a message that this replay has not published."""
+        numbered = await self._find_number(source.queue, message)
+        while (sent := self._origins.sent(numbered)) is None:
+            if self._published.is_set():
+                raise _foreign(message)
+            await self._next_note()
+        attempts = self._origins.attempts(
+            source.queue, source.name, numbered.flow.source_partition, sent.offset
+        )
+        return Job(self._script(source, attempts), sent.delay_us)
+
+    async def _find_number(self, queue: str, message: Message) -> Numbered:
+        look_up = partial(self._origins.numbered, queue, message.partition, message.offset)
+        if (numbered := look_up()) is not None:
+            return numbered
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_ACKNOWLEDGEMENT_SECONDS):
+                while look_up() is None and not self._published.is_set():
+                    await self._next_note()
+        if look_up() is None:
+            await self._read_headers(queue, message)
+        if (numbered := look_up()) is None:
+            raise _foreign(message)
+        return numbered
+
+    async def _next_note(self) -> None:
+        self._noted.clear()
+        await self._noted.wait()
+
+    async def _read_headers(self, queue: str, message: Message) -> None:
+        """Note where the replay's batches are, for one response that begins with the message's."""
+        source_partitions: Mapping[int, int] = {
+            producer_id(self._target.producer_name(partition)): partition
+            for partition in range(self._recording.queues[queue].partitions)
+        }
+        info = self._target.queues[queue]
+        end = (await self._client.held(info, message.partition)).stop
+        reading = self._client.batches(info, message.partition, range(message.offset, end))
+        async with aclosing(reading) as responses:
+            response = await anext(responses, None)
+        for batch in response or ():
+            header = read_header(batch.data)
+            if header.producer in source_partitions:
+                flow = Flow(
+                    queue,
+                    source_partition=source_partitions[header.producer],
+                    target_partition=message.partition,
+                )
+                offsets = range(batch.base_offset, batch.base_offset + header.count)
+                self.stored(Numbered(flow, header.sequence), offsets)
+
+
+def _foreign(message: Message) -> InvalidArgument:
+    return InvalidArgument(
+        f"queue {message.queue!r} got a message from another producer (partition {message.partition}, "
+        f"offset {message.offset}), which was left unsettled; use --prefix to replay into a queue of its own"
+    )
+
+
+async def rehearse(column: str, recording: Recording, attempts: Iterable[bytes]) -> int | None:
+    """Do what `play` does before its first message, so that the driver can time it.
+
+    Returns the `player.first_time` of the recording.
+    """
+    Origins(attempts).close()
+    return await player.first_time(column, recording)
+
+
+async def play(
+    target: ReplayTarget,
+    schedule: ReplaySchedule | None,
+    fleet: Fleet,
+    recording: Recording,
+    attempts: Iterable[bytes],
+) -> Consumed:
+    """Publish the queues of a recording, and consume them until their subscriptions are empty."""
+    with closing(Origins(attempts)) as origins:
+        async with target.connection.client() as client:
+            client.leave_bodies_encrypted()
+            return await Consumers(client, target, recording, fleet, origins).run(schedule)

@@ -1,0 +1,215 @@
+"""Reads the recorded attempts on Spark, estimates their handling times, and sends them to the tasks.
+
+The attempts stay on the executors, in packed blocks. The driver gets one row for each subscription.
+"""
+
+import tempfile
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import groupby, islice
+from operator import attrgetter
+from typing import Any, Final, TypeVar
+
+import pyarrow as pa
+from pyspark import StorageLevel
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as sql
+
+from raftq.errors import InvalidArgument
+from raftq.spark.analysis.history import History, read_history
+from raftq.spark.files.remote import remote_nodes, renewing_log_leases
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate_after
+from raftq.spark.pipeline.consumers.origins import pack
+from raftq.spark.pipeline.consumers.playing import RecordedSubscription
+from raftq.spark.pipeline.consumers.scripts import SCHEDULED, WAITING, Attempt
+from raftq.spark.pipeline.recordings import log_files
+from raftq.spark.pipeline.recordings.recording import Recording
+from raftq.spark.pipeline.recordings.sources import Source, is_url, open_recording
+from raftq.spark.tasks import Tasks
+
+Result = TypeVar("Result")
+Task = Callable[[Recording, Iterable[bytes]], Coroutine[Any, Any, Result]]
+"""It gets a part of the recording, and the blocks with the attempts of that part's queues."""
+
+BLOCK_ATTEMPTS: Final = 50_000
+"""So many consecutive attempts of a subscription are estimated together."""
+
+_BLOCKS: Final = (
+    "queue string, subscription string, deliveries long, handled long, handling long, slots long, "
+    "data binary"
+)
+
+
+@contextmanager
+def open_logs(source: Source, queues: Sequence[str], *, allow_gaps: bool) -> Iterator[Recording]:
+    """The messages of a source that also has their deliveries.
+
+    A cluster is read from its log files, because a queue no longer serves what its consumers have settled.
+
+    Raises: InvalidArgument for an export or a backup, and what `open_recording` raises.
+    """
+    queues = [queues] if isinstance(queues, str) else queues
+    if isinstance(source, Connection) or is_url(source):
+        connection = source if isinstance(source, Connection) else Connection.resolve(str(source))
+        nodes = remote_nodes(connection)
+        with renewing_log_leases(nodes):
+            recording = log_files.open_nodes(nodes, queues, str(connection))
+            yield replace(recording, allow_gaps=allow_gaps)
+        return
+    recording = open_recording(source, queues, allow_gaps=allow_gaps)
+    if not recording.has_deliveries:
+        raise InvalidArgument(
+            f"{recording.name} has messages but no deliveries, so its consumers cannot be played; "
+            "replay a log archive, data directories or a cluster's URL, or leave out --consumers"
+        )
+    yield recording
+
+
+@dataclass(frozen=True)
+class RecordedAttempts:
+    """`subscriptions` are those that had deliveries. `gaps` says what the source lacks."""
+
+    subscriptions: list[RecordedSubscription]
+    gaps: list[str]
+    _executors: Tasks
+    _blocks: DataFrame
+
+    def map(self, task: Task[Result], parts: Sequence[Recording]) -> list[Result]:
+        """Await `task` for each part on an executor."""
+        numbers = {queue: number for number, part in enumerate(parts) for queue in part.queues}
+        blocks = self._blocks.select("queue", "data").rdd
+        addressed = blocks.map(lambda block: (numbers[block.queue], bytes(block.data)))
+        return self._executors.map_with(task, parts, addressed)
+
+
+@contextmanager
+def read_attempts(
+    executors: Tasks, source: Source, recording: Recording
+) -> Iterator[RecordedAttempts]:
+    """The attempts of the recording's queues, until the block ends."""
+    assert executors.spark is not None
+    with ExitStack() as stack:
+        with _history_arguments(source) as arguments:
+            history = read_history(
+                executors.spark,
+                queues=list(recording.queues),
+                allow_gaps=recording.allow_gaps,
+                **arguments,
+            )
+        # The history stays, because Spark rebuilds a cached table whose input is freed.
+        stack.enter_context(history)
+        in_order = _attempt_rows(history).orderBy(
+            "queue_name", "subscription", "delivered", "partition", "delivery", "offset"
+        )
+        blocks = in_order.mapInArrow(_blocks, _BLOCKS).persist(StorageLevel.DISK_ONLY)
+        stack.callback(blocks.unpersist)
+        yield RecordedAttempts(_subscriptions(blocks), history.gaps, executors, blocks)
+
+
+@contextmanager
+def _history_arguments(source: Source) -> Iterator[dict[str, Any]]:
+    """The source for `read_history`, which takes a cluster's settings as options of the data source."""
+    if not isinstance(source, Connection):
+        yield {"source": source}
+        return
+    login = {name: value for name, value in source.login.items() if value}
+    if "password" in login and "user" not in login:
+        login = {"token": login["password"]}
+    arguments = {"source": source.url, "timeout": source.timeout, **login}
+    if source.tls_ca is None:
+        yield arguments
+        return
+    with tempfile.NamedTemporaryFile(suffix=".pem", buffering=0) as file:
+        file.write(source.tls_ca)
+        yield {**arguments, "tlsCa": file.name}
+
+
+def _attempt_rows(history: History) -> DataFrame:
+    """The deliveries, and the waits that led to none, with a column for each recorded field of `Attempt`."""
+    # The ids of sessions are unique only within a Raft group, which the table `attempts` does not name.
+    session_columns = ["queue", "partition", "session"]
+    groups = (
+        history.events.where(sql.col("event") == "delivered")
+        .groupBy(*session_columns)
+        .agg(sql.min("group").alias("group"))
+    )
+    deliveries = history.attempts.join(groups, session_columns, "left").select(
+        *("queue_name", "subscription", "partition", "offset", "outcome"),
+        sql.unix_micros("sent_at").alias("sent"),
+        sql.unix_micros("due_at").alias("due"),
+        sql.unix_micros("delivered_at").alias("delivered"),
+        sql.unix_micros("ended_at").alias("ended"),
+        *("error", "key", "group", "session", "delivery"),
+    )
+    is_scheduled = (sql.col("outcome") == WAITING) & (sql.col("due_at") > sql.lit(history.until))
+    waits = history.waiting.select(
+        *("queue_name", "subscription", "partition", "offset"),
+        sql.when(is_scheduled, SCHEDULED).otherwise(sql.col("outcome")).alias("outcome"),
+        sql.unix_micros("due_at").alias("due"),
+        sql.unix_micros("left_at").alias("ended"),
+        sql.col("reason").alias("error"),
+    )
+    rows = deliveries.unionByName(waits, allowMissingColumns=True)
+    return rows.fillna({"error": "", "group": 0, "session": 0, "delivery": 0})
+
+
+def _blocks(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Rows of `_BLOCKS` for rows of `_attempt_rows`, which are sorted by subscription and delivery."""
+    rows = (row for batch in batches for row in batch.to_pylist())
+    for (queue, subscription), of_subscription in groupby(rows, _take_names):
+        attempts = (Attempt(**row) for row in of_subscription)
+        for block in estimated_blocks(attempts):
+            yield pa.RecordBatch.from_pylist([_block_row(queue, subscription, block)])
+
+
+def _take_names(row: dict[str, Any]) -> tuple[str, str]:
+    return row.pop("queue_name"), row.pop("subscription")
+
+
+def estimated_blocks(attempts: Iterator[Attempt]) -> Iterator[list[Attempt]]:
+    """The attempts of a subscription with their estimates. They come in the order of delivery."""
+    estimated: list[Attempt] = []
+    for block in iter(partial(_next_block, attempts), []):
+        waits = [attempt for attempt in block if attempt.delivered is None]
+        deliveries = [attempt for attempt in block if attempt.delivered is not None]
+        estimated = estimate_after(estimated, deliveries)
+        yield waits + estimated
+
+
+def _next_block(attempts: Iterator[Attempt]) -> list[Attempt]:
+    return list(islice(attempts, BLOCK_ATTEMPTS))
+
+
+def _block_row(queue: str, subscription: str, block: list[Attempt]) -> dict[str, Any]:
+    handling_times = [attempt.handling for attempt in block if attempt.handling is not None]
+    return {
+        "queue": queue,
+        "subscription": subscription,
+        "deliveries": sum(1 for attempt in block if attempt.delivered is not None),
+        "handled": len(handling_times),
+        "handling": sum(handling_times),
+        "slots": busy_slots(block),
+        "data": pack(queue, subscription, block),
+    }
+
+
+def _subscriptions(blocks: DataFrame) -> list[RecordedSubscription]:
+    totals = blocks.groupBy("queue", "subscription").agg(
+        *(sql.sum(name).alias(name) for name in ("deliveries", "handled", "handling")),
+        sql.max("slots").alias("slots"),
+    )
+    subscriptions = [
+        RecordedSubscription(
+            queue=row.queue,
+            name=row.subscription,
+            attempts=row.deliveries,
+            typical_us=row.handling // max(row.handled, 1),
+            slots=row.slots,
+        )
+        for row in totals.collect()
+        if row.deliveries
+    ]
+    return sorted(subscriptions, key=attrgetter("queue", "name"))

@@ -1,0 +1,150 @@
+"""Turns what the recording says about a message in one subscription into its script.
+
+Times are microseconds. A script has a step for each attempt that reached a handler. Its last step
+always settles the message, because a replay ends only when the subscription is empty:
+
+| in the recording                                  | in the script                                    |
+|---------------------------------------------------|--------------------------------------------------|
+| acked, nacked or dead-lettered by a handler       | the same, after its handling time                |
+| requeued, or given back from a prefetch buffer    | no step; the wait goes on                        |
+| expired                                           | a nack after the typical handling time           |
+| dead-lettered, and redriven later                 | a nack that lasts until the redrive              |
+| still in flight or waiting at the end             | an ack after the typical handling time           |
+| discarded or dead-lettered while it waited        | an ack or a reject at once                       |
+| not yet due at the end, or not in the subscription | an ack at once                                  |
+"""
+
+from collections.abc import Sequence
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+ACKED: Final = "acked"
+NACKED: Final = "nacked"
+EXPIRED: Final = "expired"
+REQUEUED: Final = "requeued"
+DEAD: Final = "dead"
+OPEN: Final = "open"
+"""These are the outcomes of the table `attempts`. The next ones, and `DEAD`, end a wait without a delivery."""
+WAITING: Final = "waiting"
+SCHEDULED: Final = "scheduled"
+DISCARDED: Final = "discarded"
+
+
+class Attempt(NamedTuple):
+    """A recorded delivery, or without `delivered` a wait that led to none. None is an unknown time."""
+
+    partition: int
+    offset: int
+    outcome: str
+    sent: int | None
+    due: int | None
+    delivered: int | None
+    ended: int | None
+    error: str = ""
+    key: bytes | None = None
+    group: int = 0
+    session: int = 0
+    """0 for a lease."""
+    delivery: int = 0
+    started: int | None = None
+    """When it reached a handler, by estimate."""
+    handling: int | None = None
+
+
+class Action(Enum):
+    """How a step ends."""
+
+    ACK = auto()
+    NACK = auto()
+    DEAD_LETTER = auto()
+
+
+class Step(NamedTuple):
+    """One attempt to play. `due` and `left` are the recorded times that enclose its wait."""
+
+    action: Action
+    hold: int = 0
+    error: str = ""
+    retry_delay: int = 0
+    due: int | None = None
+    left: int | None = None
+    is_recorded: bool = False
+    """Whether the recording has a wait to compare with: the attempt reached a handler there."""
+    is_assumed: bool = False
+    """Whether `hold` is the typical handling time, for want of a recorded one."""
+
+
+def own_delay(attempts: Sequence[Attempt]) -> int | None:
+    """How long after its send the message was due; None if it was never delivered."""
+    first = attempts[0] if attempts else None
+    if first is None or first.delivered is None:
+        return None
+    if first.due is None or first.sent is None:
+        return 0
+    return max(first.due - first.sent, 0)
+
+
+def scaled(micros: int, speed: float | None) -> int:
+    """The time until something arrives, in a replay at this speed. None is the speed "max"."""
+    return 0 if speed is None else round(micros / speed)
+
+
+def script_of(attempts: Sequence[Attempt], *, typical: int, speed: float | None) -> list[Step]:
+    """The script for a message's attempts, which are in order and have their estimates."""
+    steps: list[Step] = []
+    waiting_since: int | None = None
+    for position, attempt in enumerate(attempts):
+        if waiting_since is None:
+            waiting_since = attempt.due
+        if attempt.outcome == REQUEUED:
+            continue
+        following = attempts[position + 1] if position + 1 < len(attempts) else None
+        if attempt.delivered is None:
+            step = _undelivered(attempt, typical)
+        else:
+            step = _delivered(attempt, typical)
+        if following is not None and attempt.outcome != ACKED:
+            retry_delay = _retry_delay(attempt, following, step.hold, speed)
+            step = step._replace(action=Action.NACK, retry_delay=retry_delay)
+        if attempt.outcome != SCHEDULED:
+            step = step._replace(due=waiting_since)
+        steps.append(step)
+        if step.action is not Action.NACK:
+            return steps
+        waiting_since = None
+    if not attempts:
+        return [Step(Action.ACK)]
+    return [*steps, Step(Action.ACK, hold=typical, due=waiting_since, is_assumed=True)]
+
+
+def _undelivered(attempt: Attempt, typical: int) -> Step:
+    if attempt.outcome == WAITING:
+        return Step(Action.ACK, hold=typical, is_assumed=True)
+    action = Action.DEAD_LETTER if attempt.outcome == DEAD else Action.ACK
+    return Step(action, error=attempt.error, left=attempt.ended)
+
+
+def _delivered(attempt: Attempt, typical: int) -> Step:
+    actions = {ACKED: Action.ACK, OPEN: Action.ACK, DEAD: Action.DEAD_LETTER}
+    return Step(
+        actions.get(attempt.outcome, Action.NACK),
+        hold=typical if attempt.handling is None else attempt.handling,
+        error=attempt.error,
+        left=attempt.delivered if attempt.started is None else attempt.started,
+        is_recorded=True,
+        is_assumed=attempt.handling is None,
+    )
+
+
+def _retry_delay(attempt: Attempt, following: Attempt, hold: int, speed: float | None) -> int:
+    """The recorded delay also covers a consumer's own backoff, which no queue option shows."""
+    # Waiting for a retry that the recording never made could keep a replay running for days.
+    if following.delivered is None or following.due is None or attempt.ended is None:
+        return 0
+    delay = max(following.due - attempt.ended, 0)
+    if attempt.outcome == DEAD:
+        return scaled(delay, speed)  # A redrive is an arrival.
+    if attempt.outcome == EXPIRED and attempt.delivered is not None:
+        # Its consumer was probably gone. The message stayed away until the expiry, but held no slot.
+        return delay + max(attempt.ended - attempt.delivered - hold, 0)
+    return delay

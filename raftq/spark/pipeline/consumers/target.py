@@ -1,0 +1,147 @@
+"""Prepares the target of a replay with consumers, and checks what they have left there.
+
+Played consumers settle messages for good. So a queue that exists must be one that nobody else uses.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from raftq.client.partitions import PartitionClient
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.consumers.playing import RecordedSubscription
+from raftq.spark.pipeline.measurements import SubscriptionReport
+from raftq.spark.pipeline.replaying.player import ReplayTarget
+
+KEEPER: Final = "raftq-replay-verification"
+"""A subscription without consumers, which keeps settled messages readable until they are verified."""
+
+_DROPS_KEPT: Final = {
+    "max_messages": "max_messages",
+    "max_bytes": "max_bytes",
+    "message_ttl_us": "message_ttl",
+}
+"""The options under which `KEEPER` would fill the queue or lose messages, by their stored names."""
+
+
+def refuse_unsuitable(
+    connection: Connection,
+    existing: Mapping[str, QueueInfo],
+    subscriptions: Sequence[RecordedSubscription],
+    *,
+    prefix: str,
+    verify: bool,
+) -> None:
+    """`existing` has the queues that the target already has, by source name. Raises: InvalidArgument."""
+    played = {prefix + subscription.queue for subscription in subscriptions}
+    for subscription in subscriptions:
+        queue = existing.get(subscription.queue)
+        if queue is None:
+            continue
+        problem = _unsuitable_option(queue, played, verify=verify)
+        if problem is None:
+            problem = connection.call(partial(_other_traffic, queue.name, subscription.name))
+        if problem is not None:
+            raise InvalidArgument(
+                f"consumers cannot be played on queue {queue.name!r}: {problem}; "
+                "use --prefix to replay into a new queue"
+            )
+
+
+def _unsuitable_option(queue: QueueInfo, played: set[str], *, verify: bool) -> str | None:
+    config: Mapping[str, object] = queue.config
+    if config.get("paused"):
+        return "it is paused"
+    if config.get("ordering") == "timestamp":
+        return "it is ordered by timestamp, so the recorded messages would be late"
+    if config.get("dead_letter_queue") in played:
+        return "its dead letters would go to a queue that is replayed too"
+    for stored_name, name in _DROPS_KEPT.items():
+        if config.get(stored_name) and verify and _needs_keeper(queue):
+            return (
+                f"with {name} it cannot keep the messages for verification (--no-verify skips that)"
+            )
+    return None
+
+
+async def _other_traffic(queue: str, subscription: str, client: PartitionClient) -> str | None:
+    if subscription not in (await client.describe_queue(queue)).subscriptions:
+        return None
+    description = await client.describe_queue(queue, subscription=subscription)
+    if description.depth:
+        return f"its subscription {subscription!r} holds {description.depth:,} other messages"
+    if description.outlook.waiting_consumers:
+        return f"its subscription {subscription!r} has other consumers"
+    return None
+
+
+def _needs_keeper(queue: QueueInfo) -> bool:
+    return queue.config.get("retain") != "log"
+
+
+@contextmanager
+def subscribed(
+    target: ReplayTarget, subscriptions: Sequence[RecordedSubscription], *, verify: bool
+) -> Iterator[None]:
+    """Create the subscriptions, and for the length of the block the `KEEPER` of each of their queues."""
+    queues = [target.queues[name] for name in sorted({one.queue for one in subscriptions})]
+    kept = [queue.name for queue in queues if verify and _needs_keeper(queue)]
+
+    async def subscribe(client: PartitionClient) -> None:
+        for subscription in subscriptions:
+            queue = target.queues[subscription.queue].name
+            await client.subscribe(queue, subscription.name, start="latest")
+        for queue in kept:
+            await client.subscribe(queue, KEEPER, start="latest")
+
+    async def delete_keepers(client: PartitionClient) -> None:
+        for queue in kept:
+            await client.unsubscribe(queue, KEEPER)
+
+    try:
+        target.connection.call(subscribe)
+        yield
+    except BaseException:
+        with suppress(RaftqError):  # The first error is the one to report.
+            target.connection.call(delete_keepers)
+        raise
+    target.connection.call(delete_keepers)
+
+
+def dead_letters(target: ReplayTarget) -> dict[tuple[str, str], int]:
+    """How many each subscription holds, by its queue's name in the target and its own."""
+
+    async def count(client: PartitionClient) -> dict[tuple[str, str], int]:
+        return {
+            (queue.name, name): counts.dead
+            for queue in target.queues.values()
+            for name, counts in (await client.describe_queue(queue.name)).subscriptions.items()
+        }
+
+    return target.connection.call(count)
+
+
+def with_dead_letters(
+    target: ReplayTarget,
+    reports: Sequence[SubscriptionReport],
+    before: Mapping[tuple[str, str], int],
+) -> list[SubscriptionReport]:
+    """The reports with the target's own count of new dead letters, which outlives a killed task.
+
+    A queue that forwards its dead letters no longer counts them, so there the slots' count stays.
+    """
+    after = dead_letters(target)
+    forwarding = {one.name for one in target.queues.values() if one.config.get("dead_letter_queue")}
+
+    def counted(report: SubscriptionReport) -> SubscriptionReport:
+        if report.queue in forwarding:
+            return report
+        name = (report.queue, report.subscription)
+        dead = after.get(name, 0) - before.get(name, 0)
+        return replace(report, replayed=replace(report.replayed, dead=dead))
+
+    return sorted(map(counted, reports), key=lambda report: (report.queue, report.subscription))

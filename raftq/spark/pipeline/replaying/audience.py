@@ -1,0 +1,35 @@
+"""What a replay's publisher tells the consumers that are played beside it."""
+
+from typing import NamedTuple, Protocol
+
+import pyarrow as pa
+
+
+class Flow(NamedTuple):
+    """The messages that go from one source partition to one target partition. `queue` is the source's."""
+
+    queue: str
+    source_partition: int
+    target_partition: int
+
+
+class Numbered(NamedTuple):
+    """A message by the sequence number that the producer of its flow gave it."""
+
+    flow: Flow
+    sequence: int
+
+
+class Audience(Protocol):
+    """In both methods, `first` is the first of some consecutive messages of a flow."""
+
+    def sending(
+        self, first: Numbered, rows: pa.RecordBatch, *, is_stored: bool
+    ) -> list[int] | None:
+        """The rows are about to be sent, unless an earlier attempt of the task has stored them.
+
+        Returns the delay of each in microseconds, or None if none has one.
+        """
+
+    def stored(self, first: Numbered, offsets: range) -> None:
+        """The target has stored the messages at these offsets."""

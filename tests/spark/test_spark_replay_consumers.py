@@ -1,0 +1,290 @@
+"""A replay with consumers, on a real node. Most tests make the attempts up, and so need no JVM."""
+
+import asyncio
+import json
+import time
+from contextlib import nullcontext
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+from spark_live import KEY, InProcess, TaskKilled, live_cluster, shipped
+from typer.testing import CliRunner
+
+import raftq
+from raftq.cli.main import app
+from raftq.spark import tasks as spark_tasks
+from raftq.spark.pipeline.connection import Connection
+from raftq.spark.pipeline.consumers import playing, recorded, slots
+from raftq.spark.pipeline.consumers.origins import pack
+from raftq.spark.pipeline.consumers.scripts import Attempt
+from raftq.spark.pipeline.export import export
+from raftq.spark.pipeline.replay import replay
+from raftq.spark.pipeline.replaying import player
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with live_cluster(tmp_path_factory.mktemp("consumers")) as running:
+        yield running
+
+
+class MadeUp:
+    """Stands in for the recorded attempts."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.subscriptions = []
+        self.gaps = []
+        self.blocks = {}
+
+    def add(self, queue, subscription="default", *, dies=lambda _: False, delay_us=0, keys=None):
+        """Every message is handled for a millisecond. One whose body `dies` fails twice."""
+        attempts = []
+        for message in self.cluster.messages(queue, keys):
+            for number, outcome in enumerate(
+                ["nacked", "dead"] if dies(message.body) else ["acked"]
+            ):
+                due = delay_us + 2_000 * number
+                times = {"sent": 0, "due": due, "delivered": due, "ended": due + 1_000}
+                attempts.append(
+                    Attempt(message.partition, message.offset, outcome, **times, handling=1_000)
+                )
+        self.blocks.setdefault(queue, []).append(pack(queue, subscription, attempts))
+        self.subscriptions.append(
+            playing.RecordedSubscription(queue, subscription, len(attempts), 50_000, slots=1)
+        )
+
+    def map(self, task, parts):
+        """One task at a time, as on a Spark with fewer cores than it promised."""
+        return [self._run(task, part) for part in parts]
+
+    def _run(self, task, part):
+        blocks = [block for queue in part.queues for block in self.blocks.get(queue, ())]
+        try:
+            return shipped(asyncio.run(shipped(task)(shipped(part), blocks)))
+        except TaskKilled:
+            return self._run(task, part)
+
+
+@pytest.fixture
+def made_up(cluster, monkeypatch):
+    attempts = MadeUp(cluster)
+    monkeypatch.setattr(spark_tasks, "executors", lambda *_: nullcontext(InProcess()))
+    monkeypatch.setattr(spark_tasks, "own_session", lambda *_: nullcontext())
+    monkeypatch.setattr(recorded, "read_attempts", lambda *_: nullcontext(attempts))
+    monkeypatch.setattr(slots, "_POLL_SECONDS", 0.02)
+    monkeypatch.setattr(playing, "_ACKNOWLEDGEMENT_SECONDS", 0.1)
+    return attempts
+
+
+def copy(cluster, *queues, source=None, **options):
+    options = {"speed": "max", "consumers": 3, "prefix": "copy-"} | options
+    return replay(source or cluster.data, cluster.url, queues=queues, **options)
+
+
+def dead_bodies(cluster, queue, subscription="default"):
+    letters = cluster.client.dead_letters(queue, subscription=subscription)
+    return sorted(int(letter.body) for letter in letters)
+
+
+def run(*arguments):
+    return CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)
+
+
+def test_each_subscription_fails_on_its_own_messages(cluster, made_up):
+    first = cluster.queue(20, partitions=2, delivery_limit=2, backoff=60, max_in_flight=50)
+    second = cluster.queue(20, partitions=2, ordering="key")
+    unconsumed = cluster.queue(3)
+    cluster.client.pause_queue(first)
+    made_up.add(first, dies=lambda body: int(body) % 5 == 0)
+    made_up.add(first, "audit", dies=lambda body: body == b"7")
+    made_up.add(second, dies=lambda body: int(body) in {3, 11})
+    cluster.client.create_queue(f"copy-{second}", partitions=3, ordering="key")
+    report = copy(cluster, first, second, unconsumed)
+    assert (report.verified, report.messages, report.tasks) == (True, 43, 2)
+    assert dead_bodies(cluster, f"copy-{first}") == [0, 5, 10, 15]
+    assert dead_bodies(cluster, f"copy-{first}", "audit") == [7]
+    assert dead_bodies(cluster, f"copy-{second}") == [3, 11]
+    assert sorted(
+        (one.messages, one.recorded.attempts, one.replayed.attempts, one.replayed.dead)
+        for one in report.subscriptions
+    ) == [(20, 21, 21, 1), (20, 22, 22, 2), (20, 24, 24, 4)]
+    made = cluster.client.describe_queue(f"copy-{first}")
+    assert set(made.subscriptions) == {"default", "audit"}
+    assert made.options.items() >= {"backoff": 60, "max_in_flight": 50, "delivery_limit": 2}.items()
+    assert cluster.client.describe_queue(f"copy-{unconsumed}").ready == 3
+    assert report.notes == [
+        f"no consumers were played for queue {unconsumed!r}, which had no deliveries"
+    ]
+
+
+def test_a_killed_task_continues(cluster, made_up, monkeypatch):
+    name = cluster.queue(30, partitions=2)
+    made_up.add(name, dies=lambda body: int(body) % 4 == 0)
+    calls = count(1)
+    settle = slots.Slots._settle
+
+    async def dying(*arguments):
+        if next(calls) == 15:
+            raise TaskKilled
+        await settle(*arguments)
+
+    monkeypatch.setattr(slots.Slots, "_settle", dying)
+    report = copy(cluster, name)
+    assert (report.verified, report.messages) == (True, 30)
+    assert dead_bodies(cluster, f"copy-{name}") == list(range(0, 30, 4))
+    assert report.subscriptions[0].replayed.dead == 8
+    assert "since Spark retried it" in report.notes[0]
+
+
+def test_encrypted_messages_need_no_key_and_duplicates_no_slot(cluster, made_up):
+    name = cluster.queue(encrypted=True, dedup_window=3_600)
+    with raftq.Client(cluster.url, encryption_keys={name: KEY}) as client:
+        client.send_many(name, [b"1", b"1", b"2"], dedup_id=["a", "a", "b"])
+    made_up.add(name, dies=lambda body: body == b"2", keys={name: KEY})
+    report = copy(cluster, name, source=cluster.url)
+    assert (report.verified, report.subscriptions[0].messages) == (True, 2)
+    with raftq.Client(cluster.url, encryption_keys={f"copy-{name}": KEY}) as client:
+        assert [letter.body for letter in client.dead_letters(f"copy-{name}")] == [b"2"]
+
+
+def test_a_delay_is_scaled_like_an_arrival_and_is_no_wait(cluster, made_up, monkeypatch):
+    name = cluster.queue(1, delay=3_600)
+    made_up.add(name, delay_us=3_600_000_000)
+    handled = SimpleNamespace(after=None)
+    settle = slots.Slots._settle
+
+    async def noting(self, message, step):
+        handled.after = time.time() - message.source.log_time_us(message.offset) / 1e6
+        await settle(self, message, step)
+
+    monkeypatch.setattr(slots.Slots, "_settle", noting)
+    report = copy(cluster, name, speed=10_000)
+    assert handled.after >= 0.36
+    assert report.subscriptions[0].replayed.wait_seconds["max"] < handled.after * 1.01 - 0.35
+    assert report.notes == []
+
+
+def test_a_message_of_another_producer_is_never_settled(cluster, made_up):
+    name = cluster.queue(5, delivery_limit=1)
+    made_up.add(name)
+
+    def progress(text, done, _total):
+        if text == "replaying" and not sent:
+            sent.append(cluster.client.send(f"copy-{name}", b"theirs"))
+
+    sent = []
+    with pytest.raises(raftq.InvalidArgument, match="from another producer"):
+        copy(cluster, name, progress=progress)
+    assert cluster.client.message_status(f"copy-{name}", sent)[0].state in {"ready", "in_flight"}
+    assert set(cluster.client.describe_queue(f"copy-{name}").subscriptions) == {"default"}
+
+
+@pytest.mark.parametrize(
+    ("options", "messages", "problem"),
+    [
+        ({}, 2, "holds 2 other messages"),
+        ({"paused": True}, 0, "is paused"),
+        ({"ordering": "timestamp"}, 0, "would be late"),
+        ({"max_messages": 9}, 0, "--no-verify"),
+    ],
+)
+def test_an_unsuitable_target_is_refused_untouched(cluster, made_up, options, messages, problem):
+    names = cluster.queue(1), cluster.queue(1)
+    for name in names:
+        made_up.add(name)
+    cluster.client.create_queue(f"copy-{names[1]}", **options)
+    if messages:
+        cluster.fill(f"copy-{names[1]}", range(messages))
+    before = cluster.client.list_queues()
+    with pytest.raises(raftq.InvalidArgument, match=problem):
+        copy(cluster, *names)
+    assert cluster.client.list_queues() == before
+    assert cluster.client.describe_queue(f"copy-{names[1]}").ready == messages
+
+
+def test_refusals(cluster, made_up, tmp_path):
+    name = cluster.queue(1)
+    export(cluster.url, tmp_path, queues=[name])
+    before = cluster.client.list_queues()
+    with pytest.raises(raftq.InvalidArgument, match="has messages but no deliveries"):
+        copy(cluster, source=tmp_path)
+    with pytest.raises(raftq.InvalidArgument, match=f"no deliveries of queue '{name}'"):
+        copy(cluster, name)
+    with pytest.raises(raftq.InvalidArgument, match="into itself"):
+        copy(cluster, name, prefix="")
+    for consumers in (0, 1.5, True, "2", 10_001):
+        with pytest.raises(raftq.InvalidArgument, match="whole number from 1 to 10,000"):
+            copy(cluster, name, consumers=consumers)
+    assert run("replay", cluster.data, "--to", cluster.url, "--consumers", 0).exit_code == 2
+    assert run("bench", "--consumers", 1).exit_code == 2
+    assert "no deliveries" in run("bench", "--replay", tmp_path, "--consumers", 1).stderr
+    assert cluster.client.list_queues() == before
+
+
+def test_verification_reads_what_the_consumers_have_settled(cluster, made_up, monkeypatch):
+    name = cluster.queue(5)
+    made_up.add(name)
+    columns = player._columns
+    monkeypatch.setattr(player, "_columns", lambda *given: columns(*given)._replace(keys=None))
+    assert "differs from the source" in copy(cluster, name).mismatches[0]
+
+
+def test_commands(made_up, tmp_path):
+    with live_cluster(tmp_path / "data") as cluster:
+        made_up.cluster = cluster
+        name = cluster.queue(6)
+        made_up.add(name, dies=lambda body: body == b"2")
+        options = ["--url", cluster.url, "--consumers", 2]
+        row = json.loads(run("bench", "--replay", cluster.url, *options, "--json").stdout)
+        assert (row["consumers"], row["subscriptions"][0]["replayed"]["dead"]) == (2, 1)
+        assert row["wait_p99_ms"] >= row["recorded_wait_p99_ms"]
+        plot = tmp_path / "replay.svg"
+        options = ["--to", cluster.url, "-q", name, "--consumers", 2, "--speed", "max"]
+        shown = run("replay", cluster.data, *options, "--prefix", "a-", "--plot", plot).stdout
+        lines = [line.split()[:4] for line in shown.splitlines()]
+        assert ["recorded", "1", "7", "1"] in lines
+        assert ["replayed", "2", "7", "1"] in lines
+        assert f"Backlog of a-{name}" in plot.read_text()
+        report = json.loads(
+            run("replay", cluster.data, *options, "--prefix", "b-", "--json").stdout
+        )
+        assert report["subscriptions"][0]["replayed"]["backlog"][0].keys() == {
+            "seconds",
+            "messages",
+        }
+
+
+@pytest.mark.soak_cases("url", "data")
+@pytest.mark.parametrize("kind", ["archive", "url", "data"])
+def test_recorded_consumers_are_played_on_spark(cluster, spark, kind, tmp_path):
+    name = cluster.queue(partitions=2, delivery_limit=2)
+    client = cluster.client
+    client.subscribe(name, "audit")
+    cluster.fill(name, range(8))
+    while messages := client.receive(name):
+        time.sleep(0.03)
+        if int(messages[0].body) % 3:
+            client.ack(messages)
+        else:
+            client.nack(messages, reason="<boom>")
+    client.ack(client.receive(name, subscription="audit"))
+    client.receive(name, subscription="audit", visibility_timeout=3_600)
+    client.send(name, b"8", delay=86_400)
+    assert run("archive", tmp_path, "--url", cluster.url).exit_code == 0
+    source = {"archive": tmp_path, "url": Connection.resolve(cluster.url), "data": cluster.data}[
+        kind
+    ]
+    report = copy(cluster, name, source=source, speed=100, consumers=2, spark=spark)
+    assert (report.verified, report.messages) == (True, 9)
+    assert dead_bodies(cluster, f"copy-{name}") == dead_bodies(cluster, name) == [0, 3, 6]
+    assert {letter.error for letter in client.dead_letters(f"copy-{name}")} == {"<boom>"}
+    audit, default = report.subscriptions
+    assert (default.recorded.attempts, default.replayed.attempts, default.assumed) == (11, 11, 0)
+    assert default.handling_seconds["p90"] >= 0.015
+    assert (audit.recorded.attempts, audit.replayed.attempts, audit.assumed) == (2, 2, 7)
+    assert client.describe_queue(f"copy-{name}", subscription="audit").settled == 9
