@@ -9,19 +9,18 @@ import argparse
 import asyncio
 import json
 import os
-import re
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
-from typing import Any
 
 from raftq import AsyncClient
 from raftq.bench.brokers.links import HOST
 from raftq.bench.brokers.ours import Raftq
 from raftq.bench.brokers.processes import memory_of
+from raftq.bench.brokers.sqs_client import SqsConnection
 from raftq.bench.clusters import cluster
 from raftq.bench.results import percentile
 from raftq.env import loop
@@ -29,37 +28,6 @@ from raftq.env.descriptors import raise_open_file_limit
 
 BODY = "x" * 100
 POLLS = 1000
-
-
-class SqsConnection:
-    """A minimal SQS client that keeps its connection if the server allows it."""
-
-    def __init__(self, port: int) -> None:
-        self._port = port
-        self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
-
-    async def call(self, operation: str, **fields: Any) -> Any:
-        self._streams = self._streams or await asyncio.open_connection(HOST, self._port)
-        (reader, writer), body = self._streams, json.dumps(fields)
-        writer.write(
-            f"POST / HTTP/1.1\r\nHost: {HOST}:{self._port}\r\nX-Amz-Target: AmazonSQS.{operation}\r\n"
-            "Authorization: AWS4-HMAC-SHA256 Credential=dummy/20250101/us-east-1/sqs/aws4_request\r\n"
-            f"Content-Type: application/x-amz-json-1.0\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
-        )
-        head = (await reader.readuntil(b"\r\n\r\n")).lower()
-        reply = json.loads(
-            await reader.readexactly(int(re.findall(rb"content-length: (\d+)", head)[0]))
-        )
-        if head.split()[1] != b"200" or reply.get("Failed"):
-            raise RuntimeError(f"{operation} failed: {reply}")
-        if b"connection: close" in head:
-            self.close()
-        return reply
-
-    def close(self) -> None:
-        if self._streams:
-            self._streams[1].close()
-            self._streams = None
 
 
 @asynccontextmanager

@@ -16,6 +16,7 @@ from pathlib import Path
 from statistics import mode
 from typing import Final, NamedTuple
 
+from raftq.bench.applications.turns import FIGURE, OURS, summarise_variants
 from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FLOODS, JOBS
 from raftq.bench.features import BASELINE
 from raftq.bench.plots import draw
@@ -36,6 +37,12 @@ _BROKERS: Final = {
     "pysyncobj": "pysyncobj",
 }
 """Headings, in the order of the columns."""
+_VARIANTS: Final = {
+    OURS: "raftq",
+    "elasticmq": "ElasticMQ {}",
+    "plain": "a plain send and ack",
+    "sqlite": "SQLite {}",
+}
 _RATE: Final = "messages_per_second"
 _CPU: Final = "node_cpu_seconds_per_million"
 _SINGLES: Final = ("drain-singles", "replay-singles")
@@ -328,6 +335,21 @@ def _many_queues(rows: Sequence[Row]) -> str:
     return _table(["broker", "queues", *columns.values()], table)
 
 
+def _applications(rows: Sequence[Row]) -> str:
+    fields = (FIGURE, "server_us_per_message", _RATE)
+    table = [
+        [
+            f"`{summary.case}`",
+            _VARIANTS[summary.variant].format(summary.rounds.version.rpartition(".")[0]),
+            *(figure(summary.rounds.value(field)) for field in fields),
+            _with_range(summary.ratio),
+        ]
+        for summary in summarise_variants(rows)
+    ]
+    heading = ["workload", "with", "CPU in µs per message", "of that in servers", "messages/s"]
+    return _table([*heading, "ratio of CPU"], table)
+
+
 def _read_rows(name: str) -> list[Row]:
     lines = (ROOT / "bench" / "results" / f"{name}.jsonl").read_text("utf-8").splitlines()
     return [json.loads(line) for line in lines]
@@ -349,6 +371,7 @@ def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
         "features": lambda: _features(run),
         "redis": lambda: _relative(redis),
         "queues": lambda: _many_queues(_read_rows("queues")),
+        "applications": lambda: _applications(_read_rows("applications")),
     }
     return _MARKED.sub(lambda found: f"{found[1]}\n{tables[found[2]]()}\n{found[3]}", text)
 

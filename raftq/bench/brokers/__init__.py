@@ -13,6 +13,8 @@
     ordered                          the base of minimal drivers for brokers that respond in order
     redis                            Redis streams
     syncobj, syncobj_node            a queue built on pysyncobj, and the program that serves it
+    elasticmq, sqs_client            a server and a minimal client for the SQS workload
+    maven                            fetches the jars of Kafka and ElasticMQ
 
 Rules
 

@@ -4,14 +4,13 @@ A message is acknowledged when all in-sync replicas have it, and there are at le
 """
 
 import asyncio
-import os
 import shlex
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from raftq.bench.brokers.driver import NotMeasured, ProcessDriver, Work, install_path
+from raftq.bench.brokers.driver import NotMeasured, ProcessDriver, Work
 from raftq.bench.brokers.generators import reported_rate
 from raftq.bench.brokers.kafka_client import (
     KafkaConsumer,
@@ -21,15 +20,15 @@ from raftq.bench.brokers.kafka_client import (
     client_settings,
 )
 from raftq.bench.brokers.links import HOST, TIMEOUT_SECONDS
+from raftq.bench.brokers.maven import Jars
 from raftq.bench.brokers.processes import Children, free_ports, thread_seconds
 from raftq.bench.extra import library
 from raftq.errors import ConnectionFailed
 
-_VERSION: Final = "4.4.0"
+_JARS: Final = Jars("kafka", "4.4.0")
 _GENERATED_MESSAGES: Final = 10_000_000
 """Enough for the load generators' own JVMs to warm up."""
 _FIRST_OFFSET: Final = 1
-_PROJECT: Final = Path(__file__).with_name("kafka.pom")
 _CLUSTER: Final = "cmFmdHEtYmVuY2gtY29tcA"
 """Any 16 bytes, in base 64."""
 _RUN: Final = (
@@ -52,7 +51,7 @@ class Kafka(ProcessDriver):
     singles_shape: ClassVar[tuple[int, int]] = (16, 1)
     settings: ClassVar[dict[str, str]] = {}
     """Additional broker settings."""
-    version = _VERSION
+    version = _JARS.version
 
     def __init__(self) -> None:
         self._ports: list[int] = []
@@ -62,14 +61,11 @@ class Kafka(ProcessDriver):
 
     @classmethod
     def missing(cls) -> list[str]:
-        jars = _classpath().split(os.pathsep)
-        is_here = all(Path(jar).is_file() for jar in jars)
-        return super().missing() + ([] if is_here else [f"kafka {_VERSION}"])
+        return super().missing() + _JARS.missing()
 
     @classmethod
     def install_command(cls) -> tuple[str, ...]:
-        how = ("mvn", "--quiet", "--batch-mode", "--file", str(_PROJECT), f"-Dkafka={_VERSION}")
-        return (*how, "dependency:build-classpath", f"-Dmdep.outputFile={_classpath_file()}")
+        return _JARS.install_command()
 
     async def start(self, directory: Path) -> None:
         ports = await free_ports(2 * len(self.nodes))
@@ -93,7 +89,7 @@ class Kafka(ProcessDriver):
             settings = directory / f"{name}.properties"
             lines = [f"{key}={value}\n" for key, value in (own | self.settings).items()]
             settings.write_text("".join(lines), "ascii")
-            environment = {"CLASSPATH": _classpath(), "SETTINGS": str(settings)}
+            environment = {"CLASSPATH": _JARS.classpath(), "SETTINGS": str(settings)}
             children.start(name, ["sh", "-c", _RUN], environment)
         await children.until(self._listens)
         self._admin = library("confluent_kafka.admin").AdminClient(client_settings(self.servers))
@@ -182,7 +178,7 @@ class Kafka(ProcessDriver):
         raise NotMeasured("a partition has one consumer of a group")
 
     async def generate_load(self, message_bytes: int, _seconds: float) -> tuple[int, float, float]:
-        if "kafka-tools" not in _classpath():
+        if "kafka-tools" not in _JARS.classpath():
             raise NotMeasured(f"kafka-tools is missing; run: {shlex.join(self.install_command())}")
 
         def tool(name: str, options: str) -> list[str]:
@@ -190,7 +186,13 @@ class Kafka(ProcessDriver):
             words = (
                 f"{where} --num-records {_GENERATED_MESSAGES} --reporting-interval 500 {options}"
             )
-            return ["java", "-cp", _classpath(), f"org.apache.kafka.tools.{name}", *words.split()]
+            return [
+                "java",
+                "-cp",
+                _JARS.classpath(),
+                f"org.apache.kafka.tools.{name}",
+                *words.split(),
+            ]
 
         # Without a file it would spend most of its time on random bodies.
         with tempfile.NamedTemporaryFile(buffering=0) as payload:
@@ -216,15 +218,3 @@ class SyncedKafka(Kafka):
     name: ClassVar[str] = "kafka-synced"
     durability: ClassVar[str] = "synced by all replicas in step"
     settings: ClassVar[dict[str, str]] = {"log.flush.interval.messages": "1"}
-
-
-def _classpath_file() -> Path:
-    return install_path(f"kafka-{_VERSION}") / "classpath"
-
-
-def _classpath() -> str:
-    """Kafka's jars in Maven's cache. Before Maven has run, a path that does not exist."""
-    try:
-        return _classpath_file().read_text("utf-8")
-    except OSError:
-        return str(_classpath_file())

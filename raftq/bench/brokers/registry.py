@@ -3,10 +3,11 @@
 import os
 import shlex
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftq.bench.brokers.driver import Driver, program
+from raftq.bench.brokers.elasticmq import ElasticMQ
 from raftq.bench.brokers.kafka import Kafka, SyncedKafka
 from raftq.bench.brokers.nats import Nats
 from raftq.bench.brokers.nats_new import NewNats, SyncedNats
@@ -33,7 +34,9 @@ PEERS: Final[dict[str, type[Driver]]] = {
 }
 
 
-def provide(peers: list[type[Driver]], *, install: bool, announce: Callable[[str], None]) -> None:
+def provide(
+    peers: Sequence[type[Driver | ElasticMQ]], *, install: bool, announce: Callable[[str], None]
+) -> None:
     """Check that the brokers are installed. With `install`, run the commands that install them.
 
     Raises: InvalidArgument if one is missing, with those commands.

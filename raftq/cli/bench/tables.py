@@ -6,10 +6,11 @@ from statistics import median
 from typing import Final
 
 from raftq.bench import many_queues
+from raftq.bench.applications.turns import FIGURE, summarise_variants
 from raftq.bench.cases import BACKLOGS, CASES, FAILED_JOBS, FLOODS, JOBS, Case
 from raftq.bench.features import BASELINE
 from raftq.bench.results import Row
-from raftq.bench.summary import CaseSummary, summarise
+from raftq.bench.summary import CaseSummary, Ratio, summarise
 from raftq.cli.framework.output import print_text
 from raftq.cli.framework.tables import console, print_table
 
@@ -86,6 +87,12 @@ _COMPARISON: Final = (
     "notes",
     "acknowledged when",
 )
+_VARIANTS: Final = {
+    FIGURE: "CPU us/msg",
+    "server_us_per_message": "servers",
+    "client_us_per_message": "client",
+    "messages_per_second": "messages/s",
+}
 _NOTES: Final = {
     "load_per_second": "half of {:,.0f}/s",
     "kept_share": "keeps {:.0%}",
@@ -121,6 +128,8 @@ def print_results(rows: Sequence[Row]) -> None:
         _print_counts([row for row in rows if row["case"] == many_queues.CASE])
         if rows[-1]["case"] != many_queues.CASE:
             print_results(rows[-1:])
+    elif "variant" in rows[0]:
+        _print_variants(rows)
     elif "broker" in rows[0]:
         _print_comparison(rows)
     elif "round" in rows[0]:
@@ -160,6 +169,25 @@ def _print_cases(rows: Sequence[Row]) -> None:
         lines = [[case, *(cell(case, name) for name in _CONSUMERS)] for case in summaries]
         print_table(["case", *_CONSUMERS.values()], lines)
     _print_hint("Compare rows of one run only.")
+
+
+def _print_variants(rows: Sequence[Row]) -> None:
+    """Below the table is why figures are missing."""
+    summaries = summarise_variants(rows)
+    lines = [
+        [
+            summary.case,
+            summary.variant,
+            *(_number(summary.rounds.value(name)) for name in _VARIANTS),
+            _with_range(summary.ratio) if summary.ratio else "-",
+        ]
+        for summary in summaries
+    ]
+    print_table(["workload", "with", *_VARIANTS.values(), "raftq / this (min-max)"], lines)
+    for summary in summaries:
+        for reason in summary.rounds.not_measured:
+            print_text(f"{summary.case} with {summary.variant} was not measured: {reason}")
+    _print_hint("The CPU of sqs-singles leaves out the client, which only generates load.")
 
 
 def _print_comparison(rows: Sequence[Row]) -> None:
@@ -208,8 +236,12 @@ def _cells(case: Case, found: CaseSummary, ours: CaseSummary) -> list[str]:
 def _ratio(case: Case, found: CaseSummary, ours: CaseSummary) -> str:
     if found is ours or not (ratio := ours.ratio(found, case.figure)):
         return "-"
-    text = f"{_number(ratio.median)} ({_number(ratio.low)}-{_number(ratio.high)})"
+    text = _with_range(ratio)
     return text if case.is_saturated else f"{text} in {case.figure.replace('_', ' ')}"
+
+
+def _with_range(ratio: Ratio) -> str:
+    return f"{_number(ratio.median)} ({_number(ratio.low)}-{_number(ratio.high)})"
 
 
 def _print_hint(text: str) -> None:

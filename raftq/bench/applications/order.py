@@ -1,0 +1,14 @@
+"""The aggregate that `event_saves` saves. The library finds it by its module's name."""
+
+from eventsourcing.domain import Aggregate, event
+
+
+class Order(Aggregate):
+    """A list of items, with an event for each."""
+
+    def __init__(self) -> None:
+        self.items: list[str] = []
+
+    @event("Added")
+    def add(self, item: str) -> None:
+        self.items.append(item)
