@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 from server_world import CLIENT_PORT, World
+from waiting import until_async
 
 from raftq.client.client import AsyncClient
 from raftq.placement.partitioner import partition_for
@@ -147,6 +148,76 @@ def test_a_worker_with_quick_jobs_fetches_batches_under_a_generous_limit(limit):
         assert len({message.source.delivery for _, message in fleet.started}) < 400
 
     run(scenario, **limit)
+
+
+def numbered_keys(count):
+    return [b"%d" % number for number in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "config"),
+    [
+        ("consumer", {"fair": True, "max_in_flight_per_key": 2}),
+        ("worker", {"fair": True, "max_in_flight_per_key": 2}),
+        ("worker", {"ordering": "key", "max_in_flight_per_key": 2}),
+        ("prefetch", {"max_in_flight_per_key": 1}),
+    ],
+)
+def test_quick_jobs_of_many_keys_come_in_batches_under_a_limit_per_key(kind, config):
+    async def scenario(fleet):
+        await fleet.client.send_many("q", [b"x"] * 600, keys=numbered_keys(600))
+        await fleet.hire(kind)
+        await until_async(lambda: len(fleet.started) == 600)
+        assert len({message.source.delivery for _, message in fleet.started}) < 150
+
+    run(scenario, **config)
+
+
+@pytest.mark.parametrize("kind", ["prefetch", "worker"])
+def test_slow_jobs_hold_only_the_slots_of_their_own_keys(kind):
+    async def scenario(fleet):
+        fleet.seconds = dict.fromkeys(numbered_keys(50), 0.1)
+        await fleet.client.send_many("q", [b"x"] * 50, keys=list(fleet.seconds))
+        await fleet.hire(kind)
+        await until_async(lambda: len(fleet.started) >= 10)
+        fleet.unblocked.clear()
+        await asyncio.sleep(0.2)
+        assert await fleet.in_flight() == 1
+
+    run(scenario, max_in_flight_per_key=2)
+
+
+@pytest.mark.parametrize("kind", ["prefetch", "worker"])
+def test_the_slots_of_keys_are_freed_when_quick_jobs_turn_slow(kind):
+    async def scenario(fleet):
+        fleet.seconds[b"slow"] = 60
+        keys = [*numbered_keys(200), b"slow", *numbered_keys(100)]
+        await fleet.client.send_many("q", [b"x"] * len(keys), keys=keys)
+        await fleet.hire(kind)
+        await until_async(lambda: fleet.running[b"slow"])
+        assert await fleet.in_flight() > 1, "it has fetched ahead"
+        await asyncio.sleep(1)
+        assert await fleet.in_flight() == 1
+
+    run(scenario, max_in_flight_per_key=1)
+
+
+@pytest.mark.soak_cases("consumer")
+@pytest.mark.parametrize("kind", ["consumer", "worker"])
+def test_a_quick_consumer_leaves_scarce_slots_to_idle_ones(kind):
+    async def scenario(fleet):
+        fleet.seconds = {b"a": 0.005, b"b": 0.005}
+        await fleet.client.send_many("q", [b"x"] * 200, keys=[b"a", b"b"] * 100)
+        await fleet.hire(kind)
+        await until_async(lambda: len(fleet.started) >= 40)
+        await fleet.hire(kind, 3)
+        await until_async(lambda: len(fleet.started) == 200)
+        shares = Counter(message.source.settler for _, message in fleet.started[-100:])
+        assert len(shares) == 4
+        assert min(shares.values()) >= 15
+        assert fleet.peaks == {b"a": 2, b"b": 2, "all": 4}
+
+    run(scenario, fair=True, max_in_flight_per_key=2)
 
 
 def test_a_worker_fetches_nothing_ahead_under_a_low_rate():

@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from unittest import mock
 
 import pytest
 
@@ -40,6 +41,16 @@ def test_a_plan_keeps_the_rules_without_its_bug(bug):
 def test_quick_jobs_behind_a_long_one_with_other_members(member):
     plan = QUICK_BEHIND_LONG._replace(workers=[WorkerPlan(("q",), **member)] * 2)
     assert run_fleet(1, plan).violations == ()
+
+
+def test_quick_jobs_behind_a_long_one_free_the_slots_of_their_keys():
+    jobs = [
+        Work(2, "q", 10 if number == 100 else 0.001, b"%d" % (number % 40)) for number in range(200)
+    ]
+    plan = FleetPlan({"q": {"max_in_flight_per_key": 1}}, [WorkerPlan(("q",))] * 2, jobs)
+    assert len(starts_of(plan)) == len(jobs)
+    with mock.patch.object(feed.Feed, "tick", return_value=[]):
+        assert "rule 1 (in a worker)" in " ".join(run_fleet(1, plan).violations)
 
 
 def test_a_rated_queue_beside_a_backlog_gets_its_rate():

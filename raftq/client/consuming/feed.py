@@ -397,14 +397,24 @@ class Feed(Generic[AnyMessage]):
     def _blocked_max(self) -> int:
         """How many messages may wait for their keys while it looks for one that can start."""
         pace = self.pace
-        return self.slots_peak + pace.ahead_max if pace and pace.is_limited else self.prefetch
+        if pace and pace.is_limited:
+            return self.slots_peak + self._ahead_allowed(pace)
+        return self.prefetch
+
+    def _ahead_allowed(self, pace: Pace) -> int:
+        """How many messages it may hold beyond its slots.
+
+        Under a limit per key, slow handlers get none. A message that waited for one of them would
+        keep other consumers from its key.
+        """
+        return 0 if pace.limits_keys and not self.ahead else pace.ahead_max
 
     def room(self) -> int:
         """The most messages that may arrive."""
         if self.blocker and self.slots > 0 and (past := self._wanted_past()) is not None:
             return past
         room = 0 if self.is_stalled else self.prefetch - self.unacked.count
-        if self.pace and not self.pace.ahead_max:
+        if self.pace and not self._ahead_allowed(self.pace):
             return max(min(room, self._wanted_at(self.pace)), 0)
         return room
 

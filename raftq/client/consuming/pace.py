@@ -2,6 +2,10 @@
 
 The cluster applies both when it delivers. They hold at the handler only if messages do not wait in
 between, so such a consumer fetches for the callers that wait, and for a quick handler a few more.
+
+A limit in flight per key does not bound those few, because they are spread over the keys, and the
+cluster delivers no more of one key than it allows. They hold their keys' slots only briefly: they are
+about 20 ms of work, and are requeued if the handler turns slow (`Feed.tick`).
 """
 
 import math
@@ -14,7 +18,7 @@ from raftq.rates import parse_rate
 _AHEAD_MAX: Final = 500
 
 _LIMIT_FRACTION: Final = 16
-"""A consumer fetches ahead at most this fraction of the smallest limit or burst."""
+"""A consumer fetches ahead at most this fraction of the smallest burst, or of `max_in_flight`."""
 
 _SCARCE_RATE: Final = 250
 """One slot reaches a lower rate without fetching ahead, at a round trip and a sync for each message."""
@@ -61,19 +65,20 @@ def pace_of(info: QueueInfo) -> Pace | None:
     slots_per_key = config.get("max_in_flight_per_key")
     key_burst = _burst(config.get("delivery_rate_per_key"), config.get("delivery_burst_per_key"))
     burst = _burst(config.get("delivery_rate"), config.get("delivery_burst"))
-    given = (config.get("max_in_flight"), burst, slots_per_key, key_burst)
-    limits = [0] if config.get("paused") else [limit for limit in given if limit]
-    if not (limits or is_fair(info)):
+    given = (config.get("max_in_flight"), burst, key_burst)
+    ahead_limits = [0] if config.get("paused") else [limit for limit in given if limit]
+    is_limited = bool(ahead_limits or slots_per_key)
+    if not (is_limited or is_fair(info)):
         return None
     rates = filter(None, (config.get("delivery_rate"), config.get("delivery_rate_per_key")))
     has_tenants = is_fair(info) or slots_per_key or key_burst
     return Pace(
-        is_limited=bool(limits),
-        ahead_max=min([_AHEAD_MAX, *(limit // _LIMIT_FRACTION for limit in limits)]),
+        is_limited=is_limited,
+        ahead_max=min([_AHEAD_MAX, *(limit // _LIMIT_FRACTION for limit in ahead_limits)]),
         is_scarce=any(parse_rate(rate, "delivery_rate") < _SCARCE_RATE for rate in rates),
         key_slots=1 if info.is_by_key or not has_tenants else slots_per_key or math.inf,
         limits_keys=bool(slots_per_key),
-        is_one_by_one=bool(limits) and info.is_by_key and slots_per_key != 1,
+        is_one_by_one=is_limited and info.is_by_key and slots_per_key != 1,
     )
 
 

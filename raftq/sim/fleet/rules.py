@@ -1,7 +1,8 @@
 """Checks the scheduling rules from outside: from the log's deliveries, and handlers' starts and ends.
 
 1. No message that could start waits for `patience` beside a worker that could start it all that time.
-2. A delivery from a limited queue starts at once.
+2. A delivery from a limited queue starts at once. If its only limit is one in flight per key, a worker
+   with quick jobs may fetch ahead, and rule 1 covers those messages.
 3. A worker's handlers stay within its slots, and within what their key allows.
 4. An isolated suspect has a process to itself, but never the last of several. Rule 1 covers the others.
 5. A worker that keeps starting jobs passes over no queue and no key.
@@ -37,6 +38,11 @@ LOOK_PAST: Final = 3
 
 TURN_SECONDS: Final = 0.25
 """Queues share a slot by time. One may run quick jobs for this long, and then a long one."""
+
+QUICK_SECONDS: Final = 0.02
+"""Jobs are quick if a worker starts one this often, or one in two fetches."""
+RATE_SECONDS: Final = 0.25
+"""A worker measures that over this time, or over four fetches. Its credit may stand for as long."""
 
 OVERTAKES_MAX: Final = 20
 REPEATS_MAX: Final = 3
@@ -82,7 +88,14 @@ class Tracked:
     def may_be_kept(self) -> bool:
         """Whether its holder need not leave it to a free worker. Rule 2 covers limited queues."""
         is_chosen = bool(self.holding and self.holding.worker.plan.prefetch)
-        return is_chosen or self.may_run_alone or _is_limited(self.partition.config)
+        return is_chosen or self.may_run_alone or self.needs_slot
+
+    @property
+    def needs_slot(self) -> bool:
+        """Whether its queue's limits let it be delivered only for a free slot."""
+        config = self.partition.config
+        is_for_quick_jobs = self.holding is not None and self.holding.is_for_quick_jobs
+        return _limits_prefetch(config) if is_for_quick_jobs else _is_limited(config)
 
 
 @dataclass(eq=False)
@@ -93,6 +106,7 @@ class Holding:
     at: float
     count: int
     suspicion: int
+    is_for_quick_jobs: bool = False
     ended_at: float | None = None
     overtaken: list[float] = field(default_factory=list)
 
@@ -122,6 +136,8 @@ class Seen:
     waiting: dict[Tracked, Holding] = field(default_factory=dict)
     """Delivered, and not started."""
     ends: deque[float] = field(default_factory=deque)
+    starts: dict[QueueId, deque[float]] = field(default_factory=lambda: defaultdict(deque))
+    """The times of its recent starts."""
     rounds: list[float] = field(default_factory=list)
     """The times of its starts, without those that follow the last one within a turn or a fetch."""
     repeats: Counter[Tracked] = field(default_factory=Counter)
@@ -162,8 +178,13 @@ class Seen:
 
 
 def _is_limited(config: QueueConfig) -> bool:
-    limits = (config.max_in_flight % GENEROUS, config.delivery_rate, config.paused)
-    return bool(any(limits) or config.max_in_flight_per_key or config.delivery_rate_per_key)
+    return bool(config.max_in_flight_per_key) or _limits_prefetch(config)
+
+
+def _limits_prefetch(config: QueueConfig) -> bool:
+    """Whether even quick jobs must not be fetched ahead."""
+    limits = (config.max_in_flight % GENEROUS, config.delivery_rate, config.delivery_rate_per_key)
+    return any(limits) or config.paused
 
 
 def _look_past(config: QueueConfig, plan: WorkerPlan) -> int:
@@ -262,12 +283,21 @@ class Rules:
         worker, queue = holding.worker, message.position[0]
         self.deliveries += 1
         self._record(f"{worker.name} gets {message.label}, suspicion {holding.suspicion}")
+        holding.is_for_quick_jobs = self._has_quick_jobs(worker, queue)
         message.holding = worker.waiting[message] = holding
         self._key_served_at[message.key] = holding.at
         if message.may_be_kept:
             message.since = None
         self._observe(worker)
         self._observe_prefetch(worker, queue)
+
+    def _has_quick_jobs(self, worker: Seen, queue: QueueId) -> bool:
+        """Whether it has lately started the queue's jobs often enough to fetch ahead."""
+        measured_seconds = max(RATE_SECONDS, 4 * self._fetch)
+        starts = worker.starts[queue]
+        while starts and starts[0] < self._clock() - measured_seconds - RATE_SECONDS - self._fetch:
+            starts.popleft()
+        return len(starts) * max(QUICK_SECONDS, 2 * self._fetch) >= measured_seconds
 
     def _ended(self, message: Tracked) -> None:
         """Its delivery, if any, is over."""
@@ -287,7 +317,7 @@ class Rules:
             self._violated("busy loop", f"{text}: {LOOP_DELIVERIES} times in {LOOP_SECONDS} s")
         if self._is_excused(message, holding):
             return
-        if _is_limited(message.partition.config):
+        if message.needs_slot:
             self._violated("rule 2 (given back)", f"{text} from a limited queue")
         worker.repeats[message] += 1
         if worker.repeats[message] > REPEATS_MAX:
@@ -353,6 +383,7 @@ class Rules:
         self._record(f"{worker.name} starts {message.label}, delivery {count}")
         run = Run(message, now, process)
         worker.running.append(run)
+        worker.starts[message.position[0]].append(now)
         worker.repeats.clear()
         self._observe(worker)
         self._check_running(worker, run, holding.at if holding else now)
@@ -392,7 +423,7 @@ class Rules:
 
     def _check_prompt(self, message: Tracked, holding: Holding) -> None:
         is_late = self._clock() - holding.at > PROMPT_SECONDS + self._fetch
-        needs_slot = _is_limited(message.partition.config) or holding.worker.plan.prefetch == 0
+        needs_slot = message.needs_slot or holding.worker.plan.prefetch == 0
         if is_late and needs_slot and not self._is_excused(message, holding):
             self._violated(
                 "rule 2 (waits)",
