@@ -36,6 +36,8 @@ from raftq.client.reading.partition import Unpacking
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transactions.append import Append, prepare_append
 from raftq.client.transactions.appender import Appender
+from raftq.client.transactions.commit import ClientParts
+from raftq.client.transactions.committer import Committer
 from raftq.client.transactions.transaction import Transaction
 from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.queue_info import QueueInfo
@@ -111,8 +113,10 @@ class BaseClient(
 
     def _create_resources(self) -> None:
         self._sessions = Sessions(self._router)
-        self._appender = Appender(self._outside.clock)
         self._settling = Settling(self._sessions, self._outside, self.timeout, self._router.hurry)
+        self._parts = ClientParts(self._router, self._sessions, self._settling, self._times)
+        self._appender = Appender(self._parts)
+        self._committer = Committer(self._parts)
         self._manage(Resources(self._router, self._sessions))
         self._producers = self._resources.shared_producers
         self._router.on_new_queue = Sweeper(self._drop_if_gone, self._router.in_background).add
@@ -314,7 +318,7 @@ class BaseClient(
         return await self._commit_append(append)
 
     async def _commit_append(self, append: Append) -> Receipts:
-        receipts = await self._appender.append(append, self.transaction)
+        receipts = await self._appender.append(append, self.timeout)
         if append.queue.indexes_keys:
             receipts.set_versions(append.keys)
         return receipts
@@ -586,15 +590,9 @@ class BaseClient(
         """Commit acks and sends atomically: `async with client.transaction() as tx`.
 
         Leaving the block commits. An exception aborts, and requeues the messages received in it.
+        Concurrent transactions share commits, and succeed or fail separately.
         """
-        return Transaction(
-            self._router,
-            self._sessions,
-            self._times,
-            self._settling,
-            self._receiver,
-            self.timeout,
-        )
+        return Transaction(self._parts, self._committer, self._receiver, self.timeout)
 
     async def ack(self, messages: Messages) -> None:
         """Acknowledge messages, so that they are not delivered again.

@@ -73,6 +73,11 @@ class Member(Generic[Item, Result]):
         if self.is_waiting:
             self.future.set_exception(error)
 
+    def send_alone(self) -> None:
+        """Leave the request. The call's own task then sends the item."""
+        if self.is_waiting:
+            self.future.set_result(Resend.ALONE)
+
 
 class Room(Protocol[Item_contra]):
     """Decides which items fit into one request."""
@@ -93,7 +98,7 @@ class Kind(Protocol[Item, Result]):
         """Send one item, whose call has already used `waited_us` of its timeout."""
 
     async def send_together(self, members: Sequence[Member[Item, Result]], /) -> Resend | None:
-        """Send two or more members, oldest first, and answer each with `succeed` or `fail`.
+        """Send two or more members, oldest first, and answer each with a method of `Member`.
 
         Returns None if all are answered. If it raises, every member that still waits gets the error.
         """
@@ -213,7 +218,7 @@ class Sharing(Generic[Item, Result]):
                 assert resend is not None or not unanswered, "the kind has forgotten a member"
                 if resend is Resend.ALONE:
                     for member in unanswered:
-                        member.future.set_result(resend)
+                        member.send_alone()
         except Exception as error:
             for member in members:
                 member.fail(error if len(members) == 1 else own_copy(error))

@@ -1,37 +1,36 @@
-"""Commits a client's appends. Concurrent ones to a partition share a transaction (`sharing.py`).
+"""Commits a client's appends. Concurrent ones to a partition share a commit (`sharing.py`).
 
 Rules:
 
-1. Conditions refer to the state before the transaction. So an append does not join others that write or
+1. Conditions refer to the state before the commit. So an append does not join others that write or
    expect a key that it expects, and one with an expected offset joins none.
 2. No append fails for another's sake. After a conflict, those whose conditions held are sent again.
    After a refusal that one of them may have caused, each is sent by itself.
 """
 
-from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from raftq.client.producing.outgoing import BATCH_BYTES
 from raftq.client.producing.receipts import Receipts
 from raftq.client.sharing import Member, Resend, Sharing
 from raftq.client.transactions.append import Append
-from raftq.client.transactions.transaction import Transaction
-from raftq.env import Clock
-from raftq.errors import Conflict, InvalidArgument, MessageTooLarge, QueueFull, Throttled
-from raftq.ids import Offset
-
-_CAUSED_BY_ONE: Final = (InvalidArgument, MessageTooLarge, QueueFull, Throttled)
-
-_Begin = Callable[[], Transaction[Any]]
+from raftq.client.transactions.commit import (
+    ClientParts,
+    Commit,
+    MemberLeftError,
+    may_be_one_members_fault,
+)
+from raftq.client.transactions.stored import Stored
+from raftq.errors import Conflict, InvalidArgument, RaftqError
 
 
 class _Call(NamedTuple):
     append: Append
-    begin: _Begin
-    """The appender does not keep it, because that would make a reference cycle with the client."""
+    seconds: float
 
 
-_Members = Sequence[Member[_Call, Receipts]]
+_Members = Sequence[Member[_Call, Stored]]
 
 
 class _Room:
@@ -53,47 +52,56 @@ class _Room:
 
 
 class _Appends:
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, parts: ClientParts) -> None:
+        self._parts = parts
 
     def new_room(self) -> _Room:
         return _Room()
 
-    async def send_alone(self, call: _Call, waited_us: int) -> Receipts:
-        return await call.begin().commit_append(call.append, waited_us)
+    async def send_alone(self, call: _Call, waited_us: int) -> Stored:
+        commit = Commit(self._parts, call.seconds)
+        commit.append(call.append)
+        return await commit.send_alone(waited_us)
 
     async def send_together(self, members: _Members) -> Resend | None:
-        transaction = members[0].item.begin()
-        waited_us = self._clock.monotonic() - members[0].began_us
+        commit = Commit(self._parts, members[0].item.seconds)
+        commit.append(_merged(members))
         try:
-            receipts = await transaction.commit_append(_merged(members), waited_us, _CAUSED_BY_ONE)
+            stored = await commit.send_for(members)
+        except MemberLeftError:
+            return Resend.TOGETHER
         except Conflict as conflict:
             for member in members:
                 own = member.item.append.conflict(conflict.next_offset, conflict.versions)
                 if own is not None:
                     member.fail(own)
             return Resend.TOGETHER
-        except _CAUSED_BY_ONE as error:
-            if error.outcome != "not_applied":
+        except RaftqError as error:
+            if not may_be_one_members_fault(error):
                 raise
             return Resend.ALONE
-        _resolve(members, receipts)
+        counts = [len(member.item.append.bodies) for member in members]
+        for member, part in zip(members, stored.split(counts), strict=True):
+            member.succeed(part)
         return None
 
 
 class Appender:
     """The appends of one client."""
 
-    def __init__(self, clock: Clock) -> None:
-        self._sharing = Sharing(_Appends(clock), clock)
+    def __init__(self, parts: ClientParts) -> None:
+        self._sharing = Sharing(_Appends(parts), parts.router.outside.clock)
 
-    async def append(self, append: Append, begin: _Begin) -> Receipts:
+    async def append(self, append: Append, seconds: float) -> Receipts:
         if not append.bodies:
             raise InvalidArgument("an append needs at least one message")
-        return await self._sharing.call((append.queue.id, append.partition), _Call(append, begin))
+        lane = (append.queue.id, append.partition, seconds)
+        stored = await self._sharing.call(lane, _Call(append, seconds))
+        return stored.receipts()
 
 
 def _merged(members: _Members) -> Append:
+    """The result has one condition, so that a conflict reports the versions of all members."""
     first = members[0].item.append
     versions: dict[bytes, int | None] = {}
     merged = Append(first.queue, first.partition, [], [], [], None, versions)
@@ -104,13 +112,3 @@ def _merged(members: _Members) -> Append:
         merged.headers.extend(append.headers)
         versions.update(append.expected_versions)
     return merged
-
-
-def _resolve(members: _Members, receipts: Receipts) -> None:
-    first = receipts.batches[0]
-    offset = first.base_offset
-    for member in members:
-        count = len(member.item.append.bodies)
-        published = first._replace(base_offset=offset, count=count)
-        member.succeed(Receipts([published], None, receipts.sent_batches))
-        offset = Offset(offset + count)

@@ -5,7 +5,7 @@ for only one of them. Placements are therefore compared only once they are known
 same time. They may still be outdated, which the commit's group finds out.
 """
 
-from typing import Final
+from typing import Final, Self
 
 from raftq.client.message import BaseMessage
 from raftq.client.transport.queue_info import QueueInfo
@@ -30,6 +30,9 @@ class Locations:
 
     def add(self, name: str, queue: QueueId) -> None:
         self._queues[queue] = name
+
+    def include(self, other: Self) -> None:
+        self._queues |= other._queues
 
     def group_of(self, message: BaseMessage) -> GroupId:
         """The group of the message's partition, which need not be the one that delivered it."""

@@ -8,9 +8,9 @@ Rules:
 3. The session makes the commit safe to retry, so its batches have no producer id.
 """
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Hashable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from raftq.batch import Headers
 from raftq.batch.conditions import NONE, Condition
@@ -106,6 +106,29 @@ class TransactionBuffer:
         keys = [send.key if send.queue.indexes_keys else None for send in self._sends]
         if any(keys):
             receipts.set_versions(keys)
+
+    def include(self, other: Self) -> None:
+        self._sends += other._sends
+        self.conditional += other.conditional
+
+    def body_bytes(self) -> int:
+        return sum([len(send.body) for send in self._sends])
+
+    def keys(self) -> list[bytes | None]:
+        return [send.key for send in self._sends]
+
+    def destinations(self) -> Hashable:
+        """Equal for buffers that use the same partitions in the same ways, whatever they hold.
+
+        The cluster's record of transactions tells batches with keys from those without. A batch has one
+        compression.
+        """
+        sends = [
+            (send.queue.id, send.partition, bool(send.key), send.compression)
+            for send in self._sends
+        ]
+        conditions = [(append.queue.id, append.partition) for append in self.conditional]
+        return frozenset(sends), frozenset(conditions)
 
     def conditions(self, group: GroupId) -> tuple[Condition, ...]:
         """Raises: CrossGroupTransaction."""

@@ -24,8 +24,9 @@ Rules:
    command may come too late to prevent the requeue.
 7. A receive that gets Moved is not retried here: its caller must look the queue's groups up again.
 8. While a receive's response is held up on a slow link, its deliveries are extended (`in_transit.py`).
-9. The group does not store a conflict, so a delayed attempt could still succeed. If there may be one,
-   the session attaches again, which fences it, and asks once more.
+9. The group does not store a *verdict*, such as a conflict, so a delayed attempt could still succeed. If
+   there may be one, the session attaches again, which fences it, and asks once more. A refusal can be a
+   verdict only if the group looks for the command's earlier attempts before it gives that refusal.
 10. A receive that holds up an ack gives up its number, and starts again (`displacing.py`).
 """
 
@@ -48,7 +49,6 @@ from raftq.client.transport.routing import Router
 from raftq.env import Buffer
 from raftq.errors import (
     Busy,
-    Conflict,
     ConnectionFailed,
     ProtocolError,
     RaftqError,
@@ -267,12 +267,14 @@ class GroupSession:
         late: tuple[QueueId, str] | None,
         credit: Credit | None = None,
         write: Write | None = None,
+        verdicts: tuple[type[RaftqError], ...] = (),
     ) -> Result:
         """Run one numbered command, retrying until it gets a response.
 
         `read` runs before the number is freed, so that its deliveries are recorded by then.
         `late` is the queue and subscription of a receive, for requeueing a late delivery.
         `write` describes the messages of a transaction, which may have to wait for room.
+        `verdicts` are the refusals that end the command as not applied (rule 9).
 
         Raises: SessionExpired (the session is replaced), Moved or Displaced (only a receive), RaftqError.
         """
@@ -317,8 +319,11 @@ class GroupSession:
                     if expired >= EXPIRED_TRIES or session != self.id:
                         self._replace(session)
                         raise
-                except Conflict:
-                    if header is None or header.attachment != unfenced:
+                except verdicts:
+                    if header is None:
+                        raise
+                    if header.attachment != unfenced:
+                        deadline.unknown = False
                         raise
                     if unfenced == self._attachment:
                         self._connection = None

@@ -1,0 +1,346 @@
+"""A commit: the one request that applies a transaction, or several that share it.
+
+It goes to one group, and is numbered in the client's session there, so it can be retried and is applied
+once. The group is that of the first message received or acknowledged.
+
+Rules:
+
+1. When its partitions move, a commit stays with the session that received its messages, whose group
+   relays it. Messages from before and after a move have different sessions, and abort it.
+2. A shared commit is not retried after a refusal that one member may have caused, nor for a member that
+   was cancelled. Either would make the members wait or commit for each other's sake.
+3. While an attempt may have been applied, rule 2 is suspended, and the same request is repeated under the
+   same number. Sending its members in another request could apply them twice.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
+
+from raftq.batch import read_header
+from raftq.client.compat import older_nodes
+from raftq.client.consuming.settle import Runs, Settling, receipts_of, runs_of, stale_error
+from raftq.client.hybrid_clock import HybridClock
+from raftq.client.message import BaseMessage, DeliveryReceipt
+from raftq.client.producing.outgoing import sent_batch
+from raftq.client.sharing import Member
+from raftq.client.transactions.append import Append
+from raftq.client.transactions.locations import Locations, Placements
+from raftq.client.transactions.stored import Stored
+from raftq.client.transactions.transaction_buffer import TransactionBuffer
+from raftq.client.transport.crowding import UNASKED_BYTES_MAX, Write
+from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.routing import QUEUE_CACHE_US, Router
+from raftq.client.transport.session import CommandHeader, EncodedRequest, Sessions
+from raftq.errors import (
+    Busy,
+    Conflict,
+    ConnectionFailed,
+    CrossGroupTransaction,
+    InvalidArgument,
+    MessageTooLarge,
+    ProtocolError,
+    QueueFull,
+    QueueNotFound,
+    RaftqError,
+    SessionExpired,
+    Throttled,
+    TransactionAborted,
+)
+from raftq.ids import GroupId, QueueId
+from raftq.wire import requests, transactions
+from raftq.wire.errors import WireError
+from raftq.wire.frames import Frame, FrameKind
+
+_CAUSED_BY_ONE: Final = (
+    Busy,
+    Conflict,
+    CrossGroupTransaction,
+    InvalidArgument,
+    MessageTooLarge,
+    QueueFull,
+    Throttled,
+    TransactionAborted,
+)
+"""Members use the same partitions as the same user, so any other error would befall each of them alone."""
+
+_Members = Sequence[Member[Any, Any]]
+
+
+class ClientParts(NamedTuple):
+    """What a commit needs of its client. The client itself would make a reference cycle."""
+
+    router: Router
+    sessions: Sessions
+    settling: Settling
+    times: HybridClock
+
+
+class MemberLeftError(Exception):
+    """A member of a shared commit was cancelled, and no attempt was applied."""
+
+
+class _GroupDiedError(Exception):
+    """No attempt was applied, and another group can take the transaction."""
+
+
+def may_be_one_members_fault(error: RaftqError) -> bool:
+    """Whether the members of a refused commit must be sent again, to learn their own outcomes."""
+    return error.outcome == "not_applied" and isinstance(error, _CAUSED_BY_ONE)
+
+
+class _CommitDeadline(RetryDeadline):
+    """Also stops retrying when `can_move` says so, and as rules 2 and 3 demand."""
+
+    __slots__ = ("_members", "can_move")
+
+    def __init__(self, router: Router, seconds: float, members: _Members) -> None:
+        super().__init__(router.outside, seconds, router.explain)
+        self.can_move: Callable[[], bool] = lambda: False
+        self._members = members
+
+    @property
+    def verdicts(self) -> tuple[type[RaftqError], ...]:
+        """Without QueueFull here, one lost attempt would make all members wait until all fit at once."""
+        return (Conflict, QueueFull) if self._members else (Conflict,)
+
+    def check_members(self) -> None:
+        """Call it just before an attempt is sent. Raises: MemberLeftError."""
+        if not self.unknown and not all(member.is_waiting for member in self._members):
+            raise MemberLeftError
+
+    def pause_us(self, error: WireError, *, repeatable: bool = True) -> int:
+        is_shared_and_unapplied = bool(self._members) and not self.unknown
+        if (
+            is_shared_and_unapplied
+            and isinstance(error, RaftqError)
+            and may_be_one_members_fault(error)
+        ):
+            raise error
+        pause = super().pause_us(error, repeatable=repeatable)
+        if not self.unknown and self.can_move():
+            raise _GroupDiedError
+        return pause
+
+
+class Commit:
+    """Collects acks, sends and conditions, and then applies them atomically within `seconds`."""
+
+    def __init__(self, parts: ClientParts, seconds: float) -> None:
+        self._router = parts.router
+        self._sessions = parts.sessions
+        self._settling = parts.settling
+        self.seconds = seconds
+        self.first: BaseMessage | None = None
+        """The first message received or acknowledged. It determines the group."""
+        self.received: dict[BaseMessage, None] = {}
+        """The messages that the transaction received, and that are not yet settled."""
+        self.acked: dict[BaseMessage, None] = {}
+        self.buffer = TransactionBuffer(parts.router.outside, parts.times)
+        self.locations = Locations(parts.router, seconds)
+
+    def append(self, append: Append) -> None:
+        self.buffer.append(append)
+        self.locations.add(append.queue.name, append.queue.id)
+
+    def include(self, other: "Commit") -> None:
+        """Add the contents of a member, after those added so far."""
+        self.first = self.first or other.first
+        self.acked |= other.acked
+        self.buffer.include(other.buffer)
+        self.locations.include(other.locations)
+
+    async def send_alone(self, waited_us: int) -> Stored:
+        """`waited_us` counts against the timeout. Raises: RaftqError."""
+        return await self._send(waited_us, ())
+
+    async def send_for(self, members: _Members) -> Stored:
+        """Commit what the members have contributed. Raises: RaftqError, MemberLeftError.
+
+        It has the timeout of the youngest, so that no member gives up early for another's sake. The
+        others have joined at most `LINGER_SECONDS` before it.
+        """
+        waited_us = self._router.outside.clock.monotonic() - members[-1].began_us
+        return await self._send(waited_us, members)
+
+    async def _send(self, waited_us: int, members: _Members) -> Stored:
+        deadline = _CommitDeadline(self._router, self.seconds, members)
+        deadline.postpone(-waited_us)
+        if waited_us and not deadline.left():
+            # An attempt without time for a response would only make the outcome unknown.
+            raise deadline.final(None)
+        try:
+            return await self._commit_somewhere(deadline)
+        except RaftqError as error:
+            if deadline.unknown and not isinstance(error.__cause__, TransactionAborted):
+                # An earlier attempt may have been applied, unless the group says that none was.
+                error.outcome = "unknown"
+            if isinstance(error, QueueNotFound):
+                # The queue may have been recreated, so the next transaction looks it up.
+                for queue in self.buffer.queues():
+                    self._router.forget(queue)
+            raise
+
+    async def _commit_somewhere(self, deadline: _CommitDeadline) -> Stored:
+        """A transaction that only sends messages without a key can leave a dead group."""
+        while True:
+            await self.locations.align()
+            planned_with = self.locations.placements()
+            self.buffer.follow_moves(self._router.latest)
+            try:
+                if self.first is None:
+                    group = self.buffer.group(self._router.dead_groups)
+                else:
+                    group = self.locations.group_of(self.first)
+                deadline.can_move = partial(self._can_leave, group, planned_with)
+                return await self._commit_in(group, deadline)
+            except _GroupDiedError:
+                continue
+            except Conflict as error:
+                raise self.buffer.explain(error) from error
+            except ProtocolError as error:
+                if older_nodes.lacks_conditions(error):
+                    raise older_nodes.too_old("conditional appends need raftq 0.5") from error
+                raise
+            except TransactionAborted as error:
+                if len({each.partition for each in self.acked}) > 1:
+                    await self.locations.refresh()
+                self._check_not_separated(error)
+                raise
+            except CrossGroupTransaction as error:
+                if deadline.unknown:
+                    raise
+                await self.locations.refresh()
+                if self.locations.placements() == planned_with:
+                    self._check_not_separated(error)
+                    raise
+
+    def _check_not_separated(self, error: RaftqError) -> None:
+        """Raises: TransactionAborted if a move has separated messages that one group delivered."""
+        messages = self.received | self.acked
+        if len(set(map(self.locations.group_of, messages))) > 1:
+            raise TransactionAborted(
+                "a move has put the partitions of this transaction's messages into different groups. "
+                "Nothing of the transaction was applied: receive again and retry",
+                failed=tuple(each.receipt for each in self.acked),
+            ) from error
+
+    def _can_leave(self, group: GroupId, planned_with: Placements) -> bool:
+        if self.first is not None:
+            return False
+        dead = self._router.dead_groups
+        if group in dead:  # It cannot relay to partitions that have left it.
+            for queue in self.buffer.queues():
+                self._router.suspect_move(queue, QUEUE_CACHE_US)
+        has_moved = self.locations.placements() != planned_with
+        return has_moved or (group in dead and not dead >= set(self.buffer.groups()))
+
+    async def _commit_in(self, group: GroupId, deadline: _CommitDeadline) -> Stored:
+        """Commit to partitions in `group`, through the session that received the messages."""
+        runs = runs_of(self.acked) if self.acked else {}
+        through = next((target.group for target in runs), group)
+        if any(target.group != through for target in runs):
+            raise await self._abort_split(group)
+        acks = tuple(
+            transactions.Acks(target.queue_id, target.subscription, tuple(items))
+            for target, items in runs.items()
+        )
+        acked_partition = next((message.partition for message in self.acked), None)
+        batches, positions = self.buffer.batches(group, acked_partition)
+        conditions = self.buffer.conditions(group)
+        all_ranges = [(each.queue, *item) for each in acks for item in each.items]
+
+        def make(header: CommandHeader) -> EncodedRequest:
+            deadline.check_members()
+            if any(target.session != header.session for target in runs):
+                raise TransactionAborted(failed=tuple(all_ranges))
+            request = transactions.Commit(
+                through,
+                header.session,
+                header.attachment,
+                header.number,
+                header.wanted,
+                acks,
+                tuple(batches),
+                conditions,
+            )
+            return FrameKind.COMMIT, transactions.encode_commit(request)
+
+        session = self._sessions.of(through)
+        write = _write_of(batches)
+        while True:
+            try:
+                reply = await session.command(
+                    make, _committed, deadline, None, write=write, verdicts=deadline.verdicts
+                )
+                break
+            except SessionExpired as error:
+                if deadline.unknown:
+                    raise
+                if runs:
+                    raise _aborted(runs, all_ranges, deadline.full) from error
+                # The transaction acks nothing from the expired session, so a new one will do.
+                await deadline.after(ConnectionFailed(str(error)))
+            except TransactionAborted as error:
+                raise _aborted(runs, error.failed or all_ranges, deadline.full) from error
+        stored = [
+            requests.Published(
+                reply.group or through, each.partition, each.base_offset, each.count,
+                requests.ACKS_QUORUM, False, reply.term, reply.index, reply.chain,
+            )
+            for each in reply.batches
+        ]  # fmt: skip
+        sent = []
+        for data, published in zip(batches, stored, strict=True):
+            sent.append(sent_batch(self._router.cluster, data, published))
+            if self._router.ledger is not None:
+                self._router.ledger.record(data, published)
+        return Stored(stored, positions, sent)
+
+    async def _abort_split(self, group: GroupId) -> TransactionAborted:
+        """Requeue the messages that were received before their partition moved to `group`."""
+        earlier = [each for each in self.acked if each.source.target.group != group]
+        await self.requeue(earlier, "", count=False)
+        return TransactionAborted(
+            "a partition moved between the deliveries of this transaction's messages. Nothing of "
+            "the transaction was applied: receive again and retry",
+            failed=tuple(each.receipt for each in earlier),
+        )
+
+    async def requeue(self, messages: Iterable[BaseMessage], reason: str, *, count: bool) -> None:
+        """Nack messages. Errors are ignored: the delivery has ended, or its visibility timeout will."""
+        with suppress(RaftqError):
+            await self._settling.nack(messages, delay=0.0, reason=reason, count=count, reject=False)
+
+
+def _write_of(batches: Sequence[bytes]) -> Write | None:
+    """What the batches need room for. The session fills in the sender."""
+    size = sum(map(len, batches))
+    if size <= UNASKED_BYTES_MAX:
+        return None
+    header = read_header(batches[0])
+    return Write(queue=header.queue, partition=header.partition, sender=0, size=size)
+
+
+def _committed(frame: Frame) -> transactions.Committed:
+    return transactions.decode_committed(frame.body)
+
+
+def _aborted(
+    runs: Runs, stale: Sequence[object], full: QueueFull | None
+) -> TransactionAborted | QueueFull:
+    """Build the error that lists the stale messages, or QueueFull if they expired waiting for space."""
+    if full is not None:
+        return QueueFull(f"{full}. The transaction's deliveries expired while it waited for space")
+    targets = {
+        (target.queue_id, *item[:2]): target for target, items in runs.items() for item in items
+    }
+    failed: list[DeliveryReceipt] = []
+    for queue, *fields in cast("Sequence[Sequence[int]]", stale):
+        item = requests.Item._make(fields)
+        failed += receipts_of(targets[QueueId(queue), item.partition, item.delivery], [item])
+    return TransactionAborted(
+        f"{stale_error(failed)}. Nothing of the transaction was applied: receive again and retry",
+        failed=tuple(failed),
+    )

@@ -1,0 +1,127 @@
+"""Commits a client's transactions. Concurrent ones share a commit (`sharing.py`).
+
+The nodes see one larger transaction. It is applied only if each member would have been, in their order.
+
+Rules:
+
+1. Members use exactly the same partitions, in the same ways. The cluster keeps together the partitions
+   that a commit uses, so a mixed one would prevent moves that no transaction is in the way of. It would
+   also let one member's permissions, quotas and moves decide for the others.
+2. Two members never acknowledge the same message. Both would succeed with one ack.
+3. Conditions refer to the state before the commit. So a transaction does not join others that write a key
+   that it expects, and one with an expected offset joins none.
+4. A refusal fails no member. Those that it names, or else all, are sent by themselves, and get their own
+   results. Only a failure that has nothing to do with the contents, such as an outage, is common to all.
+"""
+
+from collections.abc import Hashable, Sequence
+from typing import Final
+
+from raftq.client.message import BaseMessage
+from raftq.client.producing.outgoing import BATCH_BYTES
+from raftq.client.sharing import Member, Resend, Sharing
+from raftq.client.transactions.commit import (
+    ClientParts,
+    Commit,
+    MemberLeftError,
+    may_be_one_members_fault,
+)
+from raftq.client.transactions.stored import Stored
+from raftq.errors import RaftqError, TransactionAborted
+from raftq.limits import MAX_TRANSACTION_BATCHES
+
+_PARTS_MAX: Final = MAX_TRANSACTION_BATCHES
+"""Sends, acks and expected versions together. Each send may need a batch, and that limit is the lowest."""
+
+_Members = Sequence[Member[Commit, Stored]]
+
+
+def _lane_of(commit: Commit) -> Hashable:
+    """A target includes the session, and the first acked partition is where messages without a key go."""
+    first = commit.first
+    acked = dict.fromkeys([(message.source.target, message.partition) for message in commit.acked])
+    return (
+        commit.seconds,
+        None if first is None else (first.source.target, first.partition),
+        next(iter(acked), None),
+        frozenset(acked),
+        commit.buffer.destinations(),
+    )
+
+
+class _Room:
+    __slots__ = ("_acked", "_parts", "_size", "_written_keys")
+
+    def __init__(self) -> None:
+        self._acked: set[BaseMessage] = set()
+        self._written_keys: set[bytes | None] = set()
+        self._parts = 0
+        self._size = 0
+
+    def take(self, commit: Commit) -> bool:
+        buffer = commit.buffer
+        parts = self._parts + len(buffer) + len(commit.acked)
+        for append in buffer.conditional:
+            if append.expected_offset is not None:
+                return False
+            if not self._written_keys.isdisjoint(append.expected_versions):
+                return False
+            parts += len(append.expected_versions)
+        size = self._size + buffer.body_bytes()
+        if parts > _PARTS_MAX or size > BATCH_BYTES or not self._acked.isdisjoint(commit.acked):
+            return False
+        self._acked.update(commit.acked)
+        if buffer.conditional:  # In one lane, either all have conditions or none.
+            self._written_keys.update(buffer.keys())
+        self._parts = parts
+        self._size = size
+        return True
+
+
+class _Transactions:
+    def __init__(self, parts: ClientParts) -> None:
+        self._parts = parts
+
+    def new_room(self) -> _Room:
+        return _Room()
+
+    async def send_alone(self, commit: Commit, waited_us: int) -> Stored:
+        return await commit.send_alone(waited_us)
+
+    async def send_together(self, members: _Members) -> Resend | None:
+        shared = Commit(self._parts, members[0].item.seconds)
+        for member in members:
+            shared.include(member.item)
+        counts = [len(member.item.buffer) for member in members]
+        try:
+            stored = await shared.send_for(members)
+        except MemberLeftError:
+            return Resend.TOGETHER
+        except RaftqError as error:
+            if not may_be_one_members_fault(error):
+                raise
+            return _after_refusal(members, error)
+        for member, part in zip(members, stored.split(counts), strict=True):
+            member.succeed(part)
+        return None
+
+
+def _after_refusal(members: _Members, error: RaftqError) -> Resend:
+    """An abort names the stale receipts, so the members without one can go on sharing."""
+    stale = set(error.failed) if isinstance(error, TransactionAborted) else set()
+    for member in members:
+        if any(message.receipt in stale for message in member.item.acked):
+            member.send_alone()
+    is_smaller = not all(member.is_waiting for member in members)
+    return Resend.TOGETHER if is_smaller else Resend.ALONE
+
+
+class Committer:
+    """The transactions of one client."""
+
+    def __init__(self, parts: ClientParts) -> None:
+        self._sharing = Sharing(_Transactions(parts), parts.router.outside.clock)
+
+    async def commit(self, commit: Commit) -> Stored:
+        """Raises: RaftqError."""
+        return await self._sharing.call(_lane_of(commit), commit)
