@@ -1,18 +1,25 @@
 """Scenarios in which the checker of conditional appends meets rare timing."""
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from raftq.client.client import AsyncClient
+from raftq.errors import SessionExpired
 from raftq.ids import GroupId
 from raftq.sim.checks.appends import KeyRead
 from raftq.sim.deployment.cluster import CLIENT_PORT
 from raftq.sim.scenario import ScenarioDriver
 from raftq.sim.workloads.appending import AppendLoad
+from raftq.sim.workloads.workload import EXPECTED
 from raftq.sim.workloads.writers import BOOKINGS, JOBS, KEYS, place_of
+from raftq.tasks import together
 
 _BURST_SECONDS: Final = 0.05
 _ELECTION_SECONDS: Final = 5.0
+_SHARING_ROUNDS: Final = 15
+_INTERRUPTS_PER_ROUND: Final = 4
+"""Together they take about as long as a round. Only some of them reset the connections."""
 
 
 async def writers_compete(driver: ScenarioDriver) -> None:
@@ -22,6 +29,25 @@ async def writers_compete(driver: ScenarioDriver) -> None:
     await driver.pause(4.0, 5.0)
     load.stop()
     await load.check()
+
+
+async def transactions_share_commits(driver: ScenarioDriver) -> None:
+    """One client runs rounds of concurrent transactions, of which some must fail, and some lose their responses."""
+    load = AppendLoad(driver.cluster, driver.choose)
+    await load.process.spawn(_transact_in_rounds(load))
+    await load.check()
+
+
+async def _transact_in_rounds(load: AppendLoad) -> None:
+    await load.create(*load.queues)
+    for _ in range(_SHARING_ROUNDS):
+        with suppress(SessionExpired, *EXPECTED):
+            await together([load.writers.transact_together(load.client), _interrupt_often(load)])
+
+
+async def _interrupt_often(load: AppendLoad) -> None:
+    for _ in range(_INTERRUPTS_PER_ROUND):
+        await load.interrupt()
 
 
 async def key_changes_beside_old_leader(driver: ScenarioDriver) -> None:

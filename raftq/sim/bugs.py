@@ -19,7 +19,11 @@ from raftq.host.tuning import Tuning
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.limits import KIB
 from raftq.sim.ageing.run import AgeingPlan, run_ageing
-from raftq.sim.append_scenario import key_changes_beside_old_leader, writers_compete
+from raftq.sim.append_scenario import (
+    key_changes_beside_old_leader,
+    transactions_share_commits,
+    writers_compete,
+)
 from raftq.sim.backups.judging import DRILL, ROLL_BACK
 from raftq.sim.backups.operations import KILL_RESTORE, MORE_BACKUPS
 from raftq.sim.checks.coverage import APPENDS, PIPELINE, PROMOTION, RESTORE
@@ -609,6 +613,8 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         _light(scenario=key_changes_beside_old_leader), "false conflict at offset"
     ),
     "key-read-not-confirmed": Bug(_light(scenario=key_changes_beside_old_leader), "wrong read: "),
+    "member-fails-with-group": Bug(_light(scenario=transactions_share_commits), "false abort: "),
+    "member-commits-with-group": Bug(_light(scenario=transactions_share_commits), "stored twice: "),
     "release-stops-at-oldest": Bug(SHORT_AGEING, _GROWING + "group-1/segment"),
     "columns-not-folded": Bug(SHORT_AGEING, _GROWING + r"Column\._values"),
     "client-keeps-queues": Bug(QUEUE_CHURN, _GROWING + r"AsyncClient\._producers"),

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftq.client.transactions.stored import Stored
 from raftq.sim.bugs import run_bug
 from raftq.sim.checks.appends import Append, KeyRead, LogHistory, Record
 from raftq.sim.checks.coverage import APPENDS
@@ -42,6 +43,23 @@ def test_a_seed_is_clean_and_has_every_outcome(seed):
 )
 def test_a_leader_that_is_cut_off_shows_no_outdated_key(seed):
     assert run_bug("key-read-not-confirmed", seed, inject=False).violations == ()
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 21))]
+)
+def test_transactions_share_commits_and_are_judged_alone(seed, monkeypatch):
+    sizes = []
+    split = Stored.split
+
+    def counting(stored, counts):
+        sizes.append(len(counts))
+        return split(stored, counts)
+
+    monkeypatch.setattr(Stored, "split", counting)
+    assert run_bug("member-fails-with-group", seed, inject=False).violations == ()
+    assert sum(sizes) > 15
 
 
 @pytest.mark.parametrize("condition", [{"expected_offset": 1}, {"expected_versions": {b"k": 0}}])

@@ -21,10 +21,11 @@ from raftq.client.consuming.reader import Reader
 from raftq.client.reading.duplicates import Duplicates
 from raftq.client.reading.partition import PartitionReader
 from raftq.client.reading.requests import QueueReads
+from raftq.client.transactions import committer
 from raftq.client.transport.patience import Patience
 from raftq.client.transport.sweeper import Sweeper
 from raftq.client.transport.watchdog import Stopwatch, Watchdog
-from raftq.errors import Conflict, ProtocolError, SessionExpired
+from raftq.errors import Conflict, ProtocolError, SessionExpired, TransactionAborted
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.group import Group
 from raftq.host.leader import transfer
@@ -329,6 +330,17 @@ def _conflict_at_once(read: Function, group: Group, done: Function) -> None:
         read(group, done)
 
 
+def _abort_all_members(after_refusal: Function, members: object, error: Exception) -> object:
+    if isinstance(error, TransactionAborted):
+        raise error
+    return after_refusal(members, error)
+
+
+def _ignore_acks_taken(take: Function, room: committer._Room, member: object) -> object:
+    room._acked.clear()
+    return take(room, member)
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -508,6 +520,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "key_read_not_confirmed": [
         Wrap(Group, "read_with_early_acks", lambda _, __, done: done(None, None))
     ],
+    # One stale ack aborts all transactions that share its commit.
+    "member_fails_with_group": [Wrap(committer, "_after_refusal", _abort_all_members)],
+    # Two transactions that acknowledge the same message share a commit, and both succeed.
+    "member_commits_with_group": [Wrap(committer._Room, "take", _ignore_acks_taken)],
     # Readers and `read_key` get the batches that a promotion has skipped.
     "skipped_batches_visible": [Wrap(SkippedOffsets, "of", lambda *_: RangeSet())],
     # No truncation passes a message that is still needed.

@@ -89,7 +89,7 @@ class AppendLoad(SideLoad):
         ]
         for process, client, call in callers * CALLERS_PER_HOST:
             self._spawn(process, self._each_burst(partial(call, client)))
-        self._spawn(self.process, self._each_burst(self._interrupt))
+        self._spawn(self.process, self._each_burst(self.interrupt))
         if self._crash:
             crashing = self._each_burst(partial(self._crash_leader, self._crash))
             self._tasks.append(watched(self._cluster.loop.create_task(crashing)))
@@ -158,7 +158,7 @@ class AppendLoad(SideLoad):
             async with asyncio.timeout(seconds):
                 await self._call(client)
 
-    async def _interrupt(self) -> None:
+    async def interrupt(self) -> None:
         """Lose the responses to a burst, so that clients retry appends that have succeeded."""
         await asyncio.sleep(self._choose.uniform(0, CALL_SECONDS))
         if not self._choose.randrange(RESET_ONE_IN):

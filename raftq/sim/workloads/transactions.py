@@ -4,17 +4,27 @@ An output's payload name derives only from its input's. If a transaction were ap
 despite an abort, the ledger would find that payload at two positions.
 """
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
+from raftq.client.client import AsyncClient
 from raftq.client.message import Message
+from raftq.client.transactions.transaction import Transaction
 from raftq.errors import RaftqError, TransactionAborted
 from raftq.sim.checks.ledger import ATTEMPT_SEPARATOR
 from raftq.sim.workloads.consuming import WAIT_SECONDS
+from raftq.sim.workloads.queues import QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import SEPARATOR, payload_of
+from raftq.tasks import together
 
 MOVED: Final = "/moved"
 """The suffix is not a number, so the ledger does not check the order of moved messages."""
+CONCURRENT_ONE_IN: Final = 2
+"""How often each message gets a transaction of its own. These run concurrently, and share commits."""
+
+_Receive = Callable[[Transaction[Message]], Awaitable[list[Message]]]
 
 
 class Mover(WorkloadWorker):
@@ -27,13 +37,27 @@ class Mover(WorkloadWorker):
     async def work(self) -> None:
         to = next(plan for plan in self.workload.queues if plan.colocate_with is not None)
         assert to.colocate_with is not None
-        bodies: list[bytes] = []
-        messages: list[Message] = []
         count = self.choose.randint(1, 20)
+        receive = partial(self._receive, to.colocate_with, count)
+        if self.choose.randrange(CONCURRENT_ONE_IN):
+            await self._move(to, receive)
+            return
+        messages = await self.call("receive", receive(self.client))
+        await together(self._move(to, [message]) for message in messages or ())
+
+    async def _receive(
+        self, queue: str, count: int, through: AsyncClient | Transaction[Message]
+    ) -> list[Message]:
+        messages = await through.receive(queue, max_messages=count, wait=WAIT_SECONDS)
+        self.workload.delivered(messages)
+        return messages
+
+    async def _move(self, to: QueuePlan, source: list[Message] | _Receive) -> None:
+        """One transaction moves the given messages, or those that it receives itself."""
+        bodies: list[bytes] = []
         try:
             async with self.client.transaction() as tx:
-                messages = await tx.receive(to.colocate_with, max_messages=count, wait=WAIT_SECONDS)
-                self.workload.delivered(messages)
+                messages = source if isinstance(source, list) else await source(tx)
                 for message in messages:
                     # The output has no dedup id, so remove the attempt separator.
                     payload = payload_of(message.body).replace(ATTEMPT_SEPARATOR, "/") + MOVED

@@ -9,15 +9,19 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from raftq.client.client import AsyncClient
+from raftq.client.message import Message
+from raftq.client.producing.outgoing import SentBatch
 from raftq.errors import (
     Conflict,
     CrossGroupTransaction,
     RaftqError,
     SessionExpired,
+    StaleReceipt,
     TransactionAborted,
 )
 from raftq.placement.partitioner import partition_for
 from raftq.sim.checks.appends import Append, KeyRead, LogHistory, Place, Record, Write
+from raftq.sim.checks.replication import ViolationError
 from raftq.tasks import together
 
 BOOKINGS: Final = "bookings"
@@ -31,6 +35,12 @@ HOT_KEYS: Final = (b"a", b"b", b"c")
 KEYS: Final = (*HOT_KEYS, *(b"cold %d" % number for number in range(6)))
 PADDING_BYTES: Final = (0, 200, 1_500)
 """Enough to fill several segments in a run."""
+
+
+SHARED_TRANSACTIONS: Final = "transactions that shared a commit"
+CONCURRENT_TRANSACTIONS: Final = 5
+CANCEL_SECONDS_MAX: Final = 0.004
+"""About how long a commit takes, so that a cancellation comes before it, during it or not at all."""
 
 
 def place_of(log: str, key: bytes) -> Place:
@@ -57,7 +67,8 @@ class Writers:
             "append": 12,
             "share": 2,
             "journal": 3,
-            "transact": 4,
+            "transact": 3,
+            "transact together": 3,
             "send": 5,
             "read": 10,
             "trim": 1,
@@ -76,6 +87,8 @@ class Writers:
                     await client.send(JOBS, job := next(self._bodies))
                     self.jobs.add(job)
                     await self.transact(client, key)
+                case "transact together":
+                    await self.transact_together(client)
                 case "send":
                     await self._send(client, log, key)
                 case "read":
@@ -161,6 +174,57 @@ class Writers:
                 await tx.ack(jobs)
             self._history.acknowledged(write, [each.offset for each in tx.receipts])
 
+    async def transact_together(self, client: AsyncClient) -> None:
+        """Concurrent transactions acknowledge a job each, and share commits. Some are made to fail."""
+        choose = self._choose
+        bodies = [next(self._bodies) for _ in range(CONCURRENT_TRANSACTIONS)]
+        await client.send_many(JOBS, bodies)
+        self.jobs.update(bodies)
+        jobs = await client.receive(JOBS, max_messages=CONCURRENT_TRANSACTIONS, wait=0)
+        if not jobs:
+            return
+        unlucky = choose.choice(jobs)
+        trouble = choose.choice(("none", "requeued", "acked twice", "cancelled"))
+        if trouble == "requeued":
+            with suppress(StaleReceipt):
+                await client.nack(unlucky, count=False)
+        elif trouble == "acked twice":
+            jobs.append(unlucky)
+        has_conditions = not choose.randrange(3)
+
+        async def member(job: Message) -> SentBatch | None:
+            append = self.update(BOOKINGS, choose.choice(KEYS))
+            if not has_conditions:
+                append = append._replace(expected_versions=None)
+            write = self._history.begin(append, job=job.body)
+            seconds = None
+            if job is unlucky and trouble == "requeued":
+                self._history.refused(write, "its job was requeued")
+            elif job is unlucky and trouble == "cancelled":
+                seconds = choose.choice((0, choose.uniform(0, CANCEL_SECONDS_MAX)))
+            with suppress(TimeoutError, CrossGroupTransaction):
+                async with asyncio.timeout(seconds):
+                    return await self._finish_job(client, job, write)
+            return None
+
+        batches = Counter(filter(None, await together(map(member, jobs))))
+        self.counters[SHARED_TRANSACTIONS] += sum(count for count in batches.values() if count > 1)
+
+    async def _finish_job(
+        self, client: AsyncClient, job: Message, write: Write
+    ) -> SentBatch | None:
+        """Returns the batch that has the transaction's message, if it was committed."""
+        try:
+            with self._outcome("transactions", write):
+                async with client.transaction() as tx:
+                    await tx.append(**self._arguments(write.appends[0]))
+                    await tx.ack(job)
+                self._history.acknowledged(write, [each.offset for each in tx.receipts])
+                return tx.receipts[0].sent_batch
+        except TransactionAborted as abort:
+            await _check_abort(client, job, abort)
+        return None
+
     async def _send(self, client: AsyncClient, log: str, key: bytes) -> None:
         body, dedup_id = next(self._bodies), self._choose.choice((None, key.decode()))
         write = self._history.begin(Append(place_of(log, key), [body], [key]))
@@ -185,3 +249,12 @@ class Writers:
         await client.trim(place[0], before=before, partition=place[1])
         log.start = max(log.start, before)
         self.counters["trims"] += 1
+
+
+async def _check_abort(client: AsyncClient, job: Message, abort: TransactionAborted) -> None:
+    """A delivery that has ended stays ended, so an extension shows whether the abort had a reason."""
+    if abort.failed != (job.receipt,):
+        raise ViolationError(f"false abort: the ack of {job.receipt} failed for {abort.failed}")
+    with suppress(StaleReceipt):
+        await client.extend(job, 0.001)
+        raise ViolationError(f"false abort: {job.receipt} is still held")
