@@ -147,4 +147,5 @@ nav:
       - 0038 The buffer budget: decisions/0038-buffer-budget.md
       - 0039 Overload: decisions/0039-overload.md
       - 0040 The Django outbox: decisions/0040-django-outbox.md
+      - 0041 Shared commits: decisions/0041-shared-commits.md
       - Differences from the Raft paper: decisions/raft-divergence.md
