@@ -146,7 +146,8 @@ class Commit:
 
     def include(self, other: "Commit") -> None:
         """Add the contents of a member, after those added so far."""
-        self.first = self.first or other.first
+        if self.first is None:
+            self.first = other.first
         self.acked |= other.acked
         self.buffer.include(other.buffer)
         self.locations.include(other.locations)
