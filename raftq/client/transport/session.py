@@ -320,13 +320,8 @@ class GroupSession:
                         self._replace(session)
                         raise
                 except verdicts:
-                    if header is None:
+                    if header is None or self._accept_verdict(header, unfenced, deadline):
                         raise
-                    if header.attachment != unfenced:
-                        deadline.unknown = False
-                        raise
-                    if unfenced == self._attachment:
-                        self._connection = None
                 except TransactionAborted:
                     raise  # Only a new transaction with new deliveries can succeed.
                 except (RaftqError, NotLeader, Moved) as error:
@@ -343,6 +338,17 @@ class GroupSession:
                 self._abandon(number, late)
             if number and number not in self._abandoned:
                 self._finished(number)
+
+    def _accept_verdict(
+        self, header: CommandHeader, unfenced: int | None, deadline: RetryDeadline
+    ) -> bool:
+        """Whether no attempt can be applied any more. If one can, the next attempt fences it (rule 9)."""
+        if header.attachment != unfenced:
+            deadline.unknown = False
+            return True
+        if unfenced == self._attachment:
+            self._connection = None
+        return False
 
     async def _ready(self, deadline: RetryDeadline, write: Write) -> Connection:
         """As `_attached`, and wait for room if the group is crowded. Raises as `Crowding.ask`, or Busy."""
