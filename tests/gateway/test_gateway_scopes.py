@@ -6,6 +6,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from hashlib import sha256
 from types import SimpleNamespace
 
@@ -31,8 +32,10 @@ def hasty(monkeypatch):
 
 
 def _uncached(function):
-    function.cache_clear = lambda: None
-    return function
+    """A copy, because every later cache would inherit an attribute of the function itself."""
+    uncached = partial(function)
+    uncached.cache_clear = lambda: None
+    return uncached
 
 
 def set_scope(sqs, url, scope):
