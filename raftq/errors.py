@@ -40,6 +40,8 @@ class RaftqError(Exception):
     code: ClassVar[int] = 1
     retriable: ClassVar[bool] = False
     default_outcome: ClassVar[Outcome] = "not_applied"
+    by_position: Mapping[int, Any] = MappingProxyType({})
+    """Internal: after `send_many`, the receipts of stored messages, and the known errors of others."""
 
     def __init__(
         self,

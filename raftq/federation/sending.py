@@ -167,12 +167,16 @@ class FederatedSender:
                 call.error = None
                 await asyncio.sleep(_RETRY_SECONDS)
         except RaftqError as error:
-            raise type(error)(
+            problem = type(error)(
                 str(error),
                 outcome="unknown" if call.is_unknown else "not_applied",
                 retry_after=error.retry_after,
                 failed=tuple(left),
-            ) from error
+            )
+            receipts = FederatedReceipts(count, call.done)
+            stored = [position for share, _ in call.done for position in share.positions]
+            problem.by_position = {position: receipts[position] for position in stored}
+            raise problem from error
 
     def _blocked(self, queue: str, layout: Layout) -> RaftqError:
         for member in map(self._registry.member, layout.writable):

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from raftq.batch import Headers, encode_headers
 from raftq.client.options import ManyExtras, Shared
 from raftq.client.producing.outgoing import Full, Messages, OutgoingBatch
-from raftq.client.producing.receipts import Receipts
+from raftq.client.producing.receipts import Receipt, Receipts
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.ids import Partition
 from raftq.limits import MAX_KEY_BYTES
@@ -146,5 +146,23 @@ async def collect(batches: list[OutgoingBatch], positions: list[list[int]] | Non
         begin += batch.count
     if problem is not None:
         problem.failed = tuple(sorted(failed))
+        if len(batches) > 1:
+            problem.by_position = _outcomes(batches, positions)
         raise problem
     return Receipts(published, positions, [batch.sent for batch in batches])
+
+
+def _outcomes(
+    batches: list[OutgoingBatch], positions: list[list[int]] | None
+) -> dict[int, Receipt | RaftqError]:
+    """The receipt or the error of each message, by its position in the input."""
+    outcomes: dict[int, Receipt | RaftqError] = {}
+    start = 0
+    for number, batch in enumerate(batches):
+        own = range(start, start + batch.count) if positions is None else positions[number]
+        if batch.error is None:
+            outcomes.update(zip(own, Receipts.of_batch(batch), strict=True))
+        else:
+            outcomes.update(dict.fromkeys(own, batch.error))
+        start += batch.count
+    return outcomes
