@@ -11,7 +11,7 @@ one lane share. A `Kind` says which items fit together and sends them. The calls
 
 Rules:
 
-1. A call that is alone in its lane is sent at once, by its own task.
+1. A call that is alone in its lane is sent at once, by its own task unless calls come `in_bursts`.
 2. Any other call waits for the lane's last request, but at most `LINGER_SECONDS`. Without that limit, one
    request that is retried for long would hold up the lane.
 3. A lane's requests start in the order of their calls. An item that does not fit therefore sends the
@@ -133,9 +133,14 @@ class _Lane(Generic[Item, Result]):
 
 
 class Sharing(Generic[Item, Result]):
-    """The calls of one kind, on one event loop. It keeps nothing for a lane without calls."""
+    """The calls of one kind, on one event loop. It keeps nothing for a lane without calls.
 
-    def __init__(self, kind: Kind[Item, Result], clock: Clock) -> None:
+    With `in_bursts`, even a lone call lets the other calls of its iteration of the loop join it. That costs
+    it a task, and saves a request for each burst, as when a server has read from many sockets at once.
+    """
+
+    def __init__(self, kind: Kind[Item, Result], clock: Clock, *, in_bursts: bool = False) -> None:
+        self._in_bursts = in_bursts
         self._kind = kind
         self._clock = clock
         self._lanes: dict[Hashable, _Lane[Item, Result]] = {}
@@ -147,7 +152,7 @@ class Sharing(Generic[Item, Result]):
             lane = self._lanes[lane_key] = _Lane()
         lane.calls += 1
         try:
-            if lane.calls == 1:
+            if lane.calls == 1 and not self._in_bursts:
                 return await self._kind.send_alone(item, 0)
             member: Member[Item, Result] = Member(item, self._clock.monotonic())
             request = self._join(lane, member)
