@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, NamedTuple, cast
 from zlib import crc32
 
 from raftq.client import tracing
+from raftq.client.compat.older_nodes import lacks_field
 from raftq.client.consuming.receive import WATCH_SECONDS_MAX, Receiver, check_receive
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage
@@ -20,7 +21,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
-from raftq.errors import NoQuorum, QueueNotFound
+from raftq.errors import InvalidArgument, NoQuorum, QueueNotFound
 from raftq.ids import GroupId, SessionId
 from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
 from raftq.parsing import Duration
@@ -118,6 +119,13 @@ class _LeaseReceiver(Receiver[BaseMessage]):
             deliveries = tuple(each._replace(failures=(count,)) for each, count in pairs)
         return wanted.session, requests.Delivered(deliveries, batches)
 
+    def continue_from(self, earlier: "_LeaseReceiver") -> None:
+        """Keep what it has learned: which groups are unavailable, and which one has a message."""
+        if earlier._groups == self._groups:  # noqa: SLF001
+            self._turn = earlier._turn  # noqa: SLF001
+            self._tries = earlier._tries  # noqa: SLF001
+            self._skipped_until = dict(earlier._skipped_until)  # noqa: SLF001
+
     def lease_of(self, message: BaseMessage) -> Lease:
         handle, first = self._rows[message.partition, message.source.delivery]
         return Lease(_PREFIX + b64encode(handle, b"-_").decode(), message, first / SECOND_US)
@@ -156,38 +164,12 @@ class Leasing:
             QueueNotFound: There is no such queue.
             InvalidArgument: An argument is out of range.
         """
-        if tracing.is_enabled and tracing.is_outermost():
-            work = partial(
-                self.lease,
-                queue,
-                max_messages=max_messages,
-                wait=wait,
-                subscription=subscription,
-                visibility_timeout=visibility_timeout,
-                request_id=request_id,
-            )
-            return await tracing.receive(work, queue, subscription, self._router.server)
-        seconds = check_receive(max_messages, wait)
-        visibility = None if visibility_timeout is None else _visibility_us(visibility_timeout)
-        request_id = request_id or f"{self._router.outside.entropy.bits(128):x}"
-        while True:
-            was_cached = self._router.known(queue) is not None
-            info = await self._router.queue(queue, self.timeout)
-            receiver = _LeaseReceiver(
-                *(self._router, self._sessions, self._times, info, subscription, self, BaseMessage),
-                request_id=request_id,
-                visibility=visibility,
-            )
-            try:
-                found = await receiver.receive(
-                    max_messages=max_messages, wait=seconds, seconds=self.timeout
-                )
-            except QueueNotFound:
-                self._router.forget(queue)
-                if not was_cached:
-                    raise
-            else:
-                return [receiver.lease_of(message) for message in found]
+        return await LeaseSource(self, queue, subscription).lease(
+            max_messages=max_messages,
+            wait=wait,
+            visibility_timeout=visibility_timeout,
+            request_id=request_id,
+        )
 
     async def ack_leases(
         self, queue: str, handles: Iterable[str], *, subscription: str = DEFAULT_SUBSCRIPTION
@@ -257,7 +239,12 @@ class Leasing:
         return purged
 
     async def _settle_leases(
-        self, queue: str, subscription: str, changes: list[tuple[str, int]]
+        self,
+        queue: str,
+        subscription: str,
+        changes: list[tuple[str, int]],
+        *,
+        requeue: bool = False,
     ) -> list[LeaseResult]:
         rows = {
             position: leases.ROW.pack(b64decode(text.removeprefix(_PREFIX), b"-_"), action)
@@ -287,10 +274,115 @@ class Leasing:
                 fields = ops.SETTLE_LEASES(
                     group=group, queue=info.id, subscription=subscription, leases=changed
                 )
+                if requeue:
+                    fields["requeue"] = True
                 reply = await self._router.call(fields, self.timeout, group=group)
                 for position, result in zip(some, reply["results"], strict=True):
                     results[position] = cast("LeaseResult", result)
         return results
+
+
+class LeaseSource:
+    """Internal: leases from one subscription.
+
+    Waiting is also a step of its own here. A caller can cancel it without losing a lease, and decide
+    afterwards how many messages it wants.
+    """
+
+    def __init__(self, client: Leasing, queue: str, subscription: str) -> None:
+        self._client = client
+        self._router = client._router  # noqa: SLF001
+        self._sessions = client._sessions  # noqa: SLF001
+        self._times = client._times  # noqa: SLF001
+        self._queue = queue
+        self._subscription = subscription
+        self._last_receiver: _LeaseReceiver | None = None
+
+    async def lease(
+        self,
+        *,
+        max_messages: int,
+        wait: Duration = 0.0,
+        visibility_timeout: Duration | None,
+        request_id: str | None,
+    ) -> list[Lease]:
+        """See `Leasing.lease`."""
+        if tracing.is_enabled and tracing.is_outermost():
+            work = partial(
+                self.lease,
+                max_messages=max_messages,
+                wait=wait,
+                visibility_timeout=visibility_timeout,
+                request_id=request_id,
+            )
+            return await tracing.receive(work, self._queue, self._subscription, self._router.server)
+        seconds = check_receive(max_messages, wait)
+        visibility = None if visibility_timeout is None else _visibility_us(visibility_timeout)
+        request_id = request_id or f"{self._router.outside.entropy.bits(128):x}"
+        while True:
+            was_cached = self._router.known(self._queue) is not None
+            receiver = await self._new_receiver(request_id, visibility)
+            try:
+                found = await receiver.receive(
+                    max_messages=max_messages, wait=seconds, seconds=self._client.timeout
+                )
+            except QueueNotFound:
+                self._router.forget(self._queue)
+                if not was_cached:
+                    raise
+            else:
+                return [receiver.lease_of(message) for message in found]
+
+    async def _new_receiver(self, request_id: str, visibility: int | None) -> _LeaseReceiver:
+        info = await self._router.queue(self._queue, self._client.timeout)
+        receiver = _LeaseReceiver(
+            *(self._router, self._sessions, self._times, info, self._subscription),
+            *(self._client, BaseMessage),
+            request_id=request_id,
+            visibility=visibility,
+        )
+        if self._last_receiver is not None:
+            receiver.continue_from(self._last_receiver)
+        self._last_receiver = receiver
+        return receiver
+
+    async def wait_ready(self) -> None:
+        """Wait until another `lease` may find a message. Raises: RaftqError."""
+        receiver = self._last_receiver or await self._new_receiver("", None)
+        try:
+            await receiver.wait_ready(WATCH_SECONDS_MAX)
+        except QueueNotFound:
+            self._router.forget(self._queue)  # The next `lease` raises it, or finds a new queue.
+        self._last_receiver = receiver
+
+    async def requeue(self, handles: Iterable[str]) -> list[LeaseResult]:
+        """End leases at once, without counting a failure unless the leader is too old for that."""
+        changes = [(handle, 0) for handle in handles]
+        settle = self._client._settle_leases  # noqa: SLF001
+        try:
+            return await settle(self._queue, self._subscription, changes, requeue=True)
+        except InvalidArgument as error:
+            if not lacks_field(error, "requeue"):
+                raise
+        return await settle(self._queue, self._subscription, changes)
+
+
+class LeaseOrigin(NamedTuple):
+    """Where a handle claims to come from."""
+
+    cluster: str
+    """Empty unless a federated client has issued the handle."""
+    queue: int
+    partition: int
+
+
+def origin_of(handle: str) -> LeaseOrigin | None:
+    """Internal. None is for text that is no handle."""
+    text, _, cluster = handle.partition(".")
+    if not _HANDLE.fullmatch(text):
+        return None
+    fields = leases.read(b64decode(text.removeprefix(_PREFIX), b"-_"))
+    return LeaseOrigin(cluster, fields.queue, fields.partition)
 
 
 def _visibility_us(seconds: Duration) -> int:

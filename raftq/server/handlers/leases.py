@@ -7,6 +7,7 @@ from typing import TypeVar
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.limits import MAX_RECEIVE_BYTES
+from raftq.queue.commands import By, encode_nack, encode_open_session, encode_release
 from raftq.queue.commands.leases import (
     QUEUE_VISIBILITY,
     LeaseChange,
@@ -15,9 +16,10 @@ from raftq.queue.commands.leases import (
     encode_settle,
     encode_take,
 )
-from raftq.queue.consuming.leases import ACKED_LATE, OK, Leased, LeasesSettled
+from raftq.queue.consuming.leases import ACKED_LATE, OK, Leased, LeasesSettled, items_of
 from raftq.queue.machine import QueueMachine
-from raftq.queue.replies import Delivery, Range
+from raftq.queue.replies import Delivery, Range, SessionOpened, Settled
+from raftq.queue.state.suspects import EXPIRED
 from raftq.server.buffers.responses import Need
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.delivered_batches import OpenBatches, stored
@@ -154,13 +156,32 @@ class LeaseOperations:
         if not changes:
             return {"results": results}
         self._stats.lease_activity.note(queue, name)
-        header = encode_settle(SettleLeases(queue, name, tuple(changes.values())))
-        reply = await call.propose(header, LeasesSettled)
+        command = SettleLeases(queue, name, tuple(changes.values()))
+        if fields.get("requeue"):
+            for position, result in zip(changes, await _requeue(call, command), strict=True):
+                results[position] = result
+            return {"results": results}
+        reply = await call.propose(encode_settle(command), LeasesSettled)
         for (position, change), result in zip(changes.items(), reply.results, strict=True):
             results[position] = OK if result == ACKED_LATE else result
             if results[position] == OK and change.action == leases.ACK:
                 self._stats.counts.settled(queue, Partition(change.partition), name, 1)
         return {"results": results}
+
+
+async def _requeue(call: ServerCall, command: SettleLeases) -> list[str]:
+    """End verified leases without counting a failure, and return the result of each.
+
+    Only a NACK can do that, and it needs a session. This is rare, so it gets one of its own.
+    """
+    session = (await call.propose(encode_open_session(), SessionOpened)).session
+    by = By(session, attachment=0, number=1, wanted=0)
+    reply = await call.propose(encode_nack(by, items_of(command), count=False), object)
+    await call.propose(encode_release(session, 0, goodbye=True))
+    if not isinstance(reply, Settled):
+        raise Busy(f"a partition of queue {command.queue} is moving; retry")
+    ended = {delivery for _, _, delivery, _, _ in reply.stale}
+    return [EXPIRED if change.delivery in ended else OK for change in command.changes]
 
 
 async def _reserve(call: ServerCall, fields: ops.Lease) -> int:

@@ -124,12 +124,14 @@ deliveries belong to no session. Needs feature level 2."""
 
 class SettleLeases(OfLeases):
     leases: Annotated[bytes, Field(high=MAX_LEASES * leases.ROW.size)]
+    requeue: NotRequired[bool]
 
 
 Settled = TypedDict("Settled", {"results": list[str]})
 SETTLE_LEASES = Operation("settle_leases", SettleLeases, Settled, "receive", "group leader")
 """`leases` has rows of a handle and an i64, which is a new visibility timeout in microseconds, or -1
-in every row to acknowledge. Each result is "ok", "expired", "gone" or "invalid"."""
+in every row to acknowledge. Each result is "ok", "expired", "gone" or "invalid". With `requeue`, the
+numbers are ignored, and each lease that has not ended ends without counting a failure."""
 
 PurgedLeases = TypedDict("PurgedLeases", {"purged": int, "found": int})
 PURGE_LEASES = Operation("purge_leases", OfLeases, PurgedLeases, "manage", "group leader")
