@@ -42,7 +42,7 @@ def create_app(settings: Settings, shared_directory: Path | None = None) -> Star
         async with AsyncExitStack() as stack:
             stack.push_async_callback(clients.close)
             stack.push_async_callback(usage.close)
-            stack.push_async_callback(sqs.close)
+            await stack.enter_async_context(sqs.running())
             await stack.enter_async_context(dashboard.running())
             if shared_directory is not None:
                 counting = asyncio.create_task(metrics.keep_counting_dropped_lines())

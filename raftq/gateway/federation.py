@@ -1,25 +1,35 @@
 """Lets the SQS endpoint use a federation as it uses a cluster."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
+from functools import partial
 from typing import Final, Protocol
 
 from raftq.backoff import Backoff
 from raftq.client.api import QueueClient
 from raftq.client.client import AsyncClient
+from raftq.client.consuming.leases import Lease, LeaseResult, LeaseSource
 from raftq.client.message import Message
 from raftq.client.originals import Original, find_original
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.federation.client import AsyncFederatedClient
+from raftq.federation.clusters.registry import REFRESH_SECONDS
+from raftq.federation.member import MemberClient
+from raftq.federation.receiving import race
 from raftq.federation.sending import moving_error
+from raftq.parsing import Duration
+from raftq.placement.partitioner import partition_for
 from raftq.security.permissions import User
 
 _BACKOFF: Final = Backoff(first=0.05, limit=0.5)
+_WATCH_SECONDS: Final = 2 * REFRESH_SECONDS
+"""A watch ends this soon, because it does not cover the parts that a queue gains meanwhile."""
 
 
 class GatewayClient(QueueClient[Message], Protocol):
     """What the SQS endpoint needs of a cluster or a federation."""
 
+    def __hash__(self) -> int: ...
     async def whoami(self) -> User: ...
     async def list_users(self) -> list[User]: ...
     async def grant(self, user: str, permissions: Iterable[str], *, queues: str) -> None: ...
@@ -75,6 +85,62 @@ class GatewayFederatedClient(AsyncFederatedClient):
             await asyncio.sleep(next(pauses))
 
 
+class _FederatedLeaseSource:
+    """A `LeaseSource` for all parts of a queue."""
+
+    def __init__(self, client: GatewayFederatedClient, queue: str, subscription: str) -> None:
+        self._client = client
+        self._registry = client._registry  # noqa: SLF001
+        self._queue = queue
+        self._subscription = subscription
+
+    async def lease(
+        self, *, max_messages: int, visibility_timeout: int | None, request_id: str | None
+    ) -> list[Lease]:
+        return await self._client.lease(
+            self._queue,
+            max_messages=max_messages,
+            subscription=self._subscription,
+            visibility_timeout=visibility_timeout,
+            request_id=request_id,
+        )
+
+    async def wait_ready(self) -> None:
+        layout = (await self._registry.lookup(self._queue)).layout
+        members = map(self._registry.member, layout.readable)
+        watches = [partial(self._watch, member) for member in members if member.problem is None]
+        await race([*watches, partial(asyncio.sleep, _WATCH_SECONDS)])
+
+    async def _watch(self, member: MemberClient) -> None:
+        try:
+            await member.run(
+                member.wait_for_messages(self._queue, self._subscription, _WATCH_SECONDS)
+            )
+        except RaftqError:
+            # The next `lease` reports it, unless other parts work. It must not follow in a tight loop.
+            await asyncio.sleep(_BACKOFF.limit)
+
+    async def requeue(self, handles: Iterable[str]) -> list[LeaseResult]:
+        async def requeue_in(
+            member: MemberClient, pairs: list[tuple[str, Duration]]
+        ) -> list[LeaseResult]:
+            source = LeaseSource(member, self._queue, self._subscription)
+            return await source.requeue(handle for handle, _ in pairs)
+
+        settle = self._client._settle_leases  # noqa: SLF001
+        return await settle(self._queue, [(handle, 0) for handle in handles], requeue_in)
+
+
+GatewayLeaseSource = LeaseSource | _FederatedLeaseSource
+
+
+def lease_source(client: GatewayClient, queue: str, subscription: str) -> GatewayLeaseSource:
+    if isinstance(client, GatewayFederatedClient):
+        return _FederatedLeaseSource(client, queue, subscription)
+    assert isinstance(client, AsyncClient)
+    return LeaseSource(client, queue, subscription)
+
+
 async def original_in(
     client: GatewayClient, queue: str, *, key: bytes, dedup_id: str, compares_key: bool
 ) -> Original | None:
@@ -85,6 +151,13 @@ async def original_in(
         )
     assert isinstance(client, AsyncClient)
     return await find_original(client, queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
+
+
+def destination_of(client: GatewayClient, route: bytes | None, partitions: int) -> Hashable:
+    """Equal for messages that go to the same partition. `route` is a message's key or dedup id."""
+    if route is None or isinstance(client, GatewayFederatedClient):
+        return route  # A federation chooses a route's cluster only while it sends.
+    return partition_for(route, partitions)
 
 
 def partition_name(item: object, partition: object) -> str:

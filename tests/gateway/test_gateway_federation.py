@@ -1,10 +1,13 @@
 """The SQS gateway in front of a federation."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 from gateway_support import Site, attributes_of, create, delete, failures, receive, send
 
 import raftq
+from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.gateway.sqs import polling
 
 
 def test_sqs_clients_use_all_parts_of_a_federated_queue(tmp_path):
@@ -33,6 +36,45 @@ def test_sqs_clients_use_all_parts_of_a_federated_queue(tmp_path):
         assert len({each.clusters for each in client.list_queues()}) == 2
         send(sqs, urls[0], "1", "2", MessageGroupId="g", MessageDeduplicationId="same")
         assert [each["Body"] for each in receive(sqs, urls[0])] == ["1"]
+
+
+def test_a_federated_subscription_with_requeues_and_a_partly_failed_batch(tmp_path, monkeypatch):
+    with (
+        closing(Site(tmp_path / "b")) as b,
+        closing(Site(tmp_path / "a")) as a,
+        raftq.FederatedClient(a.url) as client,
+        ThreadPoolExecutor() as pool,
+    ):
+        client.add_cluster("a", a.url)
+        client.add_cluster("b", b.url)
+        client.create_queue("split", clusters=["a", "b"], delivery_limit=1)
+        sqs = a.sqs(a.gateway(federation=True))
+        billing = create(sqs, "split~billing")
+        hand_out, first_takes = polling._hand_out, iter([True])
+
+        def hand_out_to_nobody_at_first(leases, members):
+            return leases if next(first_takes, False) else hand_out(leases, members)
+
+        monkeypatch.setattr(polling, "_hand_out", hand_out_to_nobody_at_first)
+        polls = [pool.submit(receive, sqs, billing, 1, WaitTimeSeconds=20) for _ in range(4)]
+        send(sqs, "split", *"abcd")
+        messages = [message for poll in polls for message in poll.result()]
+        assert sorted(each["Body"] for each in messages) == list("abcd")
+        assert {each["Attributes"]["ApproximateReceiveCount"] for each in messages} == {"1"}
+        assert failures(delete(sqs, billing, messages)) == {}
+
+        encode = OutgoingBatch.encode
+
+        def refuse_one(batch, *arguments):
+            if b"bad" in batch.bodies:
+                raise raftq.InvalidArgument("refused")
+            return encode(batch, *arguments)
+
+        monkeypatch.setattr(OutgoingBatch, "encode", refuse_one)
+        reply = send(sqs, "split", "bad", "good")  # Each goes to another part.
+        assert failures(reply) == {"0": "InvalidParameterValue"}
+        [good] = receive(sqs, billing)
+        assert good["MessageId"] == reply["Successful"][0]["MessageId"]
 
 
 def test_a_gateway_starts_from_a_shard_while_the_home_cluster_is_down(tmp_path):

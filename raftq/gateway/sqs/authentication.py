@@ -25,7 +25,7 @@ FAILURE_BURST: Final = 100
 FAILURES_PER_SECOND: Final = 10
 _VERIFIED_MAX: Final = 20_000
 _KEY_LIST_SECONDS: Final = 2.0
-_RECHECK_SECONDS: Final = 0.5
+RECHECK_SECONDS: Final = 0.5
 
 _log = logger("raftq.gateway")
 
@@ -92,10 +92,8 @@ class Authenticator:
     async def revoked(self, signature: Signature) -> None:
         """Return when the access key has been deleted, or cannot be checked."""
         with suppress(RaftqError):
-            while True:
-                await asyncio.sleep(_RECHECK_SECONDS)
-                if not await self.is_valid(signature):
-                    return
+            while await self.is_valid(signature):  # noqa: ASYNC110
+                await asyncio.sleep(RECHECK_SECONDS)
 
 
 def _throttled() -> SqsError:

@@ -2,21 +2,23 @@
 
 import asyncio
 import re
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
 from async_lru import alru_cache
 
 from raftq.client.encryption import Keyring
-from raftq.client.producing.receipts import Receipt
-from raftq.errors import InvalidQueueName, MessageTooLarge, QueueNotFound
+from raftq.errors import InvalidQueueName, QueueNotFound
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.listing import queue_names
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError, invalid
+from raftq.gateway.sqs.lease_changes import LeaseChanger
+from raftq.gateway.sqs.polling import Pollers
+from raftq.gateway.sqs.publishing import Publisher
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.sqs.subscriptions import SEPARATOR, SqsSubscription, is_valid_name, split_name
 
@@ -25,7 +27,6 @@ Json = dict[str, Any]
 _CACHE_SECONDS: Final = 1.0
 CACHE_AGE_SECONDS: Final = 1.2
 """The most that a cache entry lags behind the cluster, however long its reply took."""
-_LIMIT_PAUSES: Final = (0.02, 0.1, 0.5, 2.0)
 
 _URL: Final = re.compile(r"(?:(?:https?://[^/]+)?(?:/[^/]+)*/([^/]+)/)?([^/]+)/?")
 _URL_WITHOUT_PATH: Final = re.compile(r"https?://[^/]+/?")
@@ -94,19 +95,23 @@ class SqsCall:
     spawn: Callable[[Coroutine[Any, Any, None]], None]
     """Starts a task that is cancelled when the gateway stops."""
     abandoned: Callable[[], Coroutine[Any, Any, None]]
-    """Returns when the caller disconnects, their access key is deleted or the gateway stops."""
+    """Returns when the caller disconnects, or their access key is deleted."""
     has_valid_key: Callable[[], Coroutine[Any, Any, bool]]
     """Whether the caller's access key still exists, for work that outlasts the request."""
     task_client: Callable[[str], AbstractAsyncContextManager[GatewayClient]] | None = None
     """Opens the client of a move task out of the named queue. Without it, the task uses `client`."""
     trace_header: str = ""
     """The request's X-Amzn-Trace-Id."""
+    publisher: Publisher = field(default_factory=Publisher)
+    """This and the next two are the same in calls that may share requests to the cluster."""
+    pollers: Pollers = field(default_factory=Pollers)
+    lease_changer: LeaseChanger = field(default_factory=LeaseChanger)
     warning: str = ""
     """For the response's header `x-raftq-warning`."""
     queue_name: str | None = None
     messages: int = 0
     is_duplicate: bool = False
-    """Whether the first message of the last publish had a known deduplication id."""
+    """Whether the last message that was sent had a known deduplication id."""
 
     def url(self, name: str) -> str:
         return f"{self.base_url}/{self.settings.account}/{name}"
@@ -165,24 +170,6 @@ class SqsCall:
     def stored_body(self, queue: SqsQueue, body: bytes) -> bytes:
         """What to publish. For a queue with the option `encrypted`, the client encrypts."""
         return self.keyring.seal_marked(queue.name, body) if queue.is_marked else body
-
-    async def publish(
-        self, queue: SqsQueue, bodies: list[bytes], **options: Any
-    ) -> Sequence[Receipt]:
-        """Send stored bodies, and wait for a quorum.
-
-        Switching encryption on raises a queue's size limit. A producer learns of that only after it
-        has refused a message, so a body within the current limit is tried again.
-        """
-        for pause in _LIMIT_PAUSES:
-            try:
-                return await self.client.send_many(queue.name, bodies, acks="quorum", **options)
-            except MessageTooLarge as error:
-                is_unsent = error.outcome == "not_applied" and len(error.failed) in (0, len(bodies))
-                if not is_unsent or max(map(len, bodies)) > queue.stored_bytes:
-                    raise
-            await asyncio.sleep(pause)
-        return await self.client.send_many(queue.name, bodies, acks="quorum", **options)
 
     def require_key(self, queue: SqsQueue) -> None:
         if (queue.is_encrypted or queue.is_marked) and not self.settings.has_key(queue.name):

@@ -2,8 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Coroutine
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -15,13 +15,17 @@ from starlette.responses import Response
 from raftq.client.encryption import Keyring
 from raftq.env.entropy import RealEntropy
 from raftq.errors import RaftqError
+from raftq.federation.receiving import race
 from raftq.gateway.clients import Clients
 from raftq.gateway.metrics import Metrics
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs import replies, requests
-from raftq.gateway.sqs.authentication import Authenticator
+from raftq.gateway.sqs.authentication import RECHECK_SECONDS, Authenticator
 from raftq.gateway.sqs.call import Json, QueueCache, SqsCall
 from raftq.gateway.sqs.errors import SqsError, translate
+from raftq.gateway.sqs.lease_changes import LeaseChanger
+from raftq.gateway.sqs.polling import Pollers
+from raftq.gateway.sqs.publishing import Publisher
 from raftq.gateway.sqs.requests import OPERATIONS
 from raftq.gateway.sqs.signature import Signature
 from raftq.gateway.usage import UsageLog
@@ -63,6 +67,9 @@ class SqsEndpoint:
         self._stopping = stopping
         self._authenticator = Authenticator(clients, settings.region, settings.public_url)
         self._cache = QueueCache()
+        self._publisher = Publisher()
+        self._pollers = Pollers()
+        self._lease_changer = LeaseChanger()
         self._keyring = Keyring(settings.encryption_keys, RealEntropy())
         self._tasks: set[asyncio.Task[None]] = set()
         self._buffered = 0
@@ -123,6 +130,9 @@ class SqsEndpoint:
                 partial(self._authenticator.is_valid, signature),
                 partial(self._clients.for_task, user),
                 headers.get("x-amzn-trace-id", ""),
+                self._publisher,
+                self._pollers,
+                self._lease_changer,
             )
             if is_json:
                 fields = requests.decode_json(progress.operation, body or b"{}")
@@ -143,17 +153,17 @@ class SqsEndpoint:
 
     async def _abandoned(self, request: Request, signature: Signature | None) -> None:
         # After the body, the only ASGI event left is the disconnect.
-        events: list[asyncio.Future[Any]] = [
-            asyncio.ensure_future(request.receive()),
-            asyncio.create_task(self._stopping.wait()),
-        ]
-        if signature is not None:
-            events.append(asyncio.create_task(self._authenticator.revoked(signature)))
-        try:
-            await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for event in events:
-                event.cancel()
+        if signature is None:
+            await request.receive()
+            return
+        # A poll of a busy queue ends before its key needs a check, and is spared the tasks of a race.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RECHECK_SECONDS):
+                await request.receive()
+                return
+        await race(
+            [lambda: self._abandoned(request, None), lambda: self._authenticator.revoked(signature)]
+        )
 
     def _spawn(self, user: str | None, work: Coroutine[Any, Any, None]) -> None:
         """The user's client stays open until the work ends."""
@@ -163,8 +173,19 @@ class SqsEndpoint:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def close(self) -> None:
-        await cancel_all(self._tasks)
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Requests may be handled within this block."""
+        ending = asyncio.create_task(self._end_long_polls_when_stopping())
+        try:
+            yield
+        finally:
+            await cancel_all([ending, *self._tasks])
+            await self._pollers.close()
+
+    async def _end_long_polls_when_stopping(self) -> None:
+        await self._stopping.wait()
+        self._pollers.end_long_polls()
 
 
 def _refuse_other_sites(request: Request) -> None:

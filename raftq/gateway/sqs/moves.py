@@ -23,6 +23,7 @@ from raftq.gateway.sqs.call import Json, RequestShape, SqsCall, fetch
 from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
 from raftq.gateway.sqs.errors import SqsError, check_range, invalid, translate
 from raftq.gateway.sqs.message_ids import original_id
+from raftq.gateway.sqs.publishing import publish_bodies
 from raftq.gateway.sqs.sqs_queue import RESERVED, SqsQueue
 
 HISTORY: Final = 10
@@ -177,7 +178,8 @@ class _Mover:
         return headers
 
     async def _publish(self, target: SqsQueue, run: list[Message]) -> None:
-        await self._call.publish(
+        await publish_bodies(
+            self._call.client,
             target,
             [self._call.stored_body(target, each.body) for each in run],
             keys=[each.key for each in run],

@@ -1,6 +1,5 @@
 """The operation ReceiveMessage. A receipt handle is a raftq lease handle."""
 
-import asyncio
 from typing import Final
 
 from raftq.client.consuming.leases import Lease
@@ -14,6 +13,7 @@ from raftq.gateway.sqs.errors import (
     check_token,
 )
 from raftq.gateway.sqs.message_ids import original_id, sequence_number
+from raftq.gateway.sqs.polling import Poll
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.limits import SECOND
 
@@ -48,16 +48,14 @@ async def receive_message(call: SqsCall, request: _Receive) -> Json:
         wait = min(queue.number("ReceiveMessageWaitTimeSeconds"), attributes.MAX_WAIT)
     if visibility is None and not attributes.visibility_timeout(queue):
         visibility = 0
-    leasing = call.client.lease(
-        queue.name,
+    poll = Poll(
         max_messages=request.max_number_of_messages,
         wait=wait,
-        subscription=subscription.name,
         visibility_timeout=visibility,
         request_id=f"{call.user} {attempt}" if attempt and queue.is_fifo else None,
     )
     try:
-        leases = await (_long_poll(call, asyncio.create_task(leasing)) if wait else leasing)
+        leases = await call.pollers.receive(call.client, subscription, poll, call.abandoned)
     except InvalidArgument:  # The cluster has no error of its own for a missing subscription.
         await subscriptions.require_existing(call.client, subscription)
         raise
@@ -67,17 +65,6 @@ async def receive_message(call: SqsCall, request: _Receive) -> Json:
         for each in leases
     ]
     return {"Messages": found} if found else {}
-
-
-async def _long_poll(call: SqsCall, leasing: asyncio.Task[list[Lease]]) -> list[Lease]:
-    """Stop waiting when the caller is gone, so that no message is hidden for nobody."""
-    abandoned = asyncio.create_task(call.abandoned())
-    try:
-        await asyncio.wait((leasing, abandoned), return_when=asyncio.FIRST_COMPLETED)
-        return leasing.result() if leasing.done() else []
-    finally:
-        leasing.cancel()
-        abandoned.cancel()
 
 
 async def _received(
@@ -109,8 +96,8 @@ def _system_attributes(call: SqsCall, queue: SqsQueue, lease: Lease, own_id: str
     values: Json = {
         "SenderId": call.settings.account,
         "SentTimestamp": int(message.timestamp * 1000),
-        "ApproximateReceiveCount": message.delivery_count
-        + (earlier if type(earlier) is int else 0),
+        # Like maxReceiveCount, this leaves out a delivery that was requeued before anyone saw it.
+        "ApproximateReceiveCount": message.failures + 1 + (earlier if type(earlier) is int else 0),
         "ApproximateFirstReceiveTimestamp": (
             first_us if type(first_us) is int else round(lease.first_delivered_at * SECOND)
         )

@@ -80,7 +80,7 @@ def decode_json(operation: str, body: bytes) -> object:
             request = _DECODERS[operation].decode(body)
         except msgspec.DecodeError:
             request = _DECODERS[operation].decode(_tolerated(operation, body))
-        json.loads(body, object_pairs_hook=_refuse_duplicates)
+        _DUPLICATE_CHECK.decode(body.decode())
     except msgspec.ValidationError as error:
         raise _refusal(error) from None
     except (ValueError, RecursionError) as error:
@@ -108,6 +108,9 @@ def _without_nulls(fields: dict[str, Any]) -> dict[str, Any]:
 def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> None:
     if len(dict(pairs)) < len(pairs):
         raise ValueError("an object has a duplicate key")
+
+
+_DUPLICATE_CHECK: Final = json.JSONDecoder(object_pairs_hook=_refuse_duplicates)
 
 
 def _refusal(error: msgspec.ValidationError) -> SqsError:

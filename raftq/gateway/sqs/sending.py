@@ -3,18 +3,19 @@
 import re
 from collections.abc import Sequence
 from hashlib import sha256
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from raftq.client.originals import Original
 from raftq.client.producing.receipts import Receipt
+from raftq.client.sharing import own_copy
 from raftq.errors import RaftqError
 from raftq.gateway.federation import partition_name
 from raftq.gateway.sqs import attributes, content, scopes
-from raftq.gateway.sqs.batches import MAX_BATCH, Outcome, batch_result, check_batch, single_result
+from raftq.gateway.sqs.batches import Outcome, batch_result, check_batch, single_result
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
-from raftq.gateway.sqs.content import SYSTEM, Attribute, Headers
+from raftq.gateway.sqs.content import SYSTEM, Attribute
 from raftq.gateway.sqs.errors import (
     SqsError,
     check_range,
@@ -25,14 +26,10 @@ from raftq.gateway.sqs.errors import (
     translate,
 )
 from raftq.gateway.sqs.message_ids import message_id, sequence_number
+from raftq.gateway.sqs.publishing import NO_DELAY, Outgoing
 from raftq.gateway.sqs.sqs_queue import MAX_MESSAGE_BYTES, SqsQueue
-from raftq.limits import KIB
 from raftq.tasks import together
 
-_ATOMIC_BYTES: Final = 128 * KIB
-"""Up to this size, messages for one partition form one raftq batch and succeed or fail together."""
-_NO_DELAY: Final = 1e-6
-"""To raftq, 0 means the queue's delay."""
 _TRACE_HEADER: Final = re.compile(r"[ -~]{1,512}")
 _WRONG_TYPE: Final = "The request include parameter that is not valid for this queue type."
 """As AWS spells it."""
@@ -61,14 +58,6 @@ class _SendEntry(_Message):
 
 class _SendBatch(QueueRequest):
     entries: tuple[_SendEntry, ...] = ()
-
-
-class _Outgoing(NamedTuple):
-    body: bytes
-    key: bytes | None
-    headers: Headers
-    delay: float | None
-    dedup_id: str | None
 
 
 def _require_fifo_ids(queue: SqsQueue, message: _Message) -> None:
@@ -112,7 +101,7 @@ def _validate(queue: SqsQueue, message: _Message) -> None:
             )
 
 
-def _prepare(call: SqsCall, queue: SqsQueue, message: _Message, position: int) -> _Outgoing:
+def _prepare(call: SqsCall, queue: SqsQueue, message: _Message, position: int) -> Outgoing:
     _validate(queue, message)
     body, group = message.message_body.encode(), message.message_group_id
     headers = content.to_headers(message.message_attributes)
@@ -133,23 +122,13 @@ def _prepare(call: SqsCall, queue: SqsQueue, message: _Message, position: int) -
         dedup_id = sha256(retry).hexdigest()
     delay: float | None = message.delay_seconds or None
     if message.delay_seconds == 0 and queue.config.get("delay_us") and not queue.is_fifo:
-        delay = _NO_DELAY
+        delay = NO_DELAY
     body = call.stored_body(queue, body)
-    return _Outgoing(body, group.encode() if group else None, headers, delay, dedup_id)
-
-
-async def _publish(call: SqsCall, queue: SqsQueue, messages: list[_Outgoing]) -> Sequence[Receipt]:
-    bodies, *columns = map(list, zip(*messages, strict=True))
-    names = ("keys", "headers", "delay", "dedup_id")
-    options: Json = {name: each for name, each in zip(names, columns, strict=True) if any(each)}
-    if "delay" in options and {*options["delay"]} <= {None, _NO_DELAY}:
-        # A time in the past needs no timer, so the next receive finds the message.
-        options["deliver_at"] = [each and 1.0 for each in options.pop("delay")]
-    return await call.publish(queue, bodies, **options)
+    return Outgoing(body, group.encode() if group else None, headers, delay, dedup_id)
 
 
 async def _originals(
-    call: SqsCall, queue: SqsQueue, messages: dict[int, _Outgoing]
+    call: SqsCall, queue: SqsQueue, messages: dict[int, Outgoing]
 ) -> dict[int, Original]:
     """By position, the FIFO messages that were already sent under the other scope."""
     found = await together(
@@ -164,12 +143,10 @@ async def _originals(
     return {position: each for position, each in zip(messages, found, strict=True) if each}
 
 
-async def _send(
-    call: SqsCall, queue: SqsQueue, messages: Sequence[_Message], size: int
-) -> list[Outcome]:
+async def _send(call: SqsCall, queue: SqsQueue, messages: Sequence[_Message]) -> list[Outcome]:
     call.require_key(queue)
     outcomes: dict[int, Outcome] = {}
-    valid: dict[int, _Outgoing] = {}
+    valid: dict[int, Outgoing] = {}
     for position, message in enumerate(messages):
         try:
             valid[position] = _prepare(call, queue, message, position)
@@ -180,21 +157,16 @@ async def _send(
             call.is_duplicate = True
             outcomes[position] = _sent(queue, messages[position], original)
             del valid[position]
-    positions = list(valid)
-    step = MAX_BATCH if queue.partitions == 1 and size <= _ATOMIC_BYTES else 1
-    for start in range(0, len(positions), step):
-        some = positions[start : start + step]
-        try:
-            receipts = await _publish(call, queue, [valid[position] for position in some])
-        except RaftqError as error:
-            if not start:
-                raise
-            # Later entries must not overtake the failed one.
-            outcomes |= dict.fromkeys(positions[start:], translate(error))
-            break
-        call.is_duplicate = receipts[0].duplicate
-        for position, receipt in zip(some, receipts, strict=True):
-            outcomes[position] = _sent(queue, messages[position], receipt)
+    published = await call.publisher.publish(call.client, queue, list(valid.values()))
+    errors = [outcome for outcome in published if isinstance(outcome, RaftqError)]
+    if errors and len(errors) == len(published):
+        raise own_copy(errors[0])  # SDKs retry a failed request, but not the failed entries of one.
+    for position, outcome in zip(valid, published, strict=True):
+        if isinstance(outcome, RaftqError):
+            outcomes[position] = translate(outcome)
+        else:
+            call.is_duplicate = outcome.duplicate
+            outcomes[position] = _sent(queue, messages[position], outcome)
     return [outcomes[position] for position in range(len(messages))]
 
 
@@ -214,7 +186,7 @@ def _sent(queue: SqsQueue, message: _Message, receipt: Receipt | Original) -> Js
 
 async def send_message(call: SqsCall, request: _Send) -> Json:
     queue = await call.queue(request.queue_url, cached=True)
-    return single_result(call, await _send(call, queue, [request], request.size))
+    return single_result(call, await _send(call, queue, [request]))
 
 
 async def send_message_batch(call: SqsCall, request: _SendBatch) -> Json:
@@ -232,7 +204,7 @@ async def send_message_batch(call: SqsCall, request: _SendBatch) -> Json:
             _require_fifo_ids(queue, entry)
         except SqsError as error:  # In a batch, AWS has this code for a missing group too.
             raise invalid(str(error)) from None
-    return batch_result(call, request.entries, await _send(call, queue, request.entries, size))
+    return batch_result(call, request.entries, await _send(call, queue, request.entries))
 
 
 OPERATIONS: Final = (

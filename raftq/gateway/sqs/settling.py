@@ -70,7 +70,7 @@ async def _delete(
     subscription = await call.subscription(url, cached=True)
     queue = subscription.queue
     handles = [entry.receipt_handle for entry in entries]
-    results = await call.client.ack_leases(queue.name, handles, subscription=subscription.name)
+    results = await call.lease_changer.delete(call.client, subscription, handles)
     await _check_subscription(call, subscription, results)
     return [
         _outcome(result, handle, is_delete=True, is_fifo=queue.is_fifo)
@@ -90,19 +90,18 @@ async def _change(
         else invalid_value("VisibilityTimeout", given, f"Must be >= 0 and <= {most}.")
         for entry in entries
     ]
-    valid = {
-        position: (entry.receipt_handle, entry.visibility_timeout)
+    timeouts = {
+        position: entry.visibility_timeout
         for position, entry in enumerate(entries)
         if entry.visibility_timeout is not None and 0 <= entry.visibility_timeout <= most
     }
-    results = await call.client.set_lease_timeouts(
-        queue.name, list(valid.values()), subscription=subscription.name
+    handles = [entries[position].receipt_handle for position in timeouts]
+    results = await call.lease_changer.set_timeouts(
+        call.client, subscription, handles, list(timeouts.values())
     )
     await _check_subscription(call, subscription, results)
-    for position, result in zip(valid, results, strict=True):
-        outcomes[position] = _outcome(
-            result, valid[position][0], is_delete=False, is_fifo=queue.is_fifo
-        )
+    for position, handle, result in zip(timeouts, handles, results, strict=True):
+        outcomes[position] = _outcome(result, handle, is_delete=False, is_fifo=queue.is_fifo)
     return outcomes
 
 

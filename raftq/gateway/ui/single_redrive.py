@@ -19,6 +19,7 @@ from raftq.gateway.federation import partition_name
 from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.content import DEAD, SYSTEM, Headers
 from raftq.gateway.sqs.message_ids import original_id
+from raftq.gateway.sqs.publishing import publish_bodies
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui.visit import Visit
 from raftq.queue_options import DEFAULTS
@@ -155,7 +156,8 @@ async def _publish(call: SqsCall, message: Message, *, source: SqsQueue, target:
     if source.is_fifo:
         headers[SYSTEM + "MessageDeduplicationId"] = await original_id(call, source, message)
     place = f"{source.id} {partition_name(message, message.partition)} {message.offset}"
-    await call.publish(
+    await publish_bodies(
+        call.client,
         target,
         [call.stored_body(target, message.body)],
         keys=[message.key],

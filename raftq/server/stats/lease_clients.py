@@ -3,6 +3,7 @@
 They have no session, and a gateway serves many of them on one connection. So they are counted by
 what they do: each receive whose messages are still in flight is one client, and so is each waiting
 receive (`consumers.py`). Between polls they leave no trace, except the time of the last request.
+Workers whose polls a gateway serves with one request count as one.
 """
 
 from collections import OrderedDict

@@ -1,0 +1,107 @@
+"""Lets concurrent deletions, and concurrent visibility changes, share a command of the cluster.
+
+The cluster applies a command's handles in order and gives each its own result, so a stale or forged handle
+harms no other. An error concerns the user, the subscription or the partition. Members have all three in
+common, so none fails or waits because of another's partition.
+"""
+
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple
+
+from raftq.client.consuming.leases import LeaseResult, origin_of
+from raftq.client.sharing import Member, Sharing
+from raftq.env.clock import RealClock
+from raftq.gateway.federation import GatewayClient
+from raftq.gateway.sqs.subscriptions import SqsSubscription
+from raftq.limits import MAX_LEASES
+
+
+class _Change(NamedTuple):
+    client: GatewayClient
+    subscription: SqsSubscription
+    handles: Sequence[str]
+    timeouts: Sequence[int] | None
+    """The new timeout of each handle, in seconds. None deletes the messages."""
+
+
+class LeaseChanger:
+    """Settles leases for the requests of one gateway worker. Its methods raise RaftqError."""
+
+    def __init__(self) -> None:
+        self._sharing = Sharing(_Changes(), RealClock(), in_bursts=True)
+
+    async def delete(
+        self, client: GatewayClient, subscription: SqsSubscription, handles: Sequence[str]
+    ) -> list[LeaseResult]:
+        return await self._change(_Change(client, subscription, handles, timeouts=None))
+
+    async def set_timeouts(
+        self,
+        client: GatewayClient,
+        subscription: SqsSubscription,
+        handles: Sequence[str],
+        timeouts: Sequence[int],
+    ) -> list[LeaseResult]:
+        return await self._change(_Change(client, subscription, handles, timeouts))
+
+    async def _change(self, change: _Change) -> list[LeaseResult]:
+        lane = _lane_of(change)
+        if lane is None:
+            return await _send(change)
+        return await self._sharing.call(lane, change)
+
+
+def _lane_of(change: _Change) -> Hashable | None:
+    """Changes with equal lanes may share a command. None is for one that shares with no other."""
+    origins = set(map(origin_of, change.handles))
+    if len(origins) != 1:
+        return None
+    subscription = change.subscription
+    is_deletion = change.timeouts is None
+    return change.client, subscription.queue.name, subscription.name, origins.pop(), is_deletion
+
+
+async def _send(change: _Change) -> list[LeaseResult]:
+    client, subscription, handles, timeouts = change
+    queue = subscription.queue.name
+    if timeouts is None:
+        return await client.ack_leases(queue, handles, subscription=subscription.name)
+    pairs = list(zip(handles, timeouts, strict=True))
+    return await client.set_lease_timeouts(queue, pairs, subscription=subscription.name)
+
+
+class _Room:
+    """Keeps a shared request within one command, so that it is applied as a whole or not at all."""
+
+    def __init__(self) -> None:
+        self._handles = 0
+
+    def take(self, change: _Change, /) -> bool:
+        if self._handles + len(change.handles) > MAX_LEASES:
+            return False
+        self._handles += len(change.handles)
+        return True
+
+
+class _Changes:
+    """The `Kind` of shared lease changes."""
+
+    def new_room(self) -> _Room:
+        return _Room()
+
+    async def send_alone(self, change: _Change, _waited_us: int, /) -> list[LeaseResult]:
+        return await _send(change)
+
+    async def send_together(self, members: Sequence[Member[_Change, list[LeaseResult]]], /) -> None:
+        changes = [member.item for member in members]
+        handles = [handle for change in changes for handle in change.handles]
+        merged = changes[0]._replace(handles=handles)
+        if merged.timeouts is not None:
+            timeouts = [seconds for change in changes for seconds in change.timeouts or ()]
+            merged = merged._replace(timeouts=timeouts)
+        results = await _send(merged)
+        start = 0
+        for member in members:
+            stop = start + len(member.item.handles)
+            member.succeed(results[start:stop])
+            start = stop

@@ -1,0 +1,302 @@
+"""Serves the concurrent polls of a subscription with one *poller*.
+
+A *poll* is one ReceiveMessage. A *take* is one request that leases messages without waiting, for all the
+polls that are its *members*. Between takes the poller has one watch, which tells it of new messages. A poll
+is *due* once its wait time is over, and a short poll is due from the start.
+
+    poll 1  -- take --> nothing ....... watch ....... -- take for 1, 2 and 3 --> a message
+    poll 2                  joins, without a request                             a message
+    poll 3                          joins                                        ... watch ...
+
+Rules:
+
+1. A take asks only for what its members want. The gateway holds no message back, so no visibility timeout
+   runs while a message waits for a poll.
+2. Polls share a poller only if they have the same user, subscription and visibility timeout, because a
+   take has one of each.
+3. A poll of a FIFO queue has a poller of its own: a take may return several messages of a group, and two
+   workers would handle them out of order. So has a poll with a visibility timeout of 0, whose messages
+   stay visible to the others.
+4. A due poll ends empty only after a take of its own has returned nothing at all. A take that returns
+   fewer messages than were wanted may have been cut short by their size.
+5. A take is never cancelled for a poll that has gone, because its messages would stay hidden. They go to
+   the other members, or are requeued without counting a receive. But the messages of a poll with an
+   attempt id stay leased: its retry may already have got them, through any gateway.
+6. A poll waits for another's take at most `LINGER_SECONDS`, and gets only the errors of its own.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Hashable
+from contextlib import suppress
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+from raftq.client.consuming.leases import Lease
+from raftq.client.sharing import LINGER_SECONDS, own_copy
+from raftq.errors import RaftqError
+from raftq.gateway.federation import GatewayClient, GatewayLeaseSource, lease_source
+from raftq.gateway.sqs.subscriptions import SqsSubscription
+from raftq.observability.logs import logger
+from raftq.tasks import cancel_all
+
+_TAKE_MESSAGES_MAX: Final = 200
+"""Bounds the work that one message causes while thousands of polls wait."""
+_CLOSING_SECONDS: Final = 1.0
+
+_Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+
+_log = logger("raftq.gateway")
+
+
+class Poll(NamedTuple):
+    """What a ReceiveMessage asks for. Times are in seconds."""
+
+    max_messages: int
+    wait: int
+    visibility_timeout: int | None
+    """None uses the queue's."""
+    request_id: str | None
+    """From the attempt id of a FIFO receive."""
+
+
+class _Waiter:
+    """A poll that has no result yet."""
+
+    __slots__ = ("is_due", "is_in_take", "poll", "result")
+
+    def __init__(self, poll: Poll) -> None:
+        self.poll = poll
+        self.is_due = not poll.wait
+        self.is_in_take = False
+        self.result: asyncio.Future[list[Lease]] = asyncio.get_running_loop().create_future()
+
+    @property
+    def is_waiting(self) -> bool:
+        return not self.result.done()
+
+    @property
+    def needs_take(self) -> bool:
+        return self.is_waiting and not self.is_in_take
+
+    def answer(self, leases: list[Lease]) -> None:
+        if self.is_waiting:
+            self.result.set_result(leases)
+
+    def fail(self, error: Exception) -> None:
+        if self.is_waiting:
+            self.result.set_exception(own_copy(error))
+
+
+class _Poller:
+    """Takes and watches for polls that differ only in their wait times and counts."""
+
+    def __init__(self, source: GatewayLeaseSource, first_poll: Poll, spawn: _Spawn) -> None:
+        self._source = source
+        self._visibility_timeout = first_poll.visibility_timeout
+        self._request_id = first_poll.request_id
+        self._spawn = spawn
+        self.waiters: dict[_Waiter, None] = {}
+        """Oldest first."""
+        self._due: dict[_Waiter, None] = {}
+        self._may_have_messages = True
+        """Whether a take is worth its cost for polls that are not due."""
+        self._linger: asyncio.TimerHandle | None = None
+        """Runs while the next take waits for the last one."""
+        self._watching: asyncio.Task[None] | None = None
+
+    def add(self, waiter: _Waiter) -> None:
+        self.waiters[waiter] = None
+        if waiter.is_due:
+            self._due[waiter] = None
+        self._advance()
+
+    def make_due(self, waiter: _Waiter) -> None:
+        waiter.is_due = True
+        self._due[waiter] = None
+        self._advance()
+
+    def remove(self, waiter: _Waiter) -> None:
+        del self.waiters[waiter]
+        self._due.pop(waiter, None)
+        if not self.waiters and self._watching is not None:
+            # The leader tells one watch of each message, so an unused one would delay other gateways.
+            self._watching.cancel()
+            self._watching = None
+
+    def _advance(self) -> None:
+        """Start the take or the watch that the polls need next."""
+        if self._linger is not None:
+            return
+        candidates = self.waiters if self._may_have_messages else self._due
+        if any(waiter.needs_take for waiter in candidates):
+            self._linger = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._end_linger)
+            self._spawn(self._take(self._linger))
+        elif self._watching is None and any(waiter.needs_take for waiter in self.waiters):
+            self._watching = self._spawn(self._watch())
+
+    def _end_linger(self) -> None:
+        self._linger = None
+        self._advance()
+
+    async def _watch(self) -> None:
+        try:
+            await self._source.wait_ready()
+        except Exception as error:
+            for waiter in self.waiters:
+                if not waiter.is_in_take:
+                    waiter.fail(error)
+        self._watching = None
+        self._may_have_messages = True
+        self._advance()
+
+    async def _take(self, linger: asyncio.TimerHandle) -> None:
+        # The members are chosen only now, so that all polls of this iteration of the loop are among them.
+        members = self._choose_members()
+        try:
+            if members:
+                await self._serve(members)
+        except Exception as error:
+            for member in members:
+                member.fail(error)
+        finally:
+            linger.cancel()
+        for member in members:
+            member.is_in_take = False
+        if self._linger is linger:
+            self._linger = None
+        self._advance()
+
+    def _choose_members(self) -> list[_Waiter]:
+        """Due polls come first, so that a trickle of messages to long polls cannot keep them waiting."""
+        members: list[_Waiter] = []
+        wanted = 0
+        for waiter in chain(self._due, self.waiters if self._may_have_messages else ()):
+            if wanted >= _TAKE_MESSAGES_MAX:
+                break
+            if waiter.needs_take:
+                waiter.is_in_take = True
+                members.append(waiter)
+                wanted += waiter.poll.max_messages
+        return members
+
+    async def _serve(self, members: list[_Waiter]) -> None:
+        wanted = sum(member.poll.max_messages for member in members)
+        # This is cleared before the take, so that a notice that arrives during it is not lost.
+        self._may_have_messages = False
+        leases = await self._source.lease(
+            max_messages=wanted,
+            visibility_timeout=self._visibility_timeout,
+            request_id=self._request_id,
+        )
+        if len(leases) == wanted:
+            self._may_have_messages = True
+        if leases:
+            self.requeue(_hand_out(leases, members))
+            return
+        for member in members:
+            if member.is_due:
+                member.answer([])
+
+    def requeue(self, leases: list[Lease]) -> None:
+        """Give back, in the background, messages that no poll has got (rule 5)."""
+        has_ended = self._visibility_timeout == 0
+        if leases and not has_ended and self._request_id is None:
+            self._spawn(self._requeue(leases))
+
+    async def _requeue(self, leases: list[Lease]) -> None:
+        try:
+            await self._source.requeue([lease.handle for lease in leases])
+        except RaftqError as error:
+            _log.warning("cannot requeue the messages of an abandoned receive", error=str(error))
+
+
+def _hand_out(leases: list[Lease], members: list[_Waiter]) -> list[Lease]:
+    """Fill one member after another, as their own takes would have. Returns the leases that are left."""
+    # Cached metadata can miss that the queue was created again as a FIFO queue (rule 3).
+    is_fifo = leases[0].message.source.target.is_by_key
+    for member in members:
+        if leases and member.is_waiting:
+            member.answer(leases[: member.poll.max_messages])
+            leases = leases[member.poll.max_messages :]
+            if is_fifo:
+                break
+    return leases
+
+
+class Pollers:
+    """The pollers of one gateway worker. It keeps nothing for a subscription without polls."""
+
+    def __init__(self) -> None:
+        self._by_lane: dict[Hashable, _Poller] = {}
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._is_stopping = False
+
+    async def receive(
+        self,
+        client: GatewayClient,
+        subscription: SqsSubscription,
+        poll: Poll,
+        abandoned: Callable[[], Coroutine[Any, Any, None]],
+    ) -> list[Lease]:
+        """The poll's messages, or none as soon as `abandoned` returns. Raises: RaftqError."""
+        if self._is_stopping and poll.wait:
+            return []
+        lane = _lane_of(client, subscription, poll)
+        poller = self._by_lane.get(lane)
+        if poller is None:
+            source = lease_source(client, subscription.queue.name, subscription.name)
+            poller = self._by_lane[lane] = _Poller(source, poll, self._spawn)
+        waiter = _Waiter(poll)
+        leaving = asyncio.create_task(abandoned())
+        leaving.add_done_callback(lambda _: waiter.answer([]))
+        timer = None
+        if poll.wait:
+            timer = asyncio.get_running_loop().call_later(poll.wait, poller.make_due, waiter)
+        poller.add(waiter)
+        try:
+            leases = await waiter.result
+            if leaving.done():
+                poller.requeue(leases)
+                return []
+            return leases
+        except asyncio.CancelledError:
+            if not waiter.result.cancelled() and waiter.result.exception() is None:
+                poller.requeue(waiter.result.result())
+            raise
+        finally:
+            leaving.cancel()
+            if timer is not None:
+                timer.cancel()
+            poller.remove(waiter)
+            if not poller.waiters:
+                del self._by_lane[lane]
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+        return task
+
+    def end_long_polls(self) -> None:
+        """Answer them without messages, now and from now on."""
+        self._is_stopping = True
+        for poller in self._by_lane.values():
+            for waiter in poller.waiters:
+                if waiter.poll.wait:
+                    waiter.answer([])
+
+    async def close(self) -> None:
+        """Give the takes of ended polls a moment to requeue their messages."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CLOSING_SECONDS):
+                while self._tasks:
+                    await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
+
+
+def _lane_of(client: GatewayClient, subscription: SqsSubscription, poll: Poll) -> Hashable:
+    """Polls with equal lanes share a poller (rules 2 and 3)."""
+    queue = subscription.queue
+    if queue.is_fifo or poll.visibility_timeout == 0:
+        return object()
+    return client, queue.name, queue.id, subscription.name, poll.visibility_timeout

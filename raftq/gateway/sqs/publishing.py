@@ -1,0 +1,229 @@
+"""Publishes the messages of sends with few requests to the cluster, and gives each its own outcome.
+
+A *round* is the messages of one send that are published at once. The client cuts a round into raftq
+batches, by partition and by size, and each batch succeeds or fails as a whole.
+
+Rules:
+
+1. A key's messages in a round are all in one batch, and a failure ends the send. So no message
+   overtakes a failed one with the same key.
+2. Concurrent rounds share a batch only if they come from one user and have one destination. Otherwise a
+   round would wait for a partition that it does not need, or lose its freedom to avoid one that is down.
+3. Nothing is shared in a queue with a size limit. A shared batch could be refused although there is room
+   for some of its members.
+4. After a refusal that one member may have caused, each is sent again by itself.
+"""
+
+import asyncio
+from collections.abc import Hashable, Sequence
+from typing import Any, Final, NamedTuple
+
+from raftq.client.encryption import OVERHEAD_BYTES
+from raftq.client.producing.outgoing import BATCH_BYTES, full_at
+from raftq.client.producing.receipts import Receipt
+from raftq.client.sharing import Member, Resend, Sharing
+from raftq.env.clock import RealClock
+from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
+from raftq.gateway.federation import GatewayClient, destination_of
+from raftq.gateway.sqs.sqs_queue import SqsQueue
+
+NO_DELAY: Final = 1e-6
+"""Overrides the queue's delay. To raftq, 0 means the queue's delay."""
+_LONG_AGO: Final = 1.0
+"""A time of delivery, in seconds since 1970."""
+_LIMIT_PAUSES: Final = (0.02, 0.1, 0.5, 2.0)
+_CAUSED_BY_ONE: Final = (InvalidArgument, MessageTooLarge, QueueFull)
+
+Published = Receipt | RaftqError
+
+
+class Outgoing(NamedTuple):
+    """A valid message, with its body as it is to be stored."""
+
+    body: bytes
+    key: bytes | None
+    headers: dict[str, Any]
+    delay: float | None
+    dedup_id: str | None
+
+    @property
+    def is_delayed(self) -> bool:
+        return self.delay not in (None, NO_DELAY)
+
+    @property
+    def route(self) -> bytes | None:
+        """What selects its partition. Without a route, any partition will do."""
+        if self.key is None and self.dedup_id is not None:
+            return self.dedup_id.encode()
+        return self.key
+
+
+class _Round(NamedTuple):
+    client: GatewayClient
+    queue: SqsQueue
+    messages: Sequence[Outgoing]
+
+
+class Publisher:
+    """Publishes the sends of one gateway worker."""
+
+    def __init__(self) -> None:
+        self._sharing = Sharing(_Rounds(), RealClock(), in_bursts=True)
+
+    async def publish(
+        self, client: GatewayClient, queue: SqsQueue, messages: Sequence[Outgoing]
+    ) -> list[Published]:
+        """Wait for a quorum, and return each message's receipt or error."""
+        outcomes: list[Published] = []
+        while remaining := messages[len(outcomes) :]:
+            next_round = _Round(client, queue, remaining[: _round_length(queue, remaining)])
+            lane = _lane_of(next_round)
+            if lane is None:
+                outcomes += await _publish_alone(next_round)
+            else:
+                outcomes += await self._sharing.call(lane, next_round)
+            errors = [outcome for outcome in outcomes if isinstance(outcome, RaftqError)]
+            if errors:
+                outcomes += [errors[0]] * (len(messages) - len(outcomes))
+        return outcomes
+
+
+def _round_length(queue: SqsQueue, messages: Sequence[Outgoing]) -> int:
+    """How many of the first messages can be published at once (rule 1)."""
+    if len(messages) == 1:
+        return 1
+    batch_limit = full_at(queue.config, max(queue.partitions, 1))
+    bytes_before = 0
+    keys: set[bytes] = set()
+    for position, message in enumerate(messages):
+        is_in_first_batch = bytes_before < batch_limit.size and position < batch_limit.messages
+        if message.key in keys and not is_in_first_batch:
+            return position
+        bytes_before += len(message.body) + OVERHEAD_BYTES  # The client may encrypt it.
+        if message.key is not None:
+            keys.add(message.key)
+    return len(messages)
+
+
+def _lane_of(sending: _Round) -> Hashable | None:
+    """Rounds with equal lanes may share a batch. None is for a round that shares with no other."""
+    client, queue, messages = sending
+    if queue.config.get("max_messages") or queue.config.get("max_bytes"):
+        return None
+    destinations = {destination_of(client, each.route, queue.partitions) for each in messages}
+    if len(destinations) > 1:
+        return None
+    # Beside a delayed message, one with `NO_DELAY` needs a timer, and the next receive could miss it.
+    has_delays = any(each.is_delayed for each in messages)
+    return client, queue.name, destinations.pop(), has_delays
+
+
+class _Room:
+    """Keeps a shared request within one batch, so that rule 1 holds for each member."""
+
+    def __init__(self) -> None:
+        self._bytes = 0
+
+    def take(self, sending: _Round, /) -> bool:
+        size = sum(map(_size_of, sending.messages))
+        if self._bytes + size > BATCH_BYTES:
+            return False
+        self._bytes += size
+        return True
+
+
+def _size_of(message: Outgoing) -> int:
+    size = len(message.body) + OVERHEAD_BYTES
+    for name, value in message.headers.items():
+        size += len(name)
+        if isinstance(value, str | bytes):
+            size += len(value)
+    return size
+
+
+class _Rounds:
+    """The `Kind` of shared publishes."""
+
+    def new_room(self) -> _Room:
+        return _Room()
+
+    async def send_alone(self, sending: _Round, _waited_us: int, /) -> list[Published]:
+        return await _publish_alone(sending)
+
+    async def send_together(
+        self, members: Sequence[Member[_Round, list[Published]]], /
+    ) -> Resend | None:
+        first = members[0].item
+        messages = [message for member in members for message in member.item.messages]
+        bodies = [message.body for message in messages]
+        outcomes: list[Published]
+        try:
+            outcomes = list(
+                await first.client.send_many(
+                    first.queue.name, bodies, acks="quorum", **_options_of(messages)
+                )
+            )
+        except RaftqError as error:
+            outcomes = _outcomes_in(error, len(messages))
+        resend = None
+        start = 0
+        for member in members:
+            stop = start + len(member.item.messages)
+            if all(map(_may_be_anothers_fault, outcomes[start:stop])):
+                resend = Resend.ALONE
+            else:
+                member.succeed(outcomes[start:stop])
+            start = stop
+        return resend
+
+
+def _may_be_anothers_fault(outcome: Published) -> bool:
+    """A message with an unknown outcome is never sent again, because it could be stored twice."""
+    return isinstance(outcome, _CAUSED_BY_ONE) and outcome.outcome == "not_applied"
+
+
+async def _publish_alone(sending: _Round) -> list[Published]:
+    client, queue, messages = sending
+    bodies = [message.body for message in messages]
+    try:
+        return list(await publish_bodies(client, queue, bodies, **_options_of(messages)))
+    except RaftqError as error:
+        return _outcomes_in(error, len(messages))
+
+
+def _outcomes_in(error: RaftqError, count: int) -> list[Published]:
+    return [error.by_position.get(position, error) for position in range(count)]
+
+
+def _options_of(messages: Sequence[Outgoing]) -> dict[str, Any]:
+    """The arguments of `send_many`, without the columns that no message uses."""
+    columns: dict[str, list[Any]] = {
+        "keys": [each.key for each in messages],
+        "headers": [each.headers for each in messages],
+        "dedup_id": [each.dedup_id for each in messages],
+    }
+    if any(each.is_delayed for each in messages):
+        columns["delay"] = [each.delay for each in messages]
+    else:
+        # A time in the past needs no timer, so the next receive finds the message.
+        columns["deliver_at"] = [_LONG_AGO if each.delay else None for each in messages]
+    return {name: column for name, column in columns.items() if any(column)}
+
+
+async def publish_bodies(
+    client: GatewayClient, queue: SqsQueue, bodies: list[bytes], **options: Any
+) -> Sequence[Receipt]:
+    """Send stored bodies in a request of their own, and wait for a quorum.
+
+    Switching encryption on raises a queue's size limit. A producer learns of that only after it
+    has refused a message, so a body within the current limit is tried again.
+    """
+    for pause in _LIMIT_PAUSES:
+        try:
+            return await client.send_many(queue.name, bodies, acks="quorum", **options)
+        except MessageTooLarge as error:
+            is_unsent = error.outcome == "not_applied" and len(error.failed) in (0, len(bodies))
+            if not is_unsent or max(map(len, bodies)) > queue.stored_bytes:
+                raise
+        await asyncio.sleep(pause)
+    return await client.send_many(queue.name, bodies, acks="quorum", **options)

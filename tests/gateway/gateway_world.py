@@ -1,0 +1,119 @@
+"""The SQS operations of gateway workers, without HTTP, in front of a simulated cluster with users.
+
+The simulator's checkers watch every log entry of that cluster.
+"""
+
+import asyncio
+from contextlib import AsyncExitStack
+from typing import get_type_hints
+
+import msgspec
+
+from raftq.client.client import AsyncClient
+from raftq.client.encryption import Keyring
+from raftq.env.entropy import RealEntropy
+from raftq.errors import RaftqError
+from raftq.gateway.settings import Settings
+from raftq.gateway.sqs.call import QueueCache, SqsCall
+from raftq.gateway.sqs.errors import SqsError, translate
+from raftq.gateway.sqs.lease_changes import LeaseChanger
+from raftq.gateway.sqs.polling import Pollers
+from raftq.gateway.sqs.publishing import Publisher
+from raftq.gateway.sqs.requests import OPERATIONS
+from raftq.limits import SECOND
+from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.deployment.setup import Setup
+from raftq.sim.deployment.users import create_users, seeded_logins
+from raftq.sim.environment.loop import SimLoop
+
+GRANTS = {"sender": {"*": "send"}, "worker": {"*": "receive"}}
+TIMEOUT = 20
+_SHAPES = {name: get_type_hints(handler)["request"] for name, handler in OPERATIONS.items()}
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+class Gateway:
+    """One worker. `clients` has a client for each user."""
+
+    def __init__(self, cluster, clients):
+        self.cluster = cluster
+        self.clients = clients
+        self.admin = clients["admin"]
+        self.cache = QueueCache()
+        self.pollers = Pollers()
+        self._publisher = Publisher()
+        self._lease_changer = LeaseChanger()
+        self._settings = Settings(url=cluster.url)
+
+    async def call(self, operation, url, *, user="admin", gone=None, **fields):
+        """The response, or {"Error": code}. The caller disconnects when the event `gone` is set."""
+        call = SqsCall(
+            settings=self._settings,
+            cache=self.cache,
+            keyring=Keyring(None, RealEntropy()),
+            client=self.clients[user],
+            user=user,
+            base_url="http://gateway",
+            invocation_id="",
+            spawn=None,
+            abandoned=(gone or asyncio.Event()).wait,
+            has_valid_key=None,
+            publisher=self._publisher,
+            pollers=self.pollers,
+            lease_changer=self._lease_changer,
+        )
+        request = msgspec.convert(fields | {"QueueUrl": url}, _SHAPES[operation])
+        try:
+            return msgspec.to_builtins(await OPERATIONS[operation](call, request))
+        except (SqsError, RaftqError) as error:
+            return {"Error": translate(error).name}
+
+    async def send(self, url, body, **fields):
+        return await self.call("SendMessage", url, MessageBody=body, **fields)
+
+    async def receive(self, url, **fields):
+        reply = await self.call("ReceiveMessage", url, AttributeNames=["All"], **fields)
+        assert "Error" not in reply, reply
+        return reply.get("Messages", [])
+
+    async def delete(self, url, message, **fields):
+        handle = message["ReceiptHandle"]
+        return await self.call("DeleteMessage", url, ReceiptHandle=handle, **fields)
+
+
+def run(scenario, *, seed=1, nodes=1, seconds=200):
+    """Run `scenario(gateway)` to its end."""
+    with SimLoop(seed=seed) as loop, seeded_logins(seed):
+        setup = Setup(has_users=True)
+        cluster = SimCluster(loop, seed, nodes=nodes, clients=1, groups=2, setup=setup)
+        cluster.start()
+        process, outside = cluster.machine("c1").start()
+
+        async def main():
+            async with AsyncExitStack() as stack:
+
+                def connect(**options):
+                    client = AsyncClient(cluster.url, outside=outside, timeout=TIMEOUT, **options)
+                    return stack.enter_async_context(client)
+
+                clients = {"admin": await connect()}
+                await create_users(clients["admin"], GRANTS)
+                for user in GRANTS:
+                    clients[user] = await connect(act_as=user)
+                return await scenario(Gateway(cluster, clients))
+
+        async def caught():
+            try:
+                return await main()
+            except AssertionError as failure:  # The simulator would take it for a crash.
+                return failure
+
+        task = process.spawn(caught())
+        loop.run_until_true(task.done, limit=seconds * SECOND)
+        cluster.machine("c1").kill()
+    if isinstance(task.result(), AssertionError):
+        raise task.result()
+    return task.result()
