@@ -89,6 +89,7 @@ def aggregates_of(waits, *, seconds, slo, name="jobs"):
             last,
             stop=max(last.stop, stop),
             missed=last.missed + 1,
+            is_ongoing=last.is_ongoing or wait.delivered is None,
             longest_wait=max(last.longest_wait, length(wait)),
         )
     span = {"since": EPOCH, "until": EPOCH + seconds}
@@ -99,7 +100,9 @@ def aggregates_of(waits, *, seconds, slo, name="jobs"):
                 waits, timelines.close_up(period, slo_seconds=slo, **span), seconds
             ),
         )
-        for period in sorted(periods, key=lambda period: -period.missed)[:PERIODS_MAX]
+        for period in sorted(periods, key=lambda each: (not each.is_ongoing, -each.missed))[
+            :PERIODS_MAX
+        ]
     ]
     delivered = [wait for wait in waits if wait.delivered is not None]
     totals = Totals(

@@ -143,6 +143,8 @@ class BadPeriod:
     missed: int
     """The number of waits that missed the SLO."""
     longest_wait: float
+    is_ongoing: bool = False
+    """Whether one of those waits had not ended when the source did."""
     timeline: Sequence[Bucket] = ()
     """A close-up, which begins well before the period."""
 

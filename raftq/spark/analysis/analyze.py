@@ -1,9 +1,9 @@
 """`analyze`: what `raftq analyze` does, from Python."""
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final
 
@@ -12,10 +12,10 @@ from pyspark.sql import SparkSession
 from raftq.client.transport.url import parse_url
 from raftq.env.stores import is_s3
 from raftq.errors import InvalidArgument
-from raftq.limits import SECOND
+from raftq.limits import MIB, SECOND
 from raftq.parsing import Duration
 from raftq.redaction import redact
-from raftq.spark.analysis import parquet_files
+from raftq.spark.analysis import parquet_files, scans
 from raftq.spark.analysis.history import History, read_history
 from raftq.spark.analysis.queries import aggregate
 from raftq.spark.analysis.report import AnalysisReport, make_report
@@ -26,6 +26,10 @@ from raftq.spark.tasks import DEFAULT_MASTER, Progress, no_progress, task_errors
 from raftq.spark.time_span import Moment, TimeSpan, positive_micros
 
 _SLO_MICROS_MAX: Final = 3_650 * 86_400 * SECOND
+_ARCHIVE_LAG_MAX: Final = timedelta(minutes=5)
+"""A working archiver keeps the ends of all groups closer together than this."""
+_SMALL_BYTES: Final = 32 * MIB
+"""Below this size, compiling the queries takes longer than interpreting them."""
 
 
 def analyze(
@@ -73,9 +77,12 @@ def analyze(
     directory = None if to is None else parquet_files.checked_directory(to)
     if spark is None:
         progress("starting Spark", 0, None)
-    with _own_session(master) if spark is None else nullcontext(spark) as running, task_errors():
+    starting = _own_session(master, places) if spark is None else nullcontext(spark)
+    with starting as running, task_errors():
         progress("replaying the log", 0, None)
+        # Both are taken before the read, because the source may grow during it.
         read_at = datetime.now(UTC)
+        archive_end = scans.archive_end(scans.reader_options(places, None, options))
         with read_history(
             running,
             places,
@@ -87,7 +94,16 @@ def analyze(
         ) as history:
             if any(map(is_url, places)):
                 history = _lasting_until(history, min(read_at, _datetime(span.until) or read_at))
-            aggregates = aggregate(running, history, slo_micros=slo_micros, progress=progress)
+            # An archive's groups end at different times. What waits at the end of one group's log
+            # may have been delivered before another's ends, and must not look like an outage.
+            complete_until = min(history.until, _datetime(archive_end) or history.until)
+            aggregates = aggregate(
+                running,
+                _with_lag_noted(history, complete_until),
+                slo_micros=slo_micros,
+                complete_until=complete_until,
+                progress=progress,
+            )
             if directory is not None:
                 progress("writing attempts", 0, None)
                 parquet_files.write_attempts(history.attempts, directory)
@@ -116,11 +132,36 @@ def _lasting_until(history: History, end: datetime) -> History:
     return replace(history, until=max(history.until, end))
 
 
+def _with_lag_noted(history: History, complete_until: datetime) -> History:
+    if history.until - complete_until <= _ARCHIVE_LAG_MAX:
+        return history
+    gap = f"some groups are archived only up to {complete_until:%Y-%m-%dT%H:%M:%SZ}"
+    return replace(history, gaps=[*history.gaps, gap])
+
+
+def _is_small(places: Sequence[str | Path]) -> bool:
+    """Only a local source is measured."""
+    if any(is_url(place) or is_s3(place) for place in places):
+        return False
+    size = 0
+    for place in places:
+        for path in local_path(place).rglob("*"):
+            # A running node or archiver may delete a file at any time.
+            with suppress(OSError):
+                size += path.stat().st_size
+            if size > _SMALL_BYTES:
+                return False
+    return True
+
+
 @contextmanager
-def _own_session(master: str) -> Iterator[SparkSession]:
+def _own_session(master: str, places: Sequence[str | Path]) -> Iterator[SparkSession]:
     # Other readers take Spark's default timestamps for local times.
     settings = {"spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS"}
-    with session(app_name="raftq analyze", master=master, settings=settings) as spark:
+    is_short = is_local(master) and _is_small(places)
+    with session(
+        app_name="raftq analyze", master=master, short_job=is_short, settings=settings
+    ) as spark:
         if is_local(master):
             # A failure is raised, so its logged stack traces add nothing.
             spark.sparkContext.setLogLevel("OFF")

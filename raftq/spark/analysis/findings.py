@@ -91,10 +91,9 @@ def problems_of(
     periods: Sequence[ExplainedPeriod],
     *,
     slo_seconds: float,
-    until: float,
 ) -> Iterator[Problem]:
     for explained in periods:
-        yield _bad_period(totals, explained, slo_seconds, until)
+        yield _bad_period(totals, explained, slo_seconds)
     if details is None and totals.missed > totals.removed:
         yield _problem(
             SLO_MISSED,
@@ -127,9 +126,7 @@ def _problem(kind: str, totals: Totals, *, title: str, text: str, count: int) ->
     )
 
 
-def _bad_period(
-    totals: Totals, explained: ExplainedPeriod, slo_seconds: float, until: float
-) -> Problem:
+def _bad_period(totals: Totals, explained: ExplainedPeriod, slo_seconds: float) -> Problem:
     period = explained.period
     sentences = [cause.evidence for cause in explained.causes]
     sentences.append(
@@ -137,8 +134,7 @@ def _bad_period(
         f"the longest with {figures.duration(period.longest_wait)}, and the backlog reached "
         f"{explained.peak_backlog:,}."
     )
-    is_ongoing = period.stop >= until and totals.waiting > 0
-    if is_ongoing:
+    if period.is_ongoing:
         sentences.append(f"It was not over at the end, with {totals.waiting:,} still waiting.")
     return Problem(
         kind=SLO_MISSED,
@@ -148,7 +144,7 @@ def _bad_period(
         text=" ".join(sentences),
         count=period.missed,
         causes=[cause.kind for cause in explained.causes],
-        is_ongoing=is_ongoing,
+        is_ongoing=period.is_ongoing,
         start=period.start,
         stop=period.stop,
         timeline=period.timeline,

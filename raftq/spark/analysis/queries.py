@@ -15,6 +15,7 @@ import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 from itertools import starmap, zip_longest
 from typing import Any, Final, NamedTuple
 
@@ -55,7 +56,9 @@ WITH in_micros AS (
 ), timed AS (
   SELECT *, coalesce(ended, {until}) - delivered AS flight,
     -- A delayed message that is not due yet, or was removed before it was, has not waited.
-    IF(due <= coalesce(wait_end, {until}), coalesce(wait_end, {until}) - due, NULL) AS wait
+    IF(
+      due <= coalesce(wait_end, {until}), coalesce(wait_end, greatest(due, {complete_until})) - due, NULL
+    ) AS wait
   FROM in_micros
 )
 SELECT * EXCEPT (reason),
@@ -106,7 +109,8 @@ LIMIT {limit}
 # certain, so they are merged first, which leaves few rows to sort.
 _PERIODS: Final = """
 WITH pieces AS (
-  SELECT number, min(due) AS start, max(due + wait) AS stop, count(*) AS missed, max(wait) AS longest
+  SELECT number, min(due) AS start, max(due + wait) AS stop, count(*) AS missed, max(wait) AS longest,
+    bool_or(is_waiting) AS is_ongoing
   FROM {waits} WHERE missed GROUP BY number, due DIV {slo}
 ), marked AS (
   SELECT *, coalesce(start > max(stop) OVER (
@@ -116,10 +120,13 @@ WITH pieces AS (
 ), numbered AS (
   SELECT *, count_if(begins_period) OVER (PARTITION BY number ORDER BY start) AS period FROM marked
 ), periods AS (
-  SELECT number, min(start) AS start, max(stop) AS stop, sum(missed) AS missed, max(longest) AS longest
+  SELECT number, min(start) AS start, max(stop) AS stop, sum(missed) AS missed, max(longest) AS longest,
+    bool_or(is_ongoing) AS is_ongoing
   FROM numbered GROUP BY number, period
 ), ranked AS (
-  SELECT *, row_number() OVER (PARTITION BY number ORDER BY missed DESC, longest DESC, start) AS rank
+  SELECT *, row_number() OVER (
+    PARTITION BY number ORDER BY is_ongoing DESC, missed DESC, longest DESC, start
+  ) AS rank
   FROM periods
 )
 SELECT * FROM ranked WHERE rank <= {limit}
@@ -206,9 +213,14 @@ class _Timeline(NamedTuple):
 
 
 def aggregate(
-    spark: SparkSession, history: History, *, slo_micros: int, progress: Progress
+    spark: SparkSession,
+    history: History,
+    *,
+    slo_micros: int,
+    complete_until: datetime,
+    progress: Progress,
 ) -> Aggregates:
-    """Run the queries."""
+    """Run the queries. A wait that the history leaves open is known to last only to `complete_until`."""
     since = history.since.timestamp()
     until = history.until.timestamp()
     waits = spark.sql(
@@ -216,6 +228,7 @@ def aggregate(
         periods=history.periods,
         since=round(since * SECOND),
         until=round(until * SECOND),
+        complete_until=round(complete_until.timestamp() * SECOND),
         slo=slo_micros,
     )
     progress("measuring waits", 0, None)
@@ -308,6 +321,7 @@ class _Queries:
                 stop=row.stop / SECOND,
                 missed=row.missed,
                 longest_wait=row.longest / SECOND,
+                is_ongoing=row.is_ongoing,
             )
             periods[row.number].append(period)
         return periods

@@ -106,12 +106,9 @@ def make_report(source: str, aggregates: Aggregates) -> AnalysisReport:
     queues = []
     problems: list[Problem] = []
     for totals, details in aggregates.subscriptions:
-        assert aggregates.until is not None, "a source with messages has a span"
         periods = explain(details, slo_seconds) if details else []
         queues.append(SubscriptionReport(totals, details, periods))
-        problems += problems_of(
-            totals, details, periods, slo_seconds=slo_seconds, until=aggregates.until
-        )
+        problems += problems_of(totals, details, periods, slo_seconds=slo_seconds)
     return AnalysisReport(
         source=source,
         since=aggregates.since,
