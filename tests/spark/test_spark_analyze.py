@@ -303,7 +303,7 @@ def test_a_group_whose_archive_ends_earlier_has_no_outage(spark):
     rows = [{"due_at": due, "outcome": "waiting"} for due in (38, 45)]
     rows.append({"due_at": 5, "outcome": "waiting", "queue_name": "abandoned"})
     abandoned, jobs = aggregate_rows(spark, rows, seconds=100, lag=60).subscriptions
-    assert (jobs.totals.waiting, jobs.totals.missed, jobs.details.periods) == (2, 0, ())
+    assert (jobs.totals.waiting, jobs.totals.missed, jobs.details.periods) == (2, 0, [])
     [period] = abandoned.details.periods
     assert (period.longest_wait, period.is_ongoing) == (35, True)
 

@@ -73,6 +73,8 @@ SELECT * EXCEPT (reason),
 FROM timed
 """
 
+# Percentiles come from a histogram whose bins are 0.5% wide. Spark's percentile_approx bounds only the
+# error in rank, and it sorts all rows once there are more than 128 subscriptions.
 _TOTALS: Final = """
 WITH messages AS (
   SELECT name, subscription, bool_or(missed OR is_removed) AS missed,
@@ -88,10 +90,6 @@ WITH messages AS (
     count_if(outcome = 'expired') AS outcome_expired, count_if(outcome = 'dead') AS outcome_dead,
     count_if(outcome = 'requeued') AS outcome_requeued, count_if(outcome = 'open') AS outcome_open,
     count_if(is_failed) AS failed, sum(IF(is_failed, flight / 1e6, 0)) AS failed_seconds,
-    percentile_approx(IF(outcome IS NOT NULL, wait / 1e6, NULL), array(0.5, 0.99), 20000) AS waits,
-    max(IF(outcome IS NOT NULL, wait / 1e6, NULL)) AS longest_wait,
-    percentile_approx((ended - delivered) / 1e6, array(0.5, 0.99), 20000) AS flights,
-    max((ended - delivered) / 1e6) AS longest_flight,
     count_if(is_waiting) AS waiting, max(IF(is_waiting, wait / 1e6, NULL)) AS oldest_waiting,
     count_if(is_removed) AS removed, count_if(is_dead) AS dead,
     count_if(attempt > 1) AS retries,
@@ -99,8 +97,29 @@ WITH messages AS (
     count_if(attempt > 1 AND is_failed) AS retries_failed,
     sum(IF(attempt > 1 AND is_failed, flight / 1e6, 0)) AS retries_failed_seconds
   FROM {waits} GROUP BY name, subscription
+), durations AS (
+  SELECT name, subscription, stack(2, 'wait', wait, 'flight', ended - delivered) AS (measure, micros)
+  FROM {waits} WHERE outcome IS NOT NULL
+), bins AS (
+  SELECT name, subscription, measure, count(*) AS size, max(micros) / 1e6 AS seconds
+  FROM durations WHERE micros IS NOT NULL
+  GROUP BY name, subscription, measure, floor(200 * ln(1 + micros))
+), cumulative AS (
+  SELECT *, sum(size) OVER (PARTITION BY name, subscription, measure ORDER BY seconds)
+    / sum(size) OVER (PARTITION BY name, subscription, measure) AS share
+  FROM bins
+), percentiles AS (
+  SELECT name, subscription,
+    min(seconds) FILTER (WHERE measure = 'wait' AND share >= 0.5) AS wait_p50,
+    min(seconds) FILTER (WHERE measure = 'wait' AND share >= 0.99) AS wait_p99,
+    max(seconds) FILTER (WHERE measure = 'wait') AS wait_max,
+    min(seconds) FILTER (WHERE measure = 'flight' AND share >= 0.5) AS flight_p50,
+    min(seconds) FILTER (WHERE measure = 'flight' AND share >= 0.99) AS flight_p99,
+    max(seconds) FILTER (WHERE measure = 'flight') AS flight_max
+  FROM cumulative GROUP BY name, subscription
 )
-SELECT *, count(*) OVER () AS subscriptions FROM by_message JOIN by_wait USING (name, subscription)
+SELECT *, count(*) OVER () AS subscriptions
+FROM by_message JOIN by_wait USING (name, subscription) LEFT JOIN percentiles USING (name, subscription)
 ORDER BY missed DESC, dead DESC, failed DESC, attempts DESC, name, subscription
 LIMIT {limit}
 """
@@ -398,8 +417,8 @@ def _totals(row: Row) -> Totals:
         failed=row.failed,
         failed_seconds=round(row.failed_seconds, 6),
         dead=row.dead,
-        wait=_percentiles(row.waits, row.longest_wait),
-        in_flight=_percentiles(row.flights, row.longest_flight),
+        wait=Percentiles(p50=row.wait_p50, p99=row.wait_p99, max=row.wait_max),
+        in_flight=Percentiles(p50=row.flight_p50, p99=row.flight_p99, max=row.flight_max),
         met=row.met,
         missed=row.missed,
         waiting=row.waiting,
@@ -412,10 +431,3 @@ def _totals(row: Row) -> Totals:
             failed_seconds=round(row.retries_failed_seconds, 6),
         ),
     )
-
-
-def _percentiles(median_and_p99: Sequence[float] | None, longest: float | None) -> Percentiles:
-    if median_and_p99 is None:
-        return Percentiles()
-    median, p99 = median_and_p99
-    return Percentiles(p50=median, p99=p99, max=longest)
