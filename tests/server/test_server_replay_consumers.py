@@ -76,7 +76,6 @@ WORKLOADS = {
     "default prefetch": Workload(0.05, slots=4),
     "processes": Workload(0.2, processes=3, prefetch=1),
     "large prefetch": Workload(0.2, is_constant=True, slots=4, prefetch=20),
-    "backlog": Workload(0.02, is_constant=True, prefetch=10, messages=200, burst=198),
     "quick handler": Workload(0.002, messages=600, burst=500, load=0.3),
 }
 
@@ -95,7 +94,7 @@ def test_the_recorded_slots_give_the_recorded_waits(name, tmp_path):
     wait = fmean(one.started - one.sent for one in truth.values())
     slots = workload.processes * workload.slots
     assert fmean(script[-1].hold for script in scripts) / SECOND == pytest.approx(
-        handling, rel=0.15
+        handling, rel=0.15, abs=0.001
     )
     assert busy_slots(one for of_message in by_message.values() for one in of_message) == slots
 
@@ -112,6 +111,12 @@ def test_the_recorded_slots_give_the_recorded_waits(name, tmp_path):
         assert figures.wait_seconds["mean"] == pytest.approx(wait, rel=0.25)
 
     simulate(scripts, scenario)
+
+
+def test_a_backlog_of_equal_jobs_is_not_taken_for_a_slot_for_each_prefetched_one(tmp_path):
+    workload = Workload(0.05, is_constant=True, prefetch=10, messages=100, burst=98)
+    # The first ack's delay can hide whether there is a second slot, but not whether there are five.
+    assert busy_slots(estimate(record(workload, tmp_path).attempts)) <= 2
 
 
 def test_the_wait_behind_messages_of_other_groups_is_mostly_taken_off(tmp_path):

@@ -17,9 +17,9 @@ others. The log does not name the model, so each session gets the one that expla
 3. If that does not decide, the model with fewer slots wins. One slot that ends a message every 10 ms looks
    like five that take 50 ms, but five slots would hardly be so evenly out of step. They can be in step,
    however. So if a consumer mostly ends all its messages at once, the model with more slots wins.
-4. A consumer that prefetches five messages at a time repeats the timing of its acks every five messages,
-   which favors five slots or a multiple. But a message that was first in line waited for nothing. So a
-   model with fewer slots is taken instead if it makes the other messages as slow as those.
+4. If all messages of a backlog take equally long, a consumer that prefetches five at a time repeats the
+   timing of its acks every five messages, which favors five slots. But a message that was first in line
+   waited for nothing. So the slots are reduced until the other messages are no slower than those.
 
 Acks are sent in batches, so several messages may end at one time. Those that the model has not started by
 then share the time of those that it has.
@@ -34,6 +34,7 @@ from itertools import accumulate, islice, pairwise
 from statistics import fmean, median
 from typing import Final, NamedTuple
 
+from raftq.limits import LAZY_ACK_MICROS
 from raftq.spark.pipeline.consumers.held_acks import held_micros
 from raftq.spark.pipeline.consumers.scripts import ACKED, DEAD, NACKED, REQUEUED, Attempt
 
@@ -50,7 +51,9 @@ _ENTROPY_MARGIN: Final = 0.03
 """A smaller difference, in nats, does not decide."""
 _RESOLUTION_US: Final = 200
 """Times that differ by less are equal for rule 2."""
-_FIRST_IN_LINE_TOLERANCE: Final = 0.18
+_FIRST_IN_LINE_FACTOR: Final = 1.15
+_FIRST_IN_LINE_MAX: Final = 5
+"""More such messages count enough in rule 2, and may be from a time when jobs were quicker."""
 _KEY_SEARCH_MAX: Final = 64
 """How far a slot looks past messages whose key is busy. It bounds the work for each message."""
 _UNDISTURBED_MIN: Final = 8
@@ -250,13 +253,23 @@ def _first_in_line(attempts: Sequence[Attempt]) -> list[int]:
     return positions
 
 
-def _is_plausible(model: _Model, attempts: Sequence[Attempt]) -> bool:
-    """Rule 4: whether the messages that were first in line take about as long as all."""
-    handling = _Consumer(attempts, model).handling
-    firsts = [handling[position] for position in _first_in_line(attempts) if position in handling]
-    return bool(firsts) and math.isclose(
-        median(firsts), fmean(handling.values()), rel_tol=_FIRST_IN_LINE_TOLERANCE
-    )
+def _fitted_to_first_in_line(
+    best: _Model, fewer: list[_Model], attempts: Sequence[Attempt]
+) -> _Model:
+    """Rule 4. `fewer` have fewer slots than the best and no exception to rule 1; the largest is first."""
+    firsts = _first_in_line(attempts)
+    times = _Consumer(attempts, best).handling.values()
+    if not times or len(firsts) > _FIRST_IN_LINE_MAX:
+        return best
+    typical = median(times)
+    if fmean(abs(micros - typical) for micros in times) > LAZY_ACK_MICROS:
+        return best
+    for model in [best, *fewer]:
+        handling = _Consumer(attempts, model).handling
+        of_firsts = [handling[position] for position in firsts if position in handling]
+        if not of_firsts or fmean(handling.values()) <= _FIRST_IN_LINE_FACTOR * median(of_firsts):
+            break
+    return model
 
 
 def _most_predictable(entropies: Mapping[_Model, float]) -> _Model:
@@ -272,11 +285,14 @@ def _best_model(attempts: Sequence[Attempt]) -> _Model:
         return unlimited
     entropies: dict[_Model, float] = {}
     possible: list[_Model] = []
+    exact: list[_Model] = []
     for model in _candidates(sample):
         consumer = _Consumer(sample, model)
         if consumer.overtakings > _OVERTAKING_SHARE_MAX * len(consumer.observations):
             continue
         possible.append(model)
+        if not consumer.overtakings:
+            exact.append(model)
         if len(consumer.observations) >= _OBSERVATIONS_MIN:
             entropies[model] = _entropy(consumer.observations)
     if not entropies or len(entropies) < len(possible):
@@ -284,16 +300,9 @@ def _best_model(attempts: Sequence[Attempt]) -> _Model:
     best = _most_predictable(entropies)
     if best.slots in {1, in_flight}:
         return best
-    opening = attempts[:_SAMPLE_ATTEMPTS]
-    plausible = [
-        model for model in entropies if model.slots <= best.slots and _is_plausible(model, opening)
-    ]
-    if not plausible:
-        return best
-    fewest = min(model.slots for model in plausible)
-    return _most_predictable(
-        {model: entropies[model] for model in plausible if model.slots < 2 * fewest}
-    )
+    fewer = [model for model in exact if model.slots < best.slots]
+    fewer.sort(key=lambda model: -model.slots)
+    return _fitted_to_first_in_line(best, fewer, attempts[:_SAMPLE_ATTEMPTS])
 
 
 def _estimate_session(attempts: Sequence[Attempt]) -> list[Attempt]:
