@@ -35,7 +35,7 @@ from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolEr
 from raftq.wire import operations as ops
 
 KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
-"""Commands and integrations read it; a client does not. It is no flag, which other users could read."""
+"""A client does not read it. Commands have no such flag, because other users can read arguments."""
 KEY_BYTES: Final = 32
 FORMAT: Final = 1
 OVERHEAD_BYTES: Final = 45

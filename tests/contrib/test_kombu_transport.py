@@ -55,17 +55,12 @@ def drain(queue):
     return [message.payload for message in iter(lambda: queue.get(no_ack=True), None)]
 
 
-def test_encrypted_queues_take_their_keys_from_the_environment(connect, node, prefix, monkeypatch):
-    monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"*={'ab' * 32}")
-    connection = connect(queue_options={"encrypted": True})
+def test_the_encryption_keys_of_commands_are_ignored(connect, prefix, monkeypatch):
+    monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"{prefix}cards={'ab' * 32}")
+    connection = connect()
     queue = declare(connection, "cards")
     connection.Producer().publish({"card": 4111}, routing_key="cards")
-    with raftq.Client(node.url) as keyless, pytest.raises(raftq.AccessDenied):
-        next(keyless.reader(f"{prefix}cards"))
     assert drain(queue) == [{"card": 4111}]
-    # Dead letters would be routed through a queue without encryption.
-    with pytest.raises(ChannelError, match="encrypted"):
-        declare(connection, "more-cards", queue_arguments={"x-dead-letter-exchange": "dead"})
 
 
 @pytest.mark.parametrize(

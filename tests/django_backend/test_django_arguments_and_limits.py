@@ -14,7 +14,6 @@ from waiting import until
 import raftq
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import base
-from raftq.contrib.django.options import Options
 from raftq.contrib.django.task_options import TaskOptions
 from raftq.contrib.django.time_limits import call_within
 from raftq.worker.soft_limits import SoftLimit
@@ -186,9 +185,3 @@ def test_a_worker_warns_of_limits_that_it_cannot_enforce(configured, caplog):
             assert f"the max_handling_time of {hangs.module_path} without" in caplog.text
         with working("--max-handling-time=9"):
             assert "soft_time_limit of 9 s leaves no time to clean up" in caplog.text
-
-
-def test_encryption_keys_default_to_those_in_the_environment(monkeypatch):
-    monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"tasks={'ab' * 32}")
-    assert Options.read({}).client == {"encryption_keys": {"tasks": [b"\xab" * 32]}}
-    assert Options.read({"encryption_keys": {}}).client == {"encryption_keys": {}}

@@ -1,7 +1,6 @@
 """`raftq dev`: a cluster on this machine, one process per node, until Ctrl-C."""
 
 import asyncio
-import os
 import shlex
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from importlib import import_module
@@ -14,7 +13,6 @@ from raftq.cli.framework.options import DEFAULT_TIMEOUT, DIRECTORY, JsonOption
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.passwords import local_admin_password, local_key_file
 from raftq.cli.servers.gateway import require_extra
-from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.env import loop
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import stop_on_signal, survive_hangup
@@ -137,7 +135,6 @@ def _gateway(processes: Processes, port: int) -> AbstractAsyncContextManager[str
     ca = processes.tls_ca
     cert, key = (ca and ca.with_name(name) for name in ("node.pem", "node.key"))
     options = {"tls_ca": ca, "timeout": DEFAULT_TIMEOUT}
-    keys = read_keys(os.environ.get(KEYS_VARIABLE, ""))
     return serving(
         Settings(
             url=processes.url,
@@ -145,7 +142,7 @@ def _gateway(processes: Processes, port: int) -> AbstractAsyncContextManager[str
             port=port,
             tls_cert=cert,
             tls_key=key,
-            encryption_keys=keys | read_key_file(local_key_file(processes.data)),
+            encryption_keys=read_key_file(local_key_file(processes.data)),
             encrypt_by_default=False,
         )
     )

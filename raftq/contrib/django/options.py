@@ -1,6 +1,5 @@
 """Reads the `OPTIONS` of a backend in `TASKS`."""
 
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from functools import cached_property
@@ -10,7 +9,6 @@ import msgspec
 from django.conf import settings
 
 from raftq.client.api import ClientOptions
-from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.options import check_names, duration_us, read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.contrib.django.declared import imported_task
@@ -99,8 +97,6 @@ class Options:
                 )
         values = {name: given[name] for name in own if name in given}
         values["client"] = {name: given[name] for name in _CLIENT_OPTIONS if name in given}
-        if given.get("encryption_keys") is None and os.environ.get(KEYS_VARIABLE):
-            values["client"]["encryption_keys"] = read_keys(os.environ[KEYS_VARIABLE])
         for name in values.keys() & {"unknown_task_timeout", "results_ttl"}:
             values[name] = duration_us(values[name], name) / SECOND_US
         _check_schedule_names(values.get("schedules"))

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import os
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeVar
@@ -11,7 +10,6 @@ from amqp.exceptions import ChannelError, NotFound, RecoverableConnectionError
 
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.client import AsyncClient
-from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.contrib.kombu import deadlines, worker
 from raftq.contrib.kombu.deadlines import Unavailable
 from raftq.contrib.kombu.deliveries import Inbox, UnackedDeliveries
@@ -44,8 +42,7 @@ class Broker:
             raise InvalidArgument("visibility_timeout must be more than 0 seconds")
         self._visibility = min(visibility, 86_400)
         given = {name: options[name] for name in _CLIENT_OPTIONS if name in options}
-        keys = read_keys(os.environ.get(KEYS_VARIABLE, ""))
-        self._client = AsyncClient(url, encryption_keys=keys, **given)
+        self._client = AsyncClient(url, **given)
         self.queues = Queues(
             self._client, options.get("queue_name_prefix", ""), options.get("queue_options", {})
         )
