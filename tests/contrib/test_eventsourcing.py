@@ -33,7 +33,7 @@ from waiting import until_async
 
 from raftq import AsyncClient
 from raftq.client import sharing
-from raftq.client.client import BaseClient
+from raftq.client.client import DEFAULT_TIMEOUT, BaseClient
 from raftq.client.reading import pages
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.session import GroupSession
@@ -287,8 +287,8 @@ def test_a_save_with_an_unknown_outcome_is_stored_once(factory, clock, monkeypat
     assert recorder.select_events("order-1") == [event(1), event(2), event(3)]
 
 
-def test_the_remembered_heads_are_bounded(clock):
-    recent = heads.RecentHeads()
+def test_the_remembered_heads_are_bounded(factory, clock):
+    recent = heads.RecentHeads(factory.client)
     for number in range(3 * heads.GENERATION_KEYS):
         recent.remember(b"%d" % number, heads.Head(queue_id=1, token=number, highest=1))
         assert len(recent) <= 2 * heads.GENERATION_KEYS
@@ -498,15 +498,34 @@ def test_a_key_for_a_log_without_encryption_is_refused():
         app.save(Aggregate())
 
 
+def test_a_key_for_any_queue_leaves_an_unencrypted_application_readable():
+    Application().close()
+    snapshots = {"IS_SNAPSHOTTING_ENABLED": "yes"}
+    aggregate = Aggregate()
+    with Application(snapshots | {"RAFTQ_ENCRYPTION_KEYS": f"*={'ab' * 32}"}) as app:
+        app.save(aggregate)
+        app.take_snapshot(aggregate.id)
+    with Application(snapshots) as keyless:
+        assert keyless.repository.get(aggregate.id) == aggregate
+
+
+def test_variables_that_are_meant_for_commands_change_nothing(monkeypatch):
+    monkeypatch.setenv("RAFTQ_TIMEOUT", "0.001")
+    monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"cards={'ab' * 32}")
+    monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
+    with Application() as app:
+        app.save(Aggregate())
+        assert app.factory.client.timeout == DEFAULT_TIMEOUT
+
+
 def test_an_application_logs_in_with_its_own_settings(tmp_path, monkeypatch):
     password = "correct horse battery"
     with Node(data=tmp_path, admin_password=password) as secured:
         monkeypatch.setenv("RAFTQ_URL", secured.url)
         monkeypatch.setenv("RAFTQ_TOKEN", "of another application")
-        env = {"RAFTQ_USER": "admin", "APPLICATION_RAFTQ_PASSWORD": password, "RAFTQ_TIMEOUT": "1m"}
+        env = {"RAFTQ_USER": "admin", "APPLICATION_RAFTQ_PASSWORD": password}
         with Application(env) as app:
             app.save(Aggregate())
-            assert app.factory.client.timeout == 60
 
 
 @pytest.mark.parametrize(

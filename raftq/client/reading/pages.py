@@ -8,8 +8,9 @@ Rules:
 
 1. Each page first asks the leader for the retained offsets, in a pinned request (`requests.py`). So it has
    every message acknowledged before the call, and none from a bookmark of a deleted queue or a trimmed range.
-2. A bookmark is used for `BOOKMARK_US` at most. A forced recovery replaces messages without changing the
-   queue's id, but it follows an outage that is longer than that.
+2. A forced recovery replaces messages without changing the queue's id. It restarts a node, so a bookmark
+   is void once a connection has broken. In case the client has no connection to that node, a bookmark
+   also lapses after `BOOKMARK_US`, which is shorter than the outage before a recovery.
 """
 
 from collections.abc import Callable
@@ -43,8 +44,8 @@ class Page(NamedTuple, Generic[AnyMessage]):
 
 class _Bookmark(NamedTuple, Generic[AnyMessage]):
     reader: PartitionReader[AnyMessage]
-    router: Router
-    """A forked child has a router of its own, and must not use its parent's."""
+    epoch: object
+    """The router's. It also differs in a forked child, which must not use its parent's reader."""
     queue: QueueId
     until_us: int
 
@@ -86,10 +87,11 @@ class Pages(Generic[AnyMessage]):
         if page.start >= stop or page.limit <= 0:
             return []
         clock = router.outside.clock
+        epoch = router.epoch
         bookmark = self._bookmarks.pop(page.start, None)
         if (
             bookmark is not None
-            and bookmark.router is router
+            and bookmark.epoch is epoch
             and bookmark.queue == reads.info.id
             and clock.monotonic() <= bookmark.until_us
             and page.start >= retained.start
@@ -105,7 +107,7 @@ class Pages(Generic[AnyMessage]):
             # If the reader has passed unwanted messages, the next page may want them.
             if reader.position == messages[-1].offset + 1:
                 until_us = clock.monotonic() + BOOKMARK_US
-                self._keep(_Bookmark(reader, router, reads.info.id, until_us))
+                self._keep(_Bookmark(reader, epoch, reads.info.id, until_us))
         return messages
 
     async def _fill(

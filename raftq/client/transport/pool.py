@@ -86,6 +86,8 @@ class ConnectionPool(ABC):
         self.on_slow_download: Callable[[Connection], None] = lambda _: None
         self.cluster = ClusterId(0)
         """The pinned cluster id; 0 until a node has named one."""
+        self.epoch = object()
+        """Replaced whenever a connection breaks. What is cached of a log's contents holds for one epoch."""
         self._agreement: asyncio.Task[None] | None = None
         self._is_agreed = False
         self._conflict: str | None = None
@@ -420,6 +422,7 @@ class ConnectionPool(ABC):
         connection = self._connections.get(address)
         if connection is not None and not connection.is_open:
             del self._connections[address]
+            self.epoch = object()
             if connection.has_timed_out:
                 # It may still accept connections without responding on them.
                 self._avoid(address, AVOID_US)

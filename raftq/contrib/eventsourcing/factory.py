@@ -41,7 +41,7 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
         if not (url := self.env.get(self.RAFTQ_URL)):
             names = " or ".join(self.env.create_keys(self.RAFTQ_URL))
             raise InfrastructureFactoryError(f"set {names} to the URL of a raftq cluster")
-        keys = settings.encryption_keys(self.env)
+        keys = settings.encryption_keys(self.env, prefix=self._name(""))
         # Snapshots hold what the events do, so a key for the events must not leave them in plain text.
         if events_keys := keys.get(self._name("events")):
             keys.setdefault("*", events_keys)
@@ -87,37 +87,47 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
         return f"{self.env.name.lower() or 'stored'}.{purpose}"
 
     def _log(self, purpose: str) -> str:
+        return self._checked_log(purpose).name
+
+    def _checked_log(self, purpose: str) -> QueueSummary:
         name = self._name(purpose)
-        has_own_key = name in self._names_with_keys
-        has_key = has_own_key or "*" in self._names_with_keys
         with library_errors():
-            queue = self._provide(purpose, encrypted=has_key)
+            queue = self._provide(purpose)
         options = {**queue.options, "partitions": queue.partitions}
         if wrong := [f"{k}={v!r}" for k, v in _REQUIRED.items() if options.get(k) != v]:
             raise InfrastructureFactoryError(f"the queue {name!r} needs {', '.join(wrong)}")
-        if options.get("encrypted") and not has_key:
+        if options.get("encrypted") and self._names_with_keys.isdisjoint((name, "*")):
             raise InfrastructureFactoryError(
                 f"the queue {name!r} is encrypted: set {KEYS_VARIABLE} to {name}=KEY"
             )
-        if has_own_key and not options.get("encrypted"):
+        if name in self._names_with_keys and not options.get("encrypted"):
             raise InfrastructureFactoryError(
                 f"{KEYS_VARIABLE} has a key for {name!r}, which was created without encryption: "
                 "remove the key, or use a new log"
             )
-        return name
+        return queue
 
-    def _provide(self, purpose: str, *, encrypted: bool) -> QueueSummary:
+    def _provide(self, purpose: str) -> QueueSummary:
         name = self._name(purpose)
-        if strtobool(self.env.get(self.CREATE_TABLE, "yes")):
-            beside = None if purpose == "events" else self._log("events")
-            # Despite `exist_ok`, this is refused if the log exists without the encryption that is asked for.
-            with suppress(QueueExists):
-                return self.client.create_queue(
-                    name,
-                    retain="log",
-                    index_keys=True,
-                    encrypted=encrypted,
-                    colocate_with=beside,
-                    exist_ok=True,
-                )
-        return self.client.get_queue(name)
+        if not strtobool(self.env.get(self.CREATE_TABLE, "yes")):
+            return self.client.get_queue(name)
+        if purpose == "events":
+            beside = None
+            is_encrypted = "*" in self._names_with_keys
+        else:
+            # It follows the events: if those are unencrypted, other processes may run without a key.
+            events = self._checked_log("events")
+            beside = events.name
+            is_encrypted = name in self._names_with_keys or bool(events.options.get("encrypted"))
+        try:
+            return self.client.create_queue(
+                name,
+                retain="log",
+                index_keys=True,
+                encrypted=is_encrypted,
+                colocate_with=beside,
+                exist_ok=True,
+            )
+        except QueueExists:
+            # Despite `exist_ok`, it is refused if the log's encryption is not the one that was asked for.
+            return self.client.get_queue(name)

@@ -9,12 +9,15 @@ Rules:
    costs a conflict, and never lets a wrong write through. Threads may therefore store heads in any order.
 2. A token counts only in its own queue. A log that was created again or restored uses the same tokens for
    other histories, so a head has the id of its queue, and the append expects that too.
-3. All heads are forgotten once the log has not responded for `SILENCE_SECONDS`. A forced recovery keeps
-   the queue's id and uses tokens again, but it follows an outage that is longer than that.
+3. A forced recovery keeps the queue's id and uses tokens again, so a head from before it could let a
+   version be saved twice. It restarts a node, so all heads are forgotten when a connection breaks. The
+   client may not notice that, so they are also forgotten once the log has not responded for
+   `SILENCE_SECONDS`, which is shorter than the outage before a recovery.
 """
 
 from typing import Final, NamedTuple
 
+from raftq.client.blocking import Client
 from raftq.env.clock import monotonic_seconds
 
 SILENCE_SECONDS: Final = 3.0
@@ -45,22 +48,24 @@ class RecentHeads:
     It has no lock, which a forked child could inherit in a held state. A race can only lose heads.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, client: Client) -> None:
+        self._client = client
         self._newer: dict[bytes, Head] = {}
         self._older: dict[bytes, Head] = {}
         self._responded_at = monotonic_seconds()
+        self._epoch = self._current_epoch()
 
     def __len__(self) -> int:
         return len(self._newer) + len(self._older)
 
     def recall(self, key: bytes) -> Head | None:
-        self._forget_after_silence()
+        self._forget_after_outage()
         head = self._newer.get(key)
         return self._older.get(key) if head is None else head
 
     def remember(self, key: bytes, head: Head) -> None:
         """Store a head that the log has just reported or confirmed."""
-        self._forget_after_silence()
+        self._forget_after_outage()
         self._responded_at = monotonic_seconds()
         if head.token is not None and head.queue_id is None:  # See rule 2.
             return
@@ -69,7 +74,13 @@ class RecentHeads:
             self._newer = {}
         self._newer[key] = head
 
-    def _forget_after_silence(self) -> None:
-        if monotonic_seconds() - self._responded_at > SILENCE_SECONDS:
+    def _forget_after_outage(self) -> None:
+        epoch = self._current_epoch()
+        is_silent = monotonic_seconds() - self._responded_at > SILENCE_SECONDS
+        if is_silent or epoch is not self._epoch:
             self._newer = {}
             self._older = {}
+            self._epoch = epoch
+
+    def _current_epoch(self) -> object:
+        return self._client._inner._router.epoch  # noqa: SLF001 - the client has no public call for it.

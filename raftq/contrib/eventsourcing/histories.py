@@ -114,7 +114,7 @@ class Histories:
     def __init__(self, client: Client, log: str) -> None:
         self._client = client
         self._log = log
-        self.heads = RecentHeads()
+        self.heads = RecentHeads(client)
         self._page_ends: dict[tuple[bytes, int], int] = {}
         """By key and version, the offsets of the last events of recent pages."""
 

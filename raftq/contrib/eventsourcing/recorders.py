@@ -307,7 +307,7 @@ class RaftqTrackingRecorder(TrackingRecorder):
     def __init__(self, client: Client, tracking_log: str) -> None:
         self.client = client
         self.tracking_log = tracking_log
-        self._tracking_heads = RecentHeads()
+        self._tracking_heads = RecentHeads(client)
 
     def insert_tracking(self, tracking: Tracking) -> None:
         _insert(self.client, partial(self._prepare_tracking, tracking))

@@ -5,7 +5,6 @@ from the process's environment.
 """
 
 import os
-from typing import Final
 
 from eventsourcing.utils import Environment
 
@@ -13,20 +12,20 @@ from raftq.client.api import ClientOptions
 from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.transport.url import CA_VARIABLE, TOKEN_FILE_VARIABLE, parse_url
 
-_TIMEOUT_VARIABLE: Final = "RAFTQ_TIMEOUT"
 
+def encryption_keys(env: Environment, prefix: str) -> dict[str, list[bytes]]:
+    """Return the keys for the queues whose names begin with `prefix`. Raises: InvalidArgument.
 
-def encryption_keys(env: Environment) -> dict[str, list[bytes]]:
-    """Raises: InvalidArgument."""
-    return read_keys(_setting(env, KEYS_VARIABLE))
+    Any key makes a client need the package cryptography, so the keys of other queues are left out.
+    """
+    keys = read_keys(_setting(env, KEYS_VARIABLE))
+    return {name: keys[name] for name in keys if name == "*" or name.startswith(prefix)}
 
 
 def client_options(env: Environment, url: str) -> ClientOptions:
     """Return all arguments but the URL and the keys. Raises: InvalidArgument."""
     servers = parse_url(url)
     options = ClientOptions()
-    if timeout := _setting(env, _TIMEOUT_VARIABLE):
-        options["timeout"] = timeout
     if servers.tls and (ca := _setting(env, CA_VARIABLE)):
         options["tls_ca"] = ca
     if servers.secret is not None:
