@@ -3,8 +3,8 @@
 The cluster applies both when it delivers. They hold at the handler only if messages do not wait in
 between, so such a consumer fetches for the callers that wait, and for a quick handler a few more.
 
-A limit in flight per key does not bound those few, because they are spread over the keys, and the
-cluster delivers no more of one key than it allows. They hold their keys' slots only briefly: they are
+`max_in_flight_per_key` does not reduce this prefetch, because the messages are spread over the keys, and
+the cluster enforces each key's limit. Prefetched messages hold their keys' slots only briefly: they are
 about 20 ms of work, and are requeued if the handler turns slow (`Feed.tick`).
 """
 

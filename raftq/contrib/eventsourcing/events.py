@@ -4,8 +4,8 @@ An aggregate's versions can arrive out of order, as when a snapshot is taken of 
 a message also names the highest version so far, so a backward search knows where it can stop.
 
 A key's history is *ascending* if its versions have all arrived in order. The last message says so, and thus
-spares a search from reading the others. Only a writer that knows it of the history before adds that mark,
-so an older writer, which adds none, cannot make it wrong.
+spares a search from reading the others. A writer adds that mark only if it knows the earlier messages to be
+ascending. An older release adds no mark, so after its write the history counts as unordered until it is read whole.
 """
 
 from typing import TypeVar

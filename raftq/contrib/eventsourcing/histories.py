@@ -98,7 +98,7 @@ class Newest(NamedTuple):
 
 
 class _Bracket(NamedTuple):
-    """No message with a version in the sought window is missed by reading up from `low`, or down from `high`."""
+    """Where a seek has ended. A read that goes forward starts at `low`, and one that goes back at `high`."""
 
     low: BaseMessage
     high: BaseMessage
@@ -174,7 +174,7 @@ class Histories:
         return self._read_newest(key, None).messages
 
     def _is_ascending(self, key: bytes, history: KeyHistory[BlockingMessage]) -> bool:
-        """Whether the whole history is ascending, of which `history` has at least one message."""
+        """Whether the key's whole history is ascending. `history` is a part of it that is not empty."""
         queue_id = events.queue_id_of(history.messages[0])
         head = self._recall(key, queue_id, history.version)
         if head is None:
@@ -279,7 +279,10 @@ class Histories:
     def _read(
         self, key: bytes, last: BaseMessage, *, after: int, count: int, reverse: bool = False
     ) -> Messages:
-        """Read at a position where the history that `last` ends has a message. Raises: _LogReplacedError."""
+        """Read where the key is known to have a message.
+
+        Raises: _LogReplacedError if there is none, or if it is not in the queue of `last`.
+        """
         history = self._client.read_key(self._log, key, after=after, limit=count, reverse=reverse)
         messages = history.messages
         if not messages or events.queue_id_of(messages[0]) != events.queue_id_of(last):

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from uuid import UUID
 
 from eventsourcing.persistence import (
@@ -39,7 +39,7 @@ from raftq.client.reading.skipped import Skipped
 from raftq.client.results import QueueDescription
 from raftq.contrib.eventsourcing import events
 from raftq.contrib.eventsourcing.heads import UNWRITTEN, Head, RecentHeads
-from raftq.contrib.eventsourcing.histories import Histories, Selection
+from raftq.contrib.eventsourcing.histories import Histories, Messages, Selection
 from raftq.errors import (
     Conflict,
     CrossGroupTransaction,
@@ -79,7 +79,8 @@ class _Write(NamedTuple):
 
     def append_with(self, append: Callable[..., Result]) -> Result:
         """Call the `append` of a client or of a transaction."""
-        # Ids ascend. So if the heads are of different queues, the lowest is of a deleted one, and fails.
+        # A later queue has a higher id. If the heads disagree, the lowest id is that of a deleted queue,
+        # and expecting it makes the append fail.
         queue_ids = [head.queue_id for head in self.before.values() if head.queue_id is not None]
         return append(
             self.log,
@@ -98,14 +99,16 @@ class _Write(NamedTuple):
             self.heads.remember(key, head)
 
 
-def _insert(client: Client, prepare: Callable[[bool], list[_Write]]) -> list[int]:
-    """Commit writes until there is no conflict, and return their offsets.
+class _Prepare(Protocol):
+    def __call__(self, *, may_recall: bool) -> list[_Write]:
+        """Check an insert against heads that it reads, or with `may_recall` also remembered ones."""
 
-    The argument of `prepare` says whether it may use remembered heads.
-    """
+
+def _insert(client: Client, prepare: _Prepare) -> list[int]:
+    """Commit writes until there is no conflict, and return their offsets."""
     with library_errors():
         try:
-            return _commit(client, prepare(True))
+            return _commit(client, prepare(may_recall=True))
         except Conflict:
             pass
         except (QueueNotFound, CrossGroupTransaction) as error:
@@ -114,7 +117,7 @@ def _insert(client: Client, prepare: Callable[[bool], list[_Write]]) -> list[int
                 raise
         while True:
             with suppress(Conflict):
-                return _commit(client, prepare(False))
+                return _commit(client, prepare(may_recall=False))
 
 
 def _commit(client: Client, writes: list[_Write]) -> list[int]:
@@ -168,7 +171,7 @@ class RaftqAggregateRecorder(AggregateRecorder):
         return None
 
     def _prepare(
-        self, stored: Sequence[StoredEvent], may_recall: bool, /, **_kwargs: Any
+        self, stored: Sequence[StoredEvent], *, may_recall: bool, **_kwargs: Any
     ) -> list[_Write]:
         if not stored:
             return []
@@ -195,15 +198,20 @@ class RaftqAggregateRecorder(AggregateRecorder):
     def _checked_head(self, key: bytes, new: list[int], *, may_recall: bool) -> Head:
         """Return a head whose history has none of the `new` versions. Raises: IntegrityError."""
         lowest = min(new)
-        distinct = set(new)
-        if may_recall and len(distinct) == len(new):
+        has_repeats = len(set(new)) < len(new)
+        if may_recall and not has_repeats:
             head = self._histories.heads.recall(key)
             if head is None and lowest in _FIRST_VERSIONS:
                 head = UNWRITTEN
             if head is not None and head.is_below(lowest):
                 return head
-        newest = self._histories.search(key, 1, lambda read: events.highest_of(read[-1]) < lowest)
-        if len(distinct.difference(map(events.version_of, newest.messages))) < len(new):
+
+        def is_enough(messages: Messages) -> bool:
+            return events.highest_of(messages[-1]) < lowest
+
+        newest = self._histories.search(key, 1, is_enough)
+        stored_versions = map(events.version_of, newest.messages)
+        if has_repeats or not set(new).isdisjoint(stored_versions):
             raise IntegrityError(f"a version of {key.decode()!r} would be recorded twice")
         return newest.head
 
@@ -325,7 +333,7 @@ class RaftqTrackingRecorder(TrackingRecorder):
         self._tracking_heads.remember(key, head)
         return head
 
-    def _prepare_tracking(self, tracking: Tracking, may_recall: bool, /) -> list[_Write]:
+    def _prepare_tracking(self, tracking: Tracking, *, may_recall: bool) -> list[_Write]:
         key = tracking.application_name.encode()
         position = tracking.notification_id
         head = self._tracking_heads.recall(key) if may_recall else None
@@ -353,9 +361,9 @@ class RaftqProcessRecorder(RaftqApplicationRecorder, RaftqTrackingRecorder, Proc
         RaftqTrackingRecorder.__init__(self, client, tracking_log)
 
     def _prepare(
-        self, stored: Sequence[StoredEvent], may_recall: bool, /, **kwargs: Any
+        self, stored: Sequence[StoredEvent], *, may_recall: bool, **kwargs: Any
     ) -> list[_Write]:
-        writes = super()._prepare(stored, may_recall)
+        writes = super()._prepare(stored, may_recall=may_recall)
         if (tracking := kwargs.get("tracking")) is not None:
-            writes += self._prepare_tracking(tracking, may_recall)
+            writes += self._prepare_tracking(tracking, may_recall=may_recall)
         return writes

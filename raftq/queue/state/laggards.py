@@ -65,10 +65,10 @@ class Laggards:
         return parts
 
     def _move_window(self, start: int) -> None:
-        """Spare the slowest subscriptions a visit to all others for each of their next messages.
+        """Find the offsets from `start` on that all but the slowest subscriptions have finished.
 
-        Leaving out the square root of the subscriptions balances two costs: that of asking them,
-        and that of moving the window again when more than that many are behind.
+        Acks in that window then visit only the slowest. Those are at most the square root of all,
+        which balances the cost of visiting them against that of moving the window again.
         """
         reaches = [
             subscription.finished.first_missing(max(start, subscription.start))
