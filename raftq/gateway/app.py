@@ -12,6 +12,7 @@ from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.gateway.clients import Clients
@@ -51,15 +52,29 @@ def create_app(settings: Settings, shared_directory: Path | None = None) -> Star
 
     return Starlette(
         routes=[
-            # Routes are tried in order, and these get nearly all requests.
             *_sqs_routes(settings, sqs),
             *_probes(clients),
             Route("/metrics", metrics.scrape),
             *dashboard.routes(),
         ],
-        middleware=[Middleware(HostCheck, settings, clients)],
+        middleware=[Middleware(HostCheck, settings, clients), Middleware(_SqsFirst, sqs)],
         lifespan=lifespan,
     )
+
+
+class _SqsFirst:
+    """ASGI middleware. SDKs post to `/`, and routing such a request costs a tenth as much as serving it."""
+
+    def __init__(self, app: ASGIApp, sqs: SqsEndpoint) -> None:
+        self._app = app
+        self._sqs = sqs
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http" and scope["method"] == "POST" and scope["path"] == "/":
+            response = await self._sqs.handle(Request(scope, receive))
+            await response(scope, receive, send)
+        else:
+            await self._app(scope, receive, send)
 
 
 def _sqs_routes(settings: Settings, sqs: SqsEndpoint) -> list[Route]:

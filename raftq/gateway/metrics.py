@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client import (
@@ -45,6 +46,10 @@ class Metrics:
             buckets=_BUCKETS,
             registry=registry,
         )
+        # Finding a labelled series costs more than updating it, and the labels come from fixed lists.
+        self._requests_of = cache(self._requests.labels)
+        self._messages_of = cache(self._messages.labels)
+        self._seconds_of = cache(self._seconds.labels)
         self.in_progress = Gauge(
             "raftq_gateway_requests_in_progress",
             "Open requests, including long polls.",
@@ -69,10 +74,10 @@ class Metrics:
             self.registry.register(CertificateCollector([tls]))
 
     def record(self, operation: str, code: str, messages: int, seconds: float) -> None:
-        self._requests.labels(operation, code).inc()
-        self._seconds.labels(operation).observe(seconds)
+        self._requests_of(operation, code).inc()
+        self._seconds_of(operation).observe(seconds)
         if messages:
-            self._messages.labels(operation).inc(messages)
+            self._messages_of(operation).inc(messages)
 
     async def keep_counting_dropped_lines(self) -> None:
         """Run until cancelled. A scrape may reach another worker, which reads this one's counter."""

@@ -1,13 +1,13 @@
 """Serves one SQS request: authenticate, decode, dispatch, respond."""
 
 import asyncio
+import os
 import time
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
-from uuid import uuid4
 
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
@@ -77,7 +77,7 @@ class SqsEndpoint:
     async def handle(self, request: Request) -> Response:
         started, progress = time.monotonic(), _Progress()
         reply = requests.format_of(request)
-        request_id = str(uuid4())
+        request_id = _new_request_id()
         headers = {"x-amzn-RequestId": request_id, "cache-control": "no-store"}
         status, code = 200, "OK"
         self._metrics.in_progress.inc()
@@ -186,6 +186,12 @@ class SqsEndpoint:
     async def _end_long_polls_when_stopping(self) -> None:
         await self._stopping.wait()
         self._pollers.end_long_polls()
+
+
+def _new_request_id() -> str:
+    """Random, in the form of a UUID. The module `uuid` takes several times as long."""
+    digits = os.urandom(16).hex()
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
 def _refuse_other_sites(request: Request) -> None:
