@@ -65,10 +65,9 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         self._committer = committer
         self._seconds = seconds
         self._is_open = False
+        self._was_used = False
         self._find_receiver = find_receiver
         self._commit = Commit(parts, seconds)
-        self._locations = self._commit.locations
-        self._buffer = self._commit.buffer
         self._spans: dict[int, tracing.SendSpan] = {}
         """By the position of their message. They end with the transaction."""
 
@@ -83,7 +82,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         return self._receipts
 
     async def __aenter__(self) -> Self:
-        if self._is_open or self._receivers or self._locations or self._buffer:
+        if self._is_open or self._was_used or self._receivers:
             raise InvalidArgument("a transaction can be entered only once; begin another one")
         self._is_open = True
         return self
@@ -114,8 +113,9 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                 else:
                     span.fail(error)
             self._spans.clear()
+            self._was_used = bool(self._commit.locations)
             # A message refers to its transaction, and the garbage collector would never free that cycle.
-            # The old commit is left whole, so that no task can still send a part of it.
+            # The commit is replaced and not emptied, or a task that still has it could send only a part.
             self._commit = Commit(self._parts, self._seconds)
 
     # --- Receiving, sending and acknowledging ------------------------------------------------
@@ -169,7 +169,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         )
         if (first := self._commit.first) is not None:
             # A group that relays also delivers from the partitions that did not move with the first.
-            group_of = self._locations.group_of
+            group_of = self._commit.locations.group_of
             if group_of(first) != first.source.target.group:
                 others = [each for each in found if group_of(each) != group_of(first)]
                 requeue(self._sessions, runs_of(others))
@@ -203,14 +203,14 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         if tracing.is_enabled and tracing.is_outermost():
             span = tracing.SendSpan(queue, self._router.server, headers)
             await span.begin(partial(self.send, queue, body, key=key, **options))
-            self._spans[len(self._buffer) - 1] = span
+            self._spans[len(self._commit.buffer) - 1] = span
             return
         self._check_open()
         info = await self._router.queue(queue, self._seconds)
         seal = self._router.keyring.sealer(queue, is_encrypted=info.is_encrypted)
         body = body if seal is None else seal(as_bytes(body))
-        self._buffer.add(info, body, key, headers, options)
-        self._locations.add(info.name, info.id)
+        self._commit.buffer.add(info, body, key, headers, options)
+        self._commit.locations.add(info.name, info.id)
 
     async def append(
         self,
@@ -252,7 +252,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             )  # fmt: skip
             span = tracing.batch_span(log, self._router.server, headers, bodies)
             await span.begin(work)
-            self._spans[len(self._buffer) - 1] = span
+            self._spans[len(self._commit.buffer) - 1] = span
             return
         self._check_open()
         given = (log, bodies, keys, headers, partition, expected_offset, expected_versions)
@@ -294,7 +294,9 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
 
     async def _pin(self, receiver: Receiver[AnyMessage]) -> None:
         """Receive through the first message's session, if there is one. Raises: CrossGroupTransaction."""
-        first, locations, queue = self._commit.first, self._locations, receiver.info
+        first = self._commit.first
+        locations = self._commit.locations
+        queue = receiver.info
         if first is None:
             return
         locations.add(queue.name, queue.id)
@@ -308,7 +310,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         receiver.pin_to(through, relayed_to=None if group == through else group)
 
     async def _enter(self, messages: Sequence[BaseMessage]) -> None:
-        locations = self._locations
+        locations = self._commit.locations
         for message in messages:
             target = message.source.target
             locations.add(target.queue, target.queue_id)
@@ -324,12 +326,12 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
     async def _finish(self) -> None:
         commit = self._commit
         left = [message for message in commit.received if message not in commit.acked]
-        is_empty = not (commit.acked or self._buffer)
+        is_empty = not (commit.acked or commit.buffer)
         if not is_empty:
             await self._apply()
         if left:
             await commit.requeue(left, "", count=False)
-        if is_empty and self._buffer.conditional:
+        if is_empty and commit.buffer.conditional:
             raise InvalidArgument("a transaction with conditions needs a message or an ack")
 
     async def _apply(self) -> None:
@@ -349,6 +351,6 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
                         await commit.requeue(commit.received, "", count=False)
             raise
         self._receipts = stored.receipts()
-        self._buffer.set_versions(self._receipts)
+        commit.buffer.set_versions(self._receipts)
         if acked := list(commit.acked):
             notify_settled(acked, ranges_of(acked))
