@@ -22,6 +22,7 @@ from raftq.client.transactions.commit import (
     may_be_one_members_fault,
 )
 from raftq.client.transactions.stored import Stored
+from raftq.client.transactions.transaction_buffer import message_size
 from raftq.errors import Conflict, InvalidArgument, RaftqError
 
 
@@ -42,12 +43,13 @@ class _Room:
 
     def take(self, call: _Call) -> bool:
         append = call.append
-        if self.size >= BATCH_BYTES or append.expected_offset is not None:
+        size = self.size + sum(map(message_size, append.bodies, append.keys, append.headers))
+        if size > BATCH_BYTES or append.expected_offset is not None:
             return False
         if not self.keys.isdisjoint(append.expected_versions):
             return False
         self.keys.update(append.keys, append.expected_versions)
-        self.size += sum(map(len, append.bodies))
+        self.size = size
         return True
 
 

@@ -31,22 +31,19 @@ from raftq.errors import RaftqError, TransactionAborted
 from raftq.limits import MAX_TRANSACTION_BATCHES
 
 _PARTS_MAX: Final = MAX_TRANSACTION_BATCHES
-"""Sends, acks and expected versions together. Each send may need a batch, and that limit is the lowest."""
+"""Bounds the sum of sends, acks and expected versions. Of a commit's limits, that on batches is the lowest."""
 
 _Members = Sequence[Member[Commit, Stored]]
 
 
 def _lane_of(commit: Commit) -> Hashable:
-    """A target includes the session, and the first acked partition is where messages without a key go."""
+    """Equal for transactions that may share a commit (rule 1). A message's target includes its session."""
     first = commit.first
-    acked = dict.fromkeys([(message.source.target, message.partition) for message in commit.acked])
-    return (
-        commit.seconds,
-        None if first is None else (first.source.target, first.partition),
-        next(iter(acked), None),
-        frozenset(acked),
-        commit.buffer.destinations(),
-    )
+    decides_group = None if first is None else (first.source.target, first.partition)
+    acked = [(message.source.target, message.partition) for message in commit.acked]
+    decides_partition = acked[0] if acked else None  # For the messages without a key.
+    destinations = commit.buffer.destinations()
+    return commit.seconds, decides_group, decides_partition, frozenset(acked), destinations
 
 
 class _Room:
@@ -67,7 +64,7 @@ class _Room:
             if not self._written_keys.isdisjoint(append.expected_versions):
                 return False
             parts += len(append.expected_versions)
-        size = self._size + buffer.body_bytes()
+        size = self._size + buffer.size()
         if parts > _PARTS_MAX or size > BATCH_BYTES or not self._acked.isdisjoint(commit.acked):
             return False
         self._acked.update(commit.acked)

@@ -43,6 +43,17 @@ def cross_group_error(queue: str, group: GroupId) -> CrossGroupTransaction:
     )
 
 
+def message_size(body: bytes, key: bytes | None, headers: Headers | None) -> int:
+    """About how many bytes a message adds to a commit."""
+    size = len(body) + len(key or b"")
+    if headers:
+        for name, value in headers.items():
+            size += len(name)
+            if isinstance(value, str | bytes):
+                size += len(value)
+    return size
+
+
 class _Send(NamedTuple):
     queue: QueueInfo
     partition: Partition | None
@@ -111,8 +122,8 @@ class TransactionBuffer:
         self._sends += other._sends
         self.conditional += other.conditional
 
-    def body_bytes(self) -> int:
-        return sum([len(send.body) for send in self._sends])
+    def size(self) -> int:
+        return sum([message_size(send.body, send.key, send.headers) for send in self._sends])
 
     def keys(self) -> list[bytes | None]:
         return [send.key for send in self._sends]
