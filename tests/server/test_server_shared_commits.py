@@ -5,6 +5,7 @@ The first of several concurrent calls is sent by itself. Those after it are the 
 
 import asyncio
 from copy import copy
+from functools import partial
 
 import pytest
 from secured_world import SecuredWorld
@@ -16,6 +17,7 @@ from raftq import (
     ConnectionFailed,
     InvalidArgument,
     MessageTooLarge,
+    ProtocolError,
     QueueFull,
     Receipts,
     SessionExpired,
@@ -41,7 +43,7 @@ class Pipeline:
         self.sink = f"{name}-out"
         self.commits = []
         self.disturbances = []
-        """Each replaces one attempt of a commit with several acks, and gets a function that makes it."""
+        """Each replaces one attempt of a shared commit, and gets a function that makes it."""
         exchange = GroupSession._exchange
 
         async def observed(session, connection, kind, parts, *rest):
@@ -52,7 +54,8 @@ class Pipeline:
                 commit = decode_commit(memoryview(b"".join(parts)))
                 acked = [item.stop - item.start for acks in commit.acks for item in acks.items]
                 self.commits.append(sum(acked))
-                if sum(acked) > 1 and self.disturbances:
+                is_shared = sum(acked) > 1 if acked else len(self.commits) > 1
+                if is_shared and self.disturbances:
                     return await self.disturbances.pop(0)(attempt)
             return await attempt()
 
@@ -287,6 +290,107 @@ async def test_an_invalid_message_fails_only_its_transaction(pipeline):
     assert await kinds(calls) == [*[Receipts] * 3, InvalidArgument, MessageTooLarge]
     assert pipeline.commits[:2] == [1, 4]
     assert await pipeline.output() == numbers(0, 1, 2)
+
+
+@with_pipeline()
+async def test_an_invalid_message_fails_only_its_transaction_after_a_lost_attempt(pipeline):
+    async def delay(attempt):
+        delayed.append(attempt)
+        raise Timeout
+
+    delayed = []
+    for is_moved in (False, True):
+        *valid, invalid = await pipeline.jobs(4)
+        if is_moved:
+            group = invalid.receipt.group % 3 + 1
+            await pipeline.client.cluster.move_partition(pipeline.source, 0, group=group)
+        pipeline.disturbances = [delay]
+        calls = [*map(pipeline.forward, valid), pipeline.forward(invalid, dedup_id="refused")]
+        *receipts, error = await outcomes(calls)
+        assert list(map(type, receipts)) == [Receipts] * 3
+        assert (type(error), error.outcome) == (InvalidArgument, "not_applied")
+        await pipeline.client.ack(invalid)
+    assert len(delayed) == 2
+    assert sorted(await pipeline.output()) == numbers(0, 0, 1, 1, 2, 2)
+
+
+@with_pipeline()
+async def test_a_refused_repeat_neither_hides_nor_repeats_an_applied_commit(pipeline):
+    for is_moved in (False, True):
+        jobs = await pipeline.jobs(4)
+        if is_moved:
+            group = jobs[0].receipt.group % 3 + 1
+            await pipeline.client.cluster.move_partition(pipeline.source, 0, group=group)
+        # A node checks `max_message_bytes`, which may have been lowered, before it looks for the number.
+        pipeline.disturbances = [lose_response, refuse(MessageTooLarge())]
+        receipts = await asyncio.gather(*pipeline.start(jobs))
+        output = await pipeline.output()
+        assert [output[own[0].offset] for own in receipts] == numbers(0, 1, 2, 3)
+    assert len(output) == 8
+
+
+@with_pipeline()
+async def test_a_refused_repeat_splits_a_commit_only_after_fencing_a_delayed_attempt(pipeline):
+    async def delay(attempt):
+        delayed.append(attempt)
+        raise Timeout
+
+    delayed = []
+    pipeline.disturbances = [delay, refuse(MessageTooLarge())]
+    await asyncio.gather(*pipeline.start(await pipeline.jobs(4)))
+    with pytest.raises(SessionExpired):
+        await delayed[0]()
+
+
+@with_pipeline()
+async def test_appends_are_stored_once_after_a_refused_repeat(pipeline):
+    for first_attempt in (lose_response, refuse(Timeout())):
+        pipeline.commits.clear()
+        pipeline.disturbances = [first_attempt, refuse(MessageTooLarge())]
+        calls = [pipeline.client.append(pipeline.sink, [body]) for body in numbers(0, 1, 2)]
+        receipts = await asyncio.gather(*calls)
+        assert not pipeline.disturbances
+    assert [own[0].offset for own in receipts] == [3, 4, 5]
+    assert await pipeline.output() == numbers(0, 1, 2, 0, 1, 2)
+
+
+@with_pipeline()
+async def test_nodes_without_conditions_leave_the_outcome_of_a_refused_repeat_unknown(pipeline):
+    old_node = ProtocolError("the batches of a COMMIT do not add up to its length")
+    pipeline.disturbances = [lose_response, refuse(MessageTooLarge()), refuse(old_node)]
+    _, *errors = await outcomes(pipeline.start(await pipeline.jobs(3)))
+    assert [(type(error), error.outcome) for error in errors] == [(MessageTooLarge, "unknown")] * 2
+    assert await pipeline.output() == numbers(0, 1, 2)
+
+
+@with_pipeline()
+async def test_a_transaction_that_was_left_empty_commits_its_sends_when_entered_again(pipeline):
+    [job] = await pipeline.jobs(1)
+    transaction = pipeline.client.transaction()
+    async with transaction:
+        pass
+    async with transaction:
+        await transaction.send(pipeline.sink, job.body)
+        await transaction.ack(job)
+    assert await pipeline.output() == numbers(0)
+
+
+@with_pipeline()
+async def test_headers_count_towards_the_size_of_a_shared_commit(pipeline):
+    headers = {"large": bytes(60 * KIB)}
+    await asyncio.gather(
+        *[pipeline.forward(job, headers=headers) for job in await pipeline.jobs(7)]
+    )
+    assert pipeline.commits == [1, 4, 2]
+
+
+@with_pipeline()
+async def test_small_appends_do_not_wait_for_a_large_one(pipeline):
+    append = partial(pipeline.client.append, pipeline.sink)
+    large_headers = {"large": bytes(60 * KIB)}
+    for large in (append([bytes(300 * KIB)]), append([b""] * 5, headers=large_headers)):
+        _, first, second, last = await asyncio.gather(*[append([b""]) for _ in range(3)], large)
+        assert first[0].sent_batch == second[0].sent_batch != last[0].sent_batch
 
 
 @with_pipeline()

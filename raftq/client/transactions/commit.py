@@ -11,6 +11,9 @@ Rules:
    was cancelled. Either would make the members wait or commit for each other's sake.
 3. While an attempt may have been applied, rule 2 is suspended, and the same request is repeated under the
    same number. Sending its members in another request could apply them twice.
+4. A node refuses an invalid message before it looks for earlier attempts. If that happens to a repeat, a
+   *probe* follows under the same number, or all members would fail for one's sake. A probe has conditions
+   that cannot hold in place of the messages. It gets the response of an applied attempt, or else a conflict.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -18,11 +21,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
-from raftq.batch import read_header
+from raftq.batch import Header, encode_one, read_header
+from raftq.batch.conditions import Condition
 from raftq.client.compat import older_nodes
 from raftq.client.consuming.settle import Runs, Settling, receipts_of, runs_of, stale_error
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage, DeliveryReceipt
+from raftq.client.options import OFFSET_MAX
 from raftq.client.producing.outgoing import sent_batch
 from raftq.client.sharing import Member
 from raftq.client.transactions.append import Append
@@ -91,18 +96,24 @@ def may_be_one_members_fault(error: RaftqError) -> bool:
 
 
 class _CommitDeadline(RetryDeadline):
-    """Also stops retrying when `can_move` says so, and as rules 2 and 3 demand."""
+    """Also stops retrying when `can_move` says so, and applies rules 2 to 4."""
 
-    __slots__ = ("_members", "can_move")
+    __slots__ = ("_members", "can_move", "refusal")
 
     def __init__(self, router: Router, seconds: float, members: _Members) -> None:
         super().__init__(router.outside, seconds, router.explain)
         self.can_move: Callable[[], bool] = lambda: False
+        self.refusal: RaftqError | None = None
+        """The error for which the next attempts are probes."""
         self._members = members
 
     @property
     def verdicts(self) -> tuple[type[RaftqError], ...]:
-        """Without QueueFull here, one lost attempt would make all members wait until all fit at once."""
+        """See `GroupSession.command`.
+
+        A shared commit is split when a queue is full, even after a lost attempt. Otherwise all its members
+        would wait until they fit at once.
+        """
         return (Conflict, QueueFull) if self._members else (Conflict,)
 
     def check_members(self) -> None:
@@ -111,13 +122,12 @@ class _CommitDeadline(RetryDeadline):
             raise MemberLeftError
 
     def pause_us(self, error: WireError, *, repeatable: bool = True) -> int:
-        is_shared_and_unapplied = bool(self._members) and not self.unknown
-        if (
-            is_shared_and_unapplied
-            and isinstance(error, RaftqError)
-            and may_be_one_members_fault(error)
-        ):
-            raise error
+        if self._members and isinstance(error, RaftqError) and may_be_one_members_fault(error):
+            if not self.unknown:
+                raise error
+            if self.refusal is None and isinstance(error, InvalidArgument | MessageTooLarge):
+                self.refusal = error
+                return 0
         pause = super().pause_us(error, repeatable=repeatable)
         if not self.unknown and self.can_move():
             raise _GroupDiedError
@@ -199,11 +209,15 @@ class Commit:
             except _GroupDiedError:
                 continue
             except Conflict as error:
+                if deadline.refusal is not None:
+                    raise deadline.refusal from None
                 raise self.buffer.explain(error) from error
             except ProtocolError as error:
-                if older_nodes.lacks_conditions(error):
-                    raise older_nodes.too_old("conditional appends need raftq 0.5") from error
-                raise
+                if not older_nodes.lacks_conditions(error):
+                    raise
+                if deadline.refusal is not None:
+                    raise deadline.refusal from None
+                raise older_nodes.too_old("conditional appends need raftq 0.5") from error
             except TransactionAborted as error:
                 if len({each.partition for each in self.acked}) > 1:
                     await self.locations.refresh()
@@ -266,6 +280,8 @@ class Commit:
                 tuple(batches),
                 conditions,
             )
+            if deadline.refusal is not None:
+                request = _probe_for(request)
             return FrameKind.COMMIT, transactions.encode_commit(request)
 
         session = self._sessions.of(through)
@@ -313,6 +329,32 @@ class Commit:
         """Nack messages. Errors are ignored: the delivery has ended, or its visibility timeout will."""
         with suppress(RaftqError):
             await self._settling.nack(messages, delay=0.0, reason=reason, count=count, reject=False)
+
+
+def _probe_for(request: transactions.Commit) -> transactions.Commit:
+    """It names the same partitions, because after a move they decide which group has the response."""
+    headers = list(map(read_header, request.batches))
+    parts: list[Header | Condition] = [*headers, *request.conditions]
+    partitions = dict.fromkeys((part.queue, part.partition) for part in parts)
+    impossible = tuple(
+        Condition(queue, partition, next_offset=OFFSET_MAX, versions=())
+        for queue, partition in partitions
+    )
+    # A node refuses a commit without acks and messages, so an empty message stands in for all of them.
+    placeholders = tuple(map(_placeholder_for, headers[:1]))
+    return request._replace(batches=placeholders, conditions=impossible)
+
+
+def _placeholder_for(batch: Header) -> bytes:
+    return encode_one(
+        b"",
+        queue=batch.queue,
+        partition=batch.partition,
+        producer=batch.producer,
+        epoch=batch.epoch,
+        sequence=batch.sequence,
+        time=batch.max_time,
+    )
 
 
 def _write_of(batches: Sequence[bytes]) -> Write | None:
