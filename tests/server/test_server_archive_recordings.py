@@ -1,6 +1,7 @@
 """Exports and replays of a log archive, against those of the data directories of the same run, without a JVM."""
 
 import asyncio
+import json
 import pickle
 from contextlib import nullcontext
 
@@ -92,6 +93,10 @@ def exported(root):
     return counted(pyarrow.dataset.dataset(root, partitioning="hive").to_table().to_pylist())
 
 
+def format_of(root):
+    return json.loads((root / export_files.MANIFEST).read_text())["format"]
+
+
 def assert_recordings_are_equal(saved, tmp_path):
     expected = played(saved.directories)
     assert played(saved.archive) == expected
@@ -123,11 +128,14 @@ def test_an_interrupted_export_is_completed_only_from_the_archive(saved, tmp_pat
         export(saved.archive, root)
     executors.limit = None
     assert exported(root)
+    # Release 0.5.0 would continue after the last file, but it refuses any format other than 1.
+    assert format_of(root) == 2
     with pytest.raises(InvalidArgument, match="did not finish"):
         export(saved.directories, root)
     with pytest.raises(InvalidArgument, match="did not finish"):
         open_recording(root)
     export(saved.archive, root)
+    assert format_of(root) == 1
     export(saved.directories, tmp_path / "reference")
     assert exported(root) == exported(tmp_path / "reference")
     assert played(root) == played(saved.directories)

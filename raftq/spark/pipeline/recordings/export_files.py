@@ -54,6 +54,8 @@ ROW_GROUP_BYTES: Final = 4 * MIB
 """Both before compression. A reader or writer holds one row group for each partition."""
 
 _FORMAT: Final = 1
+_UNFINISHED_FORMAT: Final = 2
+"""The format while a queue `is_unfinished`. A release that ignores that mark then refuses the export."""
 _BLOCKS_MAX: Final = 1_000
 _DAY_US: Final = 86_400 * SECOND
 _NAME: Final = re.compile(r"part-(\d+)-(\d+)-(\d+)\.parquet")
@@ -92,7 +94,7 @@ def read_manifest(root: Location) -> ExportManifest:
         manifest = msgspec.json.decode((root / MANIFEST).read_bytes(), type=ExportManifest)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Corrupted(f"{root / MANIFEST} cannot be read: {error}") from error
-    if manifest.format != _FORMAT:
+    if manifest.format not in {_FORMAT, _UNFINISHED_FORMAT}:
         raise UnsupportedVersion(f"{root} has export format {manifest.format}; upgrade raftq")
     for name in manifest.queues:
         if name not in SYSTEM_QUEUES:
@@ -101,6 +103,8 @@ def read_manifest(root: Location) -> ExportManifest:
 
 
 def write_manifest(root: Location, manifest: ExportManifest) -> None:
+    is_unfinished = any(queue.is_unfinished for queue in manifest.queues.values())
+    manifest.format = _UNFINISHED_FORMAT if is_unfinished else _FORMAT
     data = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
     if isinstance(root, S3Path):
         (root / MANIFEST).upload(data)
