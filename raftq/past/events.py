@@ -157,6 +157,7 @@ def changes(
         kind = step.header[0] if step.header else 0
         step_changes = _published(step) + journal
         journal.clear()
+        arrived: PartitionState | None = None
         if meta.position == 0:
             transaction = range(0)
         if kind == layout.COMMIT:
@@ -169,7 +170,9 @@ def changes(
         else:
             transition = transitions.after(step)
             if transition is not None and transition.command.action != FENCE:
-                yield from _arrived(transition.partition, step)
+                arrived = transition.partition
+        if arrived is not None and not for_waits:
+            yield from _arrived(arrived, step)
         for change in step_changes:
             if not for_waits and change.kind in _FOR_WAITS:
                 continue
@@ -199,6 +202,10 @@ def changes(
                 yield from publish_times.attach(event)
             else:
                 yield event
+        # The state is that after the step, which requeues deliveries if a recovery has lost messages.
+        # Listed first, their new wait would hide how those deliveries ended.
+        if arrived is not None and for_waits:
+            yield from _arrived(arrived, step)
 
 
 def _arrived(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEvent]:

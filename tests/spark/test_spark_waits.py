@@ -17,6 +17,7 @@ from raftq.past.replay import Replay
 from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS, move
 from raftq.queue.commands.activate import encode_activate_level
+from raftq.queue.commands.losses import DiscardLost, encode_discard_lost
 from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Command
 from raftq.spark.analysis.scans import plan_events
@@ -121,3 +122,17 @@ def test_only_a_move_to_another_cluster_removes_the_backlog(tmp_path, destinatio
     events = waits(tmp_path, leader)
     assert offsets_of(row for row in events if row["event"] == "removed") == removed
     assert [row["move"] for row in events if row["event"] == "departed"] == [9]
+
+
+def test_a_delivery_that_a_recovery_requeues_during_a_move_ends_before_the_backlog(tmp_path):
+    leader = Leader(partitions=1)
+    leader.add(Command(encode_activate_level(levels.KEPT_FILES.level)))
+    leader.add(leader.command([b"x"] * 2))
+    leader.add(Command(commands.encode_open_session()))
+    taker = commands.Taker(leader.replies[0].session, 0, 1, 1, QUEUE, "default", 1)
+    leader.add(Command(commands.encode_deliver([taker])))
+    leader.add(Command(move.encode_move(move.Move(move.FENCE, QUEUE, 0, move=9))))
+    leader.add(Command(encode_discard_lost(DiscardLost(((QUEUE, 0, 1, 2),)))))
+    leader.add(Command(move.encode_move(move.Move(move.UNFENCE, QUEUE, 0, move=9))))
+    events = [row for row in waits(tmp_path, leader) if row["subscription"] and row["offset"] == 0]
+    assert [row["event"] for row in events] == ["waiting", "delivered", "requeued", "backlog"]
