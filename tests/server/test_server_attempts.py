@@ -196,7 +196,7 @@ def check_span(spark, tables, source):
     times = sorted(row["delivered_at"] for row in whole)
     since = times[len(times) * 3 // 5]
     until = times[len(times) * 4 // 5]
-    names = ("attempts", "earlier_attempts", "waiting")
+    names = ("attempts", "earlier_attempts", "waiting", "events")
     cut = tables_of(spark, source, names, queues=["jobs"], since=since, until=until)
     assert cut["span"] == (since, until)
     begun = [as_of(row, until) for row in whole if row["delivered_at"] < until]
@@ -205,6 +205,8 @@ def check_span(spark, tables, source):
     assert counted(cut["attempts"]) == counted(inside)
     earlier = [row for row in begun if row["delivered_at"] < since <= (row["ended_at"] or until)]
     assert counted(cut["earlier_attempts"]) == counted(earlier)
+    events = [row for row in of_jobs(tables["events"]) if since <= row["log_time"] < until]
+    assert counted(cut["events"]) == counted(events)
     assert all(row["due_at"] and row["key"] and not row["left_at"] for row in cut["waiting"])
     served_later = {place_of(row) for row in whole if row["due_at"] < until <= row["delivered_at"]}
     assert served_later <= set(map(place_of, cut["waiting"]))
@@ -221,7 +223,7 @@ def test_a_span_has_the_keys_and_times_of_messages_that_were_sent_before_it(
 def test_that_holds_for_other_seeds_and_for_data_directories(spark, tmp_path, seed):
     recorded = record(tmp_path, seed)
     source = recorded.saved.archive if seed % 2 else recorded.saved.directories
-    tables = tables_of(spark, source, ("attempts", "waiting", "messages"))
+    tables = tables_of(spark, source, ("attempts", "waiting", "messages", "events"))
     check_attempts(tables, recorded)
     check_waiting(tables, recorded)
     check_span(spark, tables, source)
@@ -267,11 +269,11 @@ def archive_with_gap(root, monkeypatch):
         world.run(1)
         archive(world, store)
     assert any(interval.after for interval in intervals(store, 1))
-    return write_store(store, root)
+    return write_store(store, root), intervals(store, 1)[-1].end.log_time / 1e6
 
 
 def test_a_gap_is_refused_or_leaves_unknown_what_happened_in_it(spark, tmp_path, monkeypatch):
-    root = archive_with_gap(tmp_path, monkeypatch)
+    root, _ = archive_with_gap(tmp_path, monkeypatch)
     with pytest.raises(Corrupted, match=r"gap from .* \(allow gaps"):
         attempts(spark, root)
     tables = tables_of(spark, root, ("attempts", "waiting", "events"), allow_gaps=True)
@@ -293,6 +295,49 @@ def test_a_gap_is_refused_or_leaves_unknown_what_happened_in_it(spark, tmp_path,
     ]
     held = [row["event"] for row in tables["events"] if row["queue_name"] == "held"]
     assert sorted(held) == ["acked", "delivered", "published"]
+
+
+@pytest.mark.soak
+def test_a_delivery_that_ended_in_a_gap_is_not_open_in_a_later_span(spark, tmp_path, monkeypatch):
+    root, end = archive_with_gap(tmp_path, monkeypatch)
+    tables = tables_of(spark, root, ("earlier_attempts", "periods"), since=end)
+    assert tables["gaps"] == []
+    still_open = sorted((row["queue_name"], row["key"]) for row in tables["earlier_attempts"])
+    assert still_open == [("unseen", None), ("waited-held", b"k")]
+    assert "held-ended" not in {row["queue_name"] for row in tables["periods"]}
+
+
+@pytest.mark.soak
+def test_a_span_looks_back_only_as_far_as_its_tables_need(spark, tmp_path):
+    async def begin(client):
+        for name in ("forgotten", "joined", "held"):
+            await client.create_queue(name, partitions=1)
+            await client.send(name, b"x", key=b"k")
+        await client.lease("held", visibility_timeout=3_000)
+
+    async def join(client):
+        await client.ack(await client.receive("joined"))
+        await client.subscribe("joined", "late")
+
+    with World("n1", groups=1) as world:
+        world.carry_out(begin)
+        work(world, 12, partitions=1)
+        world.run(1)
+        since = world.machines["n1"].clock.wall() / 1e6
+        work(world, 2)
+        world.carry_out(join)
+        archive(world, store := MemoryStore(), sizes=Sizes(interval_entries=9))
+    root = write_store(store, tmp_path)
+    tables = tables_of(spark, root, ("earlier_attempts",), queues=["held"], since=since)
+    [held] = tables["earlier_attempts"]
+    assert (held["key"], held["due_at"]) == (b"k", held["sent_at"])
+    with read_history(
+        spark, root, queues=["forgotten", "jobs"], since=since, only_attempts=True
+    ) as history:
+        assert [bool(row.due_at and row.sent_at) for row in history.attempts.collect()] == [
+            True
+        ] * 2
+        assert [row.key for row in history.waiting.collect()] == [None]
 
 
 @pytest.mark.soak

@@ -43,3 +43,30 @@ def test_jobs_log_in_and_usage_adds_up(spark, tmp_path):
     assert sum(row["sent"] for row in days) == 4
     assert all(row["day"] % 86_400 == 0 for row in days)
     assert list(open_recording(tmp_path / "data").queues) == ["orders"]
+
+
+@pytest.mark.soak
+def test_attempts_come_from_a_secured_cluster_and_its_encrypted_archive_in_s3(spark, s3, tmp_path):
+    from typer.testing import CliRunner
+
+    from raftq.cli.main import app
+    from raftq.spark.analysis.attempts import attempts
+
+    with Cluster(1, data=tmp_path, groups=1, admin_password="secret") as cluster:
+        with cluster.client() as admin:
+            admin.create_queue("orders", partitions=1)
+            admin.create_user("etl", password="etl")
+            admin.create_user("auditor")
+            admin.grant("auditor", ["audit"])
+            token = admin.create_token("auditor").secret
+            admin.send("orders", b"x", key=b"k")
+            admin.nack(admin.receive("orders", wait=30), reason="no", reject=True)
+        with pytest.raises(AccessDenied, match="audit"):
+            attempts(spark, cluster.url, user="etl", password="etl")
+        live = attempts(spark, cluster.url, queues="orders", token=token).collect()
+        login = {"RAFTQ_USER": "admin", "RAFTQ_PASSWORD": "secret"}
+        environment = {**login, "RAFTQ_BACKUP_PASSPHRASE": "a passphrase"}
+        result = CliRunner().invoke(app, ["archive", s3, "--url", cluster.url], env=environment)
+        assert result.exit_code == 0, result.output
+    assert [(row.key, row.outcome, row.error) for row in live] == [(b"k", "dead", "no")]
+    assert attempts(spark, s3, queues="orders", since="1h").collect() == live

@@ -40,10 +40,18 @@ def attempts(
         InvalidArgument: The source, a time or an option is invalid.
         QueueNotFound: The source has no such queue.
         Corrupted: A part of the source is damaged or missing.
+        Busy: A running node compacted a file during the read.
         ConnectionFailed: A node of the cluster does not serve its logs.
     """
     with read_history(
-        spark, source, queues=queues, since=since, until=until, allow_gaps=allow_gaps, **options
+        spark,
+        source,
+        queues=queues,
+        since=since,
+        until=until,
+        allow_gaps=allow_gaps,
+        only_attempts=True,
+        **options,
     ) as history:
         for gap in history.gaps:
             warnings.warn(f"the table attempts is incomplete: {gap}", stacklevel=2)

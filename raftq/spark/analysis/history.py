@@ -3,7 +3,7 @@
 Three tables are staged in Spark's disk cache, which works on any master: the events as ranges, the
 messages, and the periods that `periods` makes of both. The tables of a `History` are views of those.
 
-A span of an archive takes two reads: the span's, and then one of as much before it as its messages need.
+With `since`, an archive is read twice: first the span, and then the time back to its oldest message's send.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,6 +21,7 @@ from raftq.past.events import HELD, KINDS
 from raftq.spark.analysis import periods, scans
 from raftq.spark.analysis.scans import Source
 from raftq.spark.tables import EVENTS, schema_of
+from raftq.spark.tasks import task_errors
 from raftq.spark.time_span import Moment, TimeSpan
 
 _GAPS_MAX: Final = 1_000
@@ -92,6 +93,8 @@ class _Summary(NamedTuple):
     last_time: int
     first_send: int
     """When the oldest message was sent that has an event or is in a backlog, as far as that is known."""
+    first_delivered_send: int
+    """The same among the messages that were delivered."""
 
 
 def read_history(
@@ -102,16 +105,18 @@ def read_history(
     since: Moment | None = None,
     until: Moment | None = None,
     allow_gaps: bool = False,
+    only_attempts: bool = False,
     **options: object,
 ) -> History:
     """Replay a log once, and return its tables.
 
-    The arguments and errors are those of `raftq.spark.analysis.attempts.attempts`.
+    The arguments and errors are those of `raftq.spark.analysis.attempts.attempts`. With `only_attempts`,
+    an archive is read back only as far as the table `attempts` needs, so the others may lack keys and times.
     """
     span = TimeSpan.parse(since, until)
     source_options = scans.reader_options(source, queues, options)
     archive_end = scans.archive_end(source_options)
-    # Other sources are replayed from their start whatever the span, so one read of them gives everything.
+    # Data directories and clusters are always replayed from their start, so they need no second read.
     read_span = span if archive_end is not None else TimeSpan(until=span.until)
     start = span.since or 0
     with ExitStack() as staged:
@@ -121,8 +126,10 @@ def read_history(
         known = read.before(span.until)
         in_span = known.since(start)
         event_count = summary.event_count
+        earlier = None
         if archive_end is not None and start > 0:
-            earlier = _look_back(spark, source_options, read, summary.first_send, start, staged)
+            first_send = summary.first_delivered_send if only_attempts else summary.first_send
+            earlier = _look_back(spark, source_options, read, first_send, start, staged)
             event_count += _summarize(earlier.ranges).event_count
             known = _Input(
                 ranges=earlier.ranges.union(in_span.ranges),
@@ -132,11 +139,15 @@ def read_history(
         all_periods = periods.periods_of(
             known.ranges, known.messages, event_count=event_count, tasks_min=tasks_min
         )
+        if earlier is not None:
+            all_periods = periods.without_earlier_gaps(all_periods, earlier.ranges, start)
         _stage(all_periods, staged)
         names = _stage(known.ranges.select("queue", "queue_name").distinct(), staged)
         attempts = periods.attempts_of(all_periods, names)
         waiting = periods.waiting_of(all_periods, names, known.ranges)
         events = periods.each_message(in_span.ranges.where(sql.col("event").isin(*KINDS)))
+        if archive_end is not None:
+            events = periods.with_send_times(events, known.messages)
         last_time = max(summary.last_time, archive_end or 0)
         if span.until is not None:
             last_time = min(last_time, span.until)
@@ -162,8 +173,8 @@ def read_history(
 def _read(
     spark: SparkSession, options: Mapping[str, str], staged: ExitStack, *, allow_gaps: bool
 ) -> tuple[_Input, list[str]]:
-    """The staged rows of a source, and its gaps. Raises: Corrupted."""
-    with ExitStack() as log_leases:
+    """The staged rows of a source, and its gaps. Raises: Corrupted, Busy."""
+    with task_errors(), ExitStack() as log_leases:
         event_scan = scans.plan_events(options, log_leases, allow_gaps=allow_gaps)
         message_scan = scans.plan_messages(options, log_leases, allow_gaps=allow_gaps)
         ranges = event_scan.rows(spark).withColumn("position", sql.monotonically_increasing_id())
@@ -207,7 +218,7 @@ def _look_back(
 
 
 def _stage(rows: DataFrame, staged: ExitStack) -> DataFrame:
-    """The stack frees tables in reverse order, so Spark never rebuilds one that depends on a freed one."""
+    """Cache the rows until `staged` closes. It frees the newest first, or Spark would rebuild its dependents."""
     rows.persist(StorageLevel.DISK_ONLY)
     staged.callback(rows.unpersist)
     return rows
@@ -222,17 +233,20 @@ def _summarize(ranges: DataFrame) -> _Summary:
     micros = sql.unix_micros("log_time")
     # A delivery that is open at the start has a time from before the log, and an empty log has the time 0.
     is_covered = ~sql.col("event").isin("delivered", HELD) & (micros > 0)
+    sent = sql.unix_micros("published_at")
     (row,) = ranges.agg(
         sql.sum("count").alias("event_count"),
         sql.min(sql.when(is_covered, micros)).alias("first_time"),
         sql.max(micros).alias("last_time"),
-        sql.min(sql.unix_micros("published_at")).alias("first_send"),
+        sql.min(sent).alias("first_send"),
+        sql.min(sql.when(sql.col("event") == "delivered", sent)).alias("first_delivered_send"),
     ).collect()
     return _Summary(
         event_count=row.event_count or 0,
         first_time=row.first_time or 0,
         last_time=row.last_time or 0,
         first_send=row.first_send or 0,
+        first_delivered_send=row.first_delivered_send or 0,
     )
 
 

@@ -48,6 +48,14 @@ def each_message(ranges: DataFrame) -> DataFrame:
     )
 
 
+def with_send_times(events: DataFrame, messages: DataFrame) -> DataFrame:
+    """Fills in `published_at`, which the tasks of an archive know only within their own interval."""
+    sends = messages.select(*_MESSAGE, "sent_at").hint("merge")
+    return events.join(sends, list(_MESSAGE), "left").withColumn(
+        "published_at", sql.coalesce("published_at", "sent_at")
+    )
+
+
 def periods_of(
     ranges: DataFrame, messages: DataFrame, *, event_count: int, tasks_min: int
 ) -> DataFrame:
@@ -148,7 +156,8 @@ def _paired(events: DataFrame) -> DataFrame:
         sql.when(~is_attempt | is_settled, sql.col("next_reason")).alias("reason"),
         "session",
         "delivery",
-        sql.when(~is_attempt, sql.col("last_seen")).alias("last_seen"),
+        sql.when(~is_attempt | ~has_end, sql.col("last_seen")).alias("last_seen"),
+        sql.when(~has_end, sql.col("next_at")).alias("ended_by"),
     )
 
 
@@ -189,18 +198,20 @@ def attempts_of(periods: DataFrame, names: DataFrame) -> DataFrame:
     )
 
 
-def waiting_of(periods: DataFrame, names: DataFrame, ranges: DataFrame) -> DataFrame:
-    """The waits that ended without a delivery, or have not ended.
+def _with_left_out(periods: DataFrame, ranges: DataFrame) -> DataFrame:
+    """Adds the column `is_left_out`: whether a snapshot or a move in `ranges` follows the message's last event.
 
-    A later snapshot or move restates each message that still waits. One that it leaves out has finished
-    in a part of the log that the reader lacks, and would otherwise seem to wait forever.
+    Those restate each unfinished message. One that they leave out has finished in a part of the log that
+    the reader lacks, and would otherwise seem to wait or to be in flight forever.
     """
     event = sql.col("event")
     restarts = ranges.where(event == BEGAN).groupBy(sql.col("group").alias("began_in"))
     departures = ranges.where(event == DEPARTED).groupBy("queue", "partition")
-    waits = (
-        periods.where(~sql.col("is_attempt"))
-        .join(
+    is_left_out = (sql.col("last_seen.index") < sql.col("began_at")) | (
+        sql.col("last_seen.move") < sql.col("departed_by")
+    )
+    return (
+        periods.join(
             sql.broadcast(restarts.agg(sql.max("index").alias("began_at"))),
             sql.col("last_seen.group") == sql.col("began_in"),
             "left",
@@ -210,11 +221,22 @@ def waiting_of(periods: DataFrame, names: DataFrame, ranges: DataFrame) -> DataF
             ["queue", "partition"],
             "left",
         )
+        .withColumn("is_left_out", sql.coalesce(is_left_out, sql.lit(False)))
+        .select(*periods.columns, "is_left_out")
     )
-    is_left_out = (sql.col("last_seen.index") < sql.col("began_at")) | (
-        sql.col("last_seen.move") < sql.col("departed_by")
-    )
-    has_vanished = sql.col("ended_at").isNull() & sql.coalesce(is_left_out, sql.lit(False))
+
+
+def without_earlier_gaps(periods: DataFrame, earlier_ranges: DataFrame, since: int) -> DataFrame:
+    """Drops the deliveries that ended in a gap before `since`, which would seem open throughout the span."""
+    is_over = sql.col("is_left_out") | (sql.unix_micros("ended_by") < since)
+    ended_in_gap = sql.col("outcome").eqNullSafe("open") & sql.coalesce(is_over, sql.lit(False))
+    return _with_left_out(periods, earlier_ranges).where(~ended_in_gap).drop("is_left_out")
+
+
+def waiting_of(periods: DataFrame, names: DataFrame, ranges: DataFrame) -> DataFrame:
+    """The waits that ended without a delivery, or have not ended."""
+    waits = _with_left_out(periods.where(~sql.col("is_attempt")), ranges)
+    has_vanished = sql.col("ended_at").isNull() & sql.col("is_left_out")
     return _named(waits.where(~has_vanished), names).select(
         *("queue_name", "queue", "subscription", "partition", "offset", "key", "due_at"),
         sql.col("ended_at").alias("left_at"),

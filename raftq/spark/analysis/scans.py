@@ -29,6 +29,7 @@ from raftq.spark.files.reader import RaftqReader
 from raftq.spark.files.remote import renewing_log_leases
 from raftq.spark.options import Options
 from raftq.spark.tables import EVENTS, MESSAGES, WAITS, arrow_schema, schema_of
+from raftq.spark.tasks import task_errors
 from raftq.spark.time_span import TimeSpan
 
 Source = str | Path | Iterable[str | Path]
@@ -75,7 +76,8 @@ def _run_tasks(
     for batch in numbers:
         for number in batch.column(0).to_pylist():
             try:
-                yield from pickle.loads(pickled[number])()  # noqa: S301 - the driver made it.
+                with task_errors():
+                    yield from pickle.loads(pickled[number])()  # noqa: S301 - the driver made it.
             except Corrupted as error:
                 yield pa.RecordBatch.from_pylist([{"error": str(error)}], schema)
 

@@ -4,13 +4,12 @@ A replay begins with the deliveries that are open in its snapshot. An earlier pa
 they are left out, unless they were made before the archive's beginning or in a gap.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftq.archive.reader import read_chain
 from raftq.errors import Corrupted
-from raftq.past.events import HELD, KINDS, LogEvent
-from raftq.past.waits import BACKLOG
+from raftq.past.events import HELD, LogEvent
 from raftq.spark.archived_logs.parts import Part, PartKey, parts_of
 from raftq.spark.archived_logs.publish_times import EarlierPublishes
 from raftq.spark.archived_logs.selection import as_gap
@@ -19,8 +18,6 @@ from raftq.spark.logs.events import EventScan, steps_of
 _PARTS_CARRIED: Final = 2
 """A task that looks further back reads the archive's records. If each carried all earlier parts, the size
 of the plan would grow with the square of their number."""
-_DATED: Final = KINDS | {BACKLOG}
-"""The events that get a `published_at`. That of a backlog says how far the analysis must look back."""
 
 
 class PartReplay(NamedTuple):
@@ -35,29 +32,36 @@ class PartReplay(NamedTuple):
 
     def events(self, scan: EventScan) -> Iterator[LogEvent]:
         """Raises: Corrupted; InvalidArgument if this process cannot see the archive."""
-        part = self.part
-        start_index = part.start.index
-        queues = scan.queues
-        publishes = EarlierPublishes(self._earlier_parts(), queues)
-        # A range ends where the time of publish changes, even if that column is not read.
-        needs_times = scan.ranges or "published_at" in scan.schema.names
         try:
-            replay = part.begin_replay()
-            for event in scan.events_of(replay, steps_of(replay, part.entries())):
-                if event.index == start_index and self.continues:
-                    continue
-                if event.index == start_index and self._was_shown_before_gap(event):
-                    # The analysis of waits needs the whole state after a gap, under other names.
-                    if scan.has_waits:
-                        yield event._replace(event=HELD)
-                    continue
-                lacks_time = needs_times and event.published_at is None and event.event in _DATED
-                if lacks_time and (queues is None or event.queue in queues):
-                    yield from publishes.attach(event)
-                else:
-                    yield event
+            yield from self._with_publish_times(scan, self._own_events(scan))
         except Corrupted as error:
-            raise as_gap(part, error) from error
+            raise as_gap(self.part, error) from error
+
+    def _own_events(self, scan: EventScan) -> Iterator[LogEvent]:
+        """The events that no other task gives."""
+        replay = self.part.begin_replay()
+        start_index = self.part.start.index
+        for event in scan.events_of(replay, steps_of(replay, self.part.entries())):
+            is_from_snapshot = event.index == start_index
+            if is_from_snapshot and self.continues:
+                continue
+            if not (is_from_snapshot and self._was_shown_before_gap(event)):
+                yield event
+            elif scan.has_waits:
+                # The analysis of waits needs the whole state after a gap, under another name.
+                yield event._replace(event=HELD)
+
+    def _with_publish_times(
+        self, scan: EventScan, events: Iterable[LogEvent]
+    ) -> Iterable[LogEvent]:
+        publishes = EarlierPublishes(self._earlier_parts(), scan.queues)
+        if scan.has_waits:
+            # The analysis joins the times from `messages`. It only needs to know how far to look back.
+            return events if scan.span.since is None else publishes.date_oldest(events)
+        # A range ends where the time of publish changes, even if that column is not read.
+        if scan.ranges or "published_at" in scan.schema.names:
+            return publishes.date_all(events)
+        return events
 
     def _was_shown_before_gap(self, event: LogEvent) -> bool:
         """Whether an event from the part's snapshot is a delivery that an earlier part has."""
