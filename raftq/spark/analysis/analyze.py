@@ -90,6 +90,7 @@ def analyze(
             since=_datetime(span.since),
             until=_datetime(span.until),
             allow_gaps=True,
+            only_attempts=False,
             **options,
         ) as history:
             if any(map(is_url, places)):
