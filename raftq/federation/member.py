@@ -380,10 +380,12 @@ class MemberClient(ClusterClient):
         message = self._kind(lease.message.body, lease.message.offset, lease.message.source)
         return lease._replace(handle=f"{lease.handle}.{self.name}", message=message)
 
-    async def wait_for_messages(self, queue: str, subscription: str, seconds: float) -> None:
+    async def wait_for_messages(
+        self, queue: str, subscription: str, seconds: float, *, workers: int = 0
+    ) -> None:
         """Return when a message may be ready, without taking it."""
         receiver, _ = await self._receiver(queue, subscription, self)
-        await receiver.wait_ready(seconds)
+        await receiver.wait_ready(seconds, workers=workers)
 
     async def retire(self) -> None:
         """Close after the registry has replaced this member. Later calls raise ConnectionFailed."""

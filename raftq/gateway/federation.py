@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from raftq.backoff import Backoff
 from raftq.client.api import QueueClient
 from raftq.client.client import AsyncClient
-from raftq.client.consuming.leases import Lease, LeaseResult, LeaseSource
+from raftq.client.consuming.leases import Lease, LeaseResult, LeaseSource, shared_request_id
 from raftq.client.message import Message
 from raftq.client.originals import Original, find_original
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
@@ -105,16 +105,23 @@ class _FederatedLeaseSource:
             request_id=request_id,
         )
 
-    async def wait_ready(self) -> None:
+    def shared_request_id(self, share: int) -> str:
+        return shared_request_id(self._registry.outside.entropy, share)
+
+    async def wait_ready(self, workers: int) -> None:
         layout = (await self._registry.lookup(self._queue)).layout
         members = map(self._registry.member, layout.readable)
-        watches = [partial(self._watch, member) for member in members if member.problem is None]
+        watches = [
+            partial(self._watch, member, workers) for member in members if member.problem is None
+        ]
         await race([*watches, partial(asyncio.sleep, _WATCH_SECONDS)])
 
-    async def _watch(self, member: MemberClient) -> None:
+    async def _watch(self, member: MemberClient, workers: int) -> None:
         try:
             await member.run(
-                member.wait_for_messages(self._queue, self._subscription, _WATCH_SECONDS)
+                member.wait_for_messages(
+                    self._queue, self._subscription, _WATCH_SECONDS, workers=workers
+                )
             )
         except RaftqError:
             # The next `lease` reports it, unless other parts work. It must not follow in a tight loop.

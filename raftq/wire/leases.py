@@ -1,5 +1,9 @@
-"""Lease handles. A group signs them with a replicated key, so any of its leaders can verify them."""
+"""Lease handles, and the ids of requests that lease for several workers.
 
+A group signs its handles with a replicated key, so any of its leaders can verify them.
+"""
+
+import re
 from hashlib import blake2b
 from hmac import compare_digest
 from struct import Struct
@@ -15,6 +19,8 @@ ROW: Final = Struct(f"<{HANDLE_BYTES}sq")
 """A handle and a time in microseconds."""
 ACK: Final = -1
 INVALID: Final = "invalid"
+
+_SHARED_ID: Final = re.compile(r"share=([1-9][0-9]{0,3}) ")
 
 
 class Handle(NamedTuple):
@@ -48,3 +54,17 @@ def verify(data: bytes, queue: int, subscription: str, key: bytes) -> Handle | N
     handle = read(data)
     is_signed = key and compare_digest(sign(handle, subscription, key), data)
     return handle if is_signed and handle.queue == queue else None
+
+
+def shared_request_id(unique: str, share: int) -> str:
+    """The id of a request for several workers, each of which gets `share` messages.
+
+    The share is only for statistics. It is part of the id because older nodes refuse unknown fields.
+    """
+    return f"share={share} {unique}"
+
+
+def share_of(request_id: str) -> int | None:
+    """None is for a request whose messages all go to one worker."""
+    match = _SHARED_ID.match(request_id)
+    return int(match[1]) if match else None

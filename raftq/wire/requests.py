@@ -132,7 +132,8 @@ class Receive(NamedTuple):
 
     With `notify_only` nothing is delivered, and the session is not checked. The reply is READY once
     a message is ready, or an empty DELIVERED after `wait_us` or a CANCEL. If `max_messages` and
-    `wait_us` are also 0, it passes an unused READY on to the next watch.
+    `wait_us` are also 0, it passes an unused READY on to the next watch. Its `number`, if not 0, is
+    the number of workers that wait behind it, which is only for statistics.
 
     Empty `partitions` means all of the queue's partitions in this group. A missing subscription is
     created, unless `existing` says that the client has received from it before, so it must have

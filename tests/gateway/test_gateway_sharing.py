@@ -104,6 +104,32 @@ async def test_sixteen_callers_need_few_requests(gateway, monkeypatch):
     assert not gateway.pollers._by_lane
 
 
+@pytest.mark.parametrize(("partitions", "batch"), [(1, 1), (1, 3), (4, 1)])
+@simulated
+async def test_workers_that_share_requests_count_as_many_consumers(gateway, partitions, batch):
+    async def consumers():
+        await asyncio.sleep(6)  # The node status table is up to five seconds old.
+        [stats] = await gateway.admin.queue_stats("q")
+        return stats.subscriptions["default"].consumers
+
+    await gateway.admin.create_queue("q", partitions=partitions, visibility_timeout=3600)
+    polls, disconnects = [], [asyncio.Event() for _ in range(8)]
+    for gone in disconnects:
+        poll = gateway.receive("q", gone=gone, MaxNumberOfMessages=batch, **LONG)
+        polls.append(asyncio.create_task(poll))
+        await asyncio.sleep(0.1)
+    assert await consumers() == 8
+    assert (await gateway.admin.describe_queue("q")).outlook.waiting_consumers == 8
+    disconnects[0].set()
+    assert await consumers() == 7
+
+    await gateway.admin.send_many("q", [b"x"] * 7 * batch)
+    held = await together(polls)
+    assert await consumers() == 7
+    await together(gateway.delete("q", message) for message in held[1] + held[4])
+    assert await consumers() == 5
+
+
 @simulated
 async def test_a_lone_caller_waits_for_nobody(gateway, monkeypatch):
     await gateway.admin.create_queue("q", semantics="sqs")

@@ -21,6 +21,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, Sessions
+from raftq.env import Entropy
 from raftq.errors import InvalidArgument, NoQuorum, QueueNotFound
 from raftq.ids import GroupId, SessionId
 from raftq.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
@@ -333,6 +334,9 @@ class LeaseSource:
             else:
                 return [receiver.lease_of(message) for message in found]
 
+    def shared_request_id(self, share: int) -> str:
+        return shared_request_id(self._router.outside.entropy, share)
+
     async def _new_receiver(self, request_id: str, visibility: int | None) -> _LeaseReceiver:
         info = await self._router.queue(self._queue, self._client.timeout)
         receiver = _LeaseReceiver(
@@ -346,11 +350,11 @@ class LeaseSource:
         self._last_receiver = receiver
         return receiver
 
-    async def wait_ready(self) -> None:
-        """Wait until another `lease` may find a message. Raises: RaftqError."""
+    async def wait_ready(self, workers: int) -> None:
+        """Wait, for this many workers, until another `lease` may find a message. Raises: RaftqError."""
         receiver = self._last_receiver or await self._new_receiver("", None)
         try:
-            await receiver.wait_ready(WATCH_SECONDS_MAX)
+            await receiver.wait_ready(WATCH_SECONDS_MAX, workers=workers)
         except QueueNotFound:
             self._router.forget(self._queue)  # The next `lease` raises it, or finds a new queue.
         self._last_receiver = receiver
@@ -365,6 +369,11 @@ class LeaseSource:
             if not lacks_field(error, "requeue"):
                 raise
         return await settle(self._queue, self._subscription, changes)
+
+
+def shared_request_id(entropy: Entropy, share: int) -> str:
+    """Internal: a new id for a request that leases `share` messages for each of several workers."""
+    return leases.shared_request_id(f"{entropy.bits(128):x}", share)
 
 
 class LeaseOrigin(NamedTuple):

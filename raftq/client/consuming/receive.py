@@ -316,10 +316,12 @@ class Receiver(Generic[AnyMessage]):
         self._is_pinned = True
         self._relayed = () if relayed_to is None else self._info.by_group().get(relayed_to, ())
 
-    async def wait_ready(self, seconds: float) -> None:
-        """Wait up to `seconds` until a message may be ready. Nothing is delivered."""
+    async def wait_ready(self, seconds: float, *, workers: int = 0) -> None:
+        """Wait up to `seconds` until a message may be ready. For `workers`, see `Watches.send`."""
         begun, info = self._router.outside.clock.monotonic(), self._info
-        ready, problem = await self._watch(self._until_skip_ends(seconds) or seconds)
+        ready, problem = await self._watch(
+            self._until_skip_ends(seconds) or seconds, workers=workers
+        )
         if ready in self._groups:
             self._turn = self._groups.index(ready)
         await self._back_off(problem, info, begun, seconds)
@@ -604,7 +606,7 @@ class Receiver(Generic[AnyMessage]):
     # --- Watches -----------------------------------------------------------------------------
 
     async def _watch(
-        self, seconds: float, *, connect_seconds: float = 0
+        self, seconds: float, *, connect_seconds: float = 0, workers: int = 0
     ) -> tuple[GroupId | None, WireError | None]:
         """Wait until a group has a message ready. Returns that group, or the error that ended the wait."""
         groups, loop = self._groups_to_poll(), asyncio.get_running_loop()
@@ -632,7 +634,7 @@ class Receiver(Generic[AnyMessage]):
         try:
             await watches.connect(groups, connect_seconds or seconds or GROUP_RETRY_SECONDS)
             for group in groups:
-                watches.send(group, int(seconds * SECOND_US))
+                watches.send(group, int(seconds * SECOND_US), workers=workers)
             async with asyncio.timeout(seconds + self._router.allow(WATCH_GRACE_SECONDS)):
                 ready, problem = await future
         except RaftqError as error:

@@ -57,11 +57,18 @@ class Watches:
         """Whether the group's node is new enough to serve credit before watches."""
         return CREDIT in self._connections[group].features
 
-    def send(self, group: GroupId, wait_us: int, *, session: int = 0, messages: int = 1) -> None:
-        """Watch the group for a consumer that could take this many messages. Raises: RaftqError."""
+    def send(
+        self, group: GroupId, wait_us: int, *, session: int = 0, messages: int = 1, workers: int = 0
+    ) -> None:
+        """Watch the group for a consumer that could take this many messages. Raises: RaftqError.
+
+        A gateway states how many `workers` wait behind the watch, so that the node can count them.
+        """
         connection = self._router.open_to(group) or self._connections[group]
         self._connections[group] = connection
         watch = self._request(group, session, messages, wait_us)
+        if workers:
+            watch = watch._replace(number=workers)
         if PREFETCH in connection.features:
             # The node responds with Moved once the queue has more partitions than this.
             watch = watch._replace(prefetch=True, wanted=len(self._info.groups))

@@ -23,12 +23,15 @@ Rules:
    the other members, or are requeued without counting a receive. But the messages of a poll with an
    attempt id stay leased: its retry may already have got them, through any gateway.
 6. A poll waits for another's take at most `LINGER_SECONDS`, and gets only the errors of its own.
+7. Takes and watches tell the cluster how many polls they stand for. It would otherwise count all of the
+   workers as one consumer.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
 from itertools import chain
+from math import ceil
 from typing import Any, Final, NamedTuple
 
 from raftq.client.consuming.leases import Lease
@@ -41,6 +44,8 @@ from raftq.tasks import cancel_all
 
 _TAKE_MESSAGES_MAX: Final = 200
 """Bounds the work that one message causes while thousands of polls wait."""
+_RECOUNT_SECONDS: Final = 0.5
+"""A watch is replaced at most this often to correct its number of polls."""
 _CLOSING_SECONDS: Final = 1.0
 
 _Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
@@ -103,11 +108,14 @@ class _Poller:
         self._linger: asyncio.TimerHandle | None = None
         """Runs while the next take waits for the last one."""
         self._watching: asyncio.Task[None] | None = None
+        self._watched_polls = 0
+        self._recount_timer: asyncio.TimerHandle | None = None
 
     def add(self, waiter: _Waiter) -> None:
         self.waiters[waiter] = None
         if waiter.is_due:
             self._due[waiter] = None
+        self._recount_later()
         self._advance()
 
     def make_due(self, waiter: _Waiter) -> None:
@@ -118,10 +126,29 @@ class _Poller:
     def remove(self, waiter: _Waiter) -> None:
         del self.waiters[waiter]
         self._due.pop(waiter, None)
-        if not self.waiters and self._watching is not None:
-            # The leader tells one watch of each message, so an unused one would delay other gateways.
+        if self.waiters:
+            self._recount_later()
+            return
+        # The leader tells one watch of each message, so an unused one would delay other gateways.
+        self._cancel_watch()
+        if self._recount_timer is not None:
+            self._recount_timer.cancel()
+
+    def _cancel_watch(self) -> None:
+        if self._watching is not None:
             self._watching.cancel()
             self._watching = None
+
+    def _recount_later(self) -> None:
+        if self._watching is not None and self._recount_timer is None:
+            loop = asyncio.get_running_loop()
+            self._recount_timer = loop.call_later(_RECOUNT_SECONDS, self._recount)
+
+    def _recount(self) -> None:
+        self._recount_timer = None
+        if self._watched_polls != len(self.waiters):
+            self._cancel_watch()
+            self._advance()
 
     def _advance(self) -> None:
         """Start the take or the watch that the polls need next."""
@@ -139,8 +166,9 @@ class _Poller:
         self._advance()
 
     async def _watch(self) -> None:
+        self._watched_polls = len(self.waiters)
         try:
-            await self._source.wait_ready()
+            await self._source.wait_ready(self._watched_polls)
         except Exception as error:
             for waiter in self.waiters:
                 if not waiter.is_in_take:
@@ -181,12 +209,15 @@ class _Poller:
 
     async def _serve(self, members: list[_Waiter]) -> None:
         wanted = sum(member.poll.max_messages for member in members)
+        request_id = self._request_id
+        if len(members) > 1:
+            request_id = self._source.shared_request_id(share=ceil(wanted / len(members)))
         # This is cleared before the take, so that a notice that arrives during it is not lost.
         self._may_have_messages = False
         leases = await self._source.lease(
             max_messages=wanted,
             visibility_timeout=self._visibility_timeout,
-            request_id=self._request_id,
+            request_id=request_id,
         )
         if len(leases) == wanted:
             self._may_have_messages = True

@@ -54,7 +54,7 @@ def subscription_statuses(
                     "now": now,
                     "expires_after_us": subscription.expires_us if subscription else 0,
                     "waiting": waiting(group.group, stats.queue, counts.name),
-                    "lease_holders": busy_clients(hosted, counts.name),
+                    "lease_holders": busy_clients(hosted, counts.name, activity),
                     "is_polled": activity.is_recent(stats.queue, counts.name),
                     "failed_spans": max(
                         (

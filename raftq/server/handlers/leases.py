@@ -112,7 +112,10 @@ class LeaseOperations:
         if machine.has_nothing_to_lease(command):
             return self._leased(call, command, Leased(()))
         command = command._replace(max_messages=await _reserve(call, fields))
-        return self._leased(call, command, await call.propose(encode_take(command), Leased))
+        reply = await call.propose(encode_take(command), Leased)
+        if (share := leases.share_of(fields["request_id"])) is not None:
+            self._stats.lease_activity.note_shares(command.queue, reply.leases[share::share])
+        return self._leased(call, command, reply)
 
     def _leased(self, call: ServerCall, command: TakeLeases, reply: Leased) -> ops.Leased:
         group = call.group

@@ -13,6 +13,7 @@ from raftq.ids import QueueId, SessionId
 from raftq.queue.config import BY_KEY
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.request import Request
+from raftq.server.stats.consumers import consumers_behind
 from raftq.wire.requests import Delivered, Receive
 
 _SLACK_BITS: Final = 5
@@ -108,7 +109,10 @@ class Waiters:
         """How many consumers wait. One with credit has a watch too, under the same session."""
         receives = (*self.credits, *self.without_memory)
         credited = Counter[SessionId](each.receive.session for each in receives)
-        return (credited | Counter(each.receive.session for each in self.watches)).total()
+        watching = Counter[SessionId]()
+        for watch in self.watches:
+            watching[watch.receive.session] += consumers_behind(watch.receive)
+        return (credited | watching).total()
 
 
 class Timeouts:

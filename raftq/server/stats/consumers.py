@@ -5,19 +5,34 @@ closes. It *has credit* while one of its receives is waiting. A consumer without
 stuck. To bound memory, only a connection's last `SUBSCRIPTIONS_MAX` subscriptions are tracked.
 
 A connection that waits for messages without a session serves lease clients, such as the SQS workers
-behind a gateway. Each of its waiting receives counts as one consumer, and only while it waits.
+behind a gateway. Each of its waiting receives counts for the workers behind it, and only while it waits.
 """
 
+from collections import Counter
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.ids import GroupId, Micros, QueueId, SessionId
 from raftq.presence.facts import CONSUMERS, EXAMPLES_MAX, Consumer, key
 from raftq.wire.requests import Receive
 
 SUBSCRIPTIONS_MAX: Final = 64
+_WORKERS_MAX: Final = 100_000
+"""A watch may state any 64-bit number, and the sums must still fit into a status report."""
 
 SubscriptionKey = tuple[GroupId, QueueId, str]
+
+
+def consumers_behind(receive: Receive) -> int:
+    """How many consumers a waiting receive stands for. A gateway has one watch for many workers."""
+    if receive.session or not receive.number:
+        return 1
+    return min(receive.number, _WORKERS_MAX)
+
+
+class _LeasePoll(NamedTuple):
+    subscription: SubscriptionKey
+    workers: int
 
 
 class _Activity:
@@ -38,14 +53,14 @@ class ConsumerActivity:
         self._address = address
         self._subscriptions: dict[SubscriptionKey, _Activity] = {}
         self._waiting: dict[int, SubscriptionKey] = {}
-        self._lease_polls: dict[int, SubscriptionKey] = {}
+        self._lease_polls: dict[int, _LeasePoll] = {}
 
     def requested(self, stream: int, receive: Receive, now: Micros, *, is_waiting: bool) -> None:
         """Record a receive that was answered at once or is waiting. `now` is the wall clock."""
         subscription = (receive.group, receive.queue, receive.subscription)
         if not receive.session and subscription not in self._subscriptions:
             if is_waiting:
-                self._lease_polls[stream] = subscription
+                self._lease_polls[stream] = _LeasePoll(subscription, consumers_behind(receive))
             return
         activity = self._subscriptions.pop(subscription, None) or _Activity()
         self._subscriptions[subscription] = activity
@@ -73,19 +88,25 @@ class ConsumerActivity:
                 yield subscription, None
             else:
                 yield subscription, Consumer(self._address, activity.session, activity.asked_at)
-        for subscription in self._lease_polls.values():
-            yield subscription, None
+
+    def lease_polls(self) -> Iterable[_LeasePoll]:
+        return self._lease_polls.values()
 
 
 def facts_of(receivers: Iterable[ConsumerActivity]) -> dict[str, list[object]]:
     """The consumer entries of this node's row in the node status table."""
     subscriptions: dict[SubscriptionKey, list[Consumer | None]] = {}
+    workers = Counter[SubscriptionKey]()
     for receiver in receivers:
         for subscription, consumer in receiver.consumers():
             subscriptions.setdefault(subscription, []).append(consumer)
+        for poll in receiver.lease_polls():
+            subscriptions.setdefault(poll.subscription, [])
+            workers[poll.subscription] += poll.workers
     facts: dict[str, list[object]] = {}
     for subscription, consumers in subscriptions.items():
         idle = [list(consumer) for consumer in consumers if consumer is not None]
-        waiting = len(consumers) - len(idle)
-        facts[key(CONSUMERS, *subscription)] = [len(consumers), waiting, idle[:EXAMPLES_MAX]]
+        total = len(consumers) + workers[subscription]
+        waiting = total - len(idle)
+        facts[key(CONSUMERS, *subscription)] = [total, waiting, idle[:EXAMPLES_MAX]]
     return facts

@@ -3,16 +3,19 @@
 They have no session, and a gateway serves many of them on one connection. So they are counted by
 what they do: each receive whose messages are still in flight is one client, and so is each waiting
 receive (`consumers.py`). Between polls they leave no trace, except the time of the last request.
-Workers whose polls a gateway serves with one request count as one.
+
+A gateway leases for several workers with one request, and gives each a *share* of the messages. The leader
+remembers where the shares begin. The log does not say so, and a new leader counts the request as one client.
 """
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import islice, takewhile
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.ids import Micros, QueueId
 from raftq.limits import SECOND
+from raftq.queue.consuming.leases import Lease
 from raftq.queue.state.partition import Partition
 
 RECENT_MICROS: Final = 30 * SECOND
@@ -20,6 +23,15 @@ RECENT_MICROS: Final = 30 * SECOND
 
 _SUBSCRIPTIONS_MAX: Final = 100_000
 _DELIVERIES_VISITED: Final = 2_000
+_SHARES_MAX: Final = 10_000
+
+
+class _Share(NamedTuple):
+    """The first lease of a share."""
+
+    queue: int
+    partition: int
+    delivery: int
 
 
 class LeaseActivity:
@@ -28,6 +40,7 @@ class LeaseActivity:
     def __init__(self, now: Callable[[], Micros]) -> None:
         self._now = now
         self._last = OrderedDict[tuple[QueueId, str], Micros]()
+        self._shares = OrderedDict[_Share, None]()
 
     def note(self, queue: QueueId, subscription: str) -> None:
         last = self._last
@@ -35,6 +48,16 @@ class LeaseActivity:
         last.move_to_end((queue, subscription))
         while len(last) > _SUBSCRIPTIONS_MAX or next(iter(last.values())) < now - RECENT_MICROS:
             last.popitem(last=False)
+
+    def note_shares(self, queue: QueueId, first_leases: Iterable[Lease]) -> None:
+        """Remember the first lease of each share that follows another in its request."""
+        for lease in first_leases:
+            self._shares[_Share(queue, lease.partition, lease.delivery)] = None
+        while len(self._shares) > _SHARES_MAX:
+            self._shares.popitem(last=False)
+
+    def begins_share(self, partition: Partition, delivery: int) -> bool:
+        return _Share(partition.queue, partition.number, delivery) in self._shares
 
     def is_recent(self, queue: QueueId, subscription: str) -> bool:
         last = self._last.get((queue, subscription))
@@ -45,9 +68,10 @@ class LeaseActivity:
         return [queue for queue, _ in takewhile(lambda key: last[key] > since, reversed(last))]
 
 
-def busy_clients(partitions: Iterable[Partition], name: str) -> int:
-    """The lease requests of the subscription `name` that still have a message in flight."""
+def busy_clients(partitions: Iterable[Partition], name: str, activity: LeaseActivity) -> int:
+    """The lease requests and shares of the subscription `name` that still have a message in flight."""
     requests: set[bytes | int] = set()
+    shares = 0
     for partition in partitions:
         subscription = partition.subscriptions.get(name)
         if subscription is None or not subscription.in_flight or not subscription.lease_requests:
@@ -55,9 +79,13 @@ def busy_clients(partitions: Iterable[Partition], name: str) -> int:
         starts = {first: request for request, (first, *_) in subscription.lease_requests.items()}
         since = None
         for delivery, flight in islice(subscription.in_flight.heads(), _DELIVERIES_VISITED):
-            # A request's deliveries are consecutive and share their time, which stands in for a
-            # request id that was forgotten.
-            if not flight.session and (delivery in starts or flight.since != since):
-                since = flight.since
-                requests.add(starts.get(delivery, since))
-    return len(requests)
+            if flight.session:
+                continue
+            if activity.begins_share(partition, delivery):
+                shares += 1
+            elif delivery in starts or flight.since != since:
+                # A request's deliveries are consecutive and have the same time, which stands in for a
+                # request id that was forgotten.
+                requests.add(starts.get(delivery, flight.since))
+            since = flight.since
+    return len(requests) + shares

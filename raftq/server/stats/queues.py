@@ -136,7 +136,7 @@ def sample_queue(
             total.add_subscription(name, sample)
         total.publish_rate += publish_rate
     for name, sample in total.subscriptions.items():
-        sample.consumers = busy_clients(partitions, name) if sample.in_flight else 0
+        sample.consumers = busy_clients(partitions, name, activity) if sample.in_flight else 0
         sample.is_polled = activity.is_recent(queue, name)
     return total
 
