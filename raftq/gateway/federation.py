@@ -1,7 +1,7 @@
 """Lets the SQS endpoint use a federation as it uses a cluster."""
 
 import asyncio
-from collections.abc import Hashable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from typing import Final, Protocol
 
@@ -18,7 +18,6 @@ from raftq.federation.member import MemberClient
 from raftq.federation.receiving import race
 from raftq.federation.sending import moving_error
 from raftq.parsing import Duration
-from raftq.placement.partitioner import partition_for
 from raftq.security.permissions import User
 
 _BACKOFF: Final = Backoff(first=0.05, limit=0.5)
@@ -158,13 +157,6 @@ async def original_in(
         )
     assert isinstance(client, AsyncClient)
     return await find_original(client, queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
-
-
-def destination_of(client: GatewayClient, route: bytes | None, partitions: int) -> Hashable:
-    """Equal for messages that go to the same partition. `route` is a message's key or dedup id."""
-    if route is None or isinstance(client, GatewayFederatedClient):
-        return route  # A federation chooses a route's cluster only while it sends.
-    return partition_for(route, partitions)
 
 
 def partition_name(item: object, partition: object) -> str:

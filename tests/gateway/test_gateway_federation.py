@@ -1,5 +1,6 @@
 """The SQS gateway in front of a federation."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -7,7 +8,11 @@ from gateway_support import Site, attributes_of, create, delete, failures, recei
 
 import raftq
 from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.federation.sending import FederatedSender
+from raftq.gateway.federation import GatewayFederatedClient
 from raftq.gateway.sqs import polling
+from raftq.gateway.sqs.call import fetch
+from raftq.gateway.sqs.publishing import Outgoing, Publisher
 
 
 def test_sqs_clients_use_all_parts_of_a_federated_queue(tmp_path):
@@ -75,6 +80,34 @@ def test_a_federated_subscription_with_requeues_and_a_partly_failed_batch(tmp_pa
         assert failures(reply) == {"0": "InvalidParameterValue"}
         [good] = receive(sqs, billing)
         assert good["MessageId"] == reply["Successful"][0]["MessageId"]
+
+
+def test_a_stalled_cluster_holds_up_no_send_to_another(tmp_path, monkeypatch):
+    send_share, recovered = FederatedSender._send, asyncio.Event()
+
+    async def stall_in_b(sender, call, layout, share):
+        if share.cluster == "b":
+            await recovered.wait()
+        await send_share(sender, call, layout, share)
+
+    async def scenario(a, b):
+        async with GatewayFederatedClient(a.url) as client:
+            await client.add_cluster("a", a.url)
+            await client.add_cluster("b", b.url)
+            await client.create_queue("split", clusters=["a", "b"])
+            queue, publisher = await fetch(client, "split"), Publisher()
+            message = Outgoing(b"x", key=None, headers={}, delay=None, dedup_id=None)
+            sends = [
+                asyncio.create_task(publisher.publish(client, queue, [message])) for _ in range(2)
+            ]
+            done, _ = await asyncio.wait(sends, timeout=20, return_when=asyncio.FIRST_COMPLETED)
+            recovered.set()
+            await asyncio.gather(*sends)
+            return [receipt.cluster for send in done for receipt in send.result()]
+
+    monkeypatch.setattr(FederatedSender, "_send", stall_in_b)
+    with closing(Site(tmp_path / "b")) as b, closing(Site(tmp_path / "a")) as a:
+        assert asyncio.run(scenario(a, b)) == ["a"]
 
 
 def test_a_gateway_starts_from_a_shard_while_the_home_cluster_is_down(tmp_path):

@@ -202,6 +202,16 @@ async def test_a_message_that_the_cluster_refuses_fails_alone(gateway):
 
 
 @simulated
+async def test_concurrent_duplicates_get_the_id_of_their_original(gateway):
+    await gateway.admin.create_queue("q", **FIFO)
+    ids = {"MessageGroupId": "g"}
+    replies = await together(gateway.send("q", d, MessageDeduplicationId=d, **ids) for d in "abab")
+    messages = await gateway.receive("q", MaxNumberOfMessages=10)
+    assert [each["Body"] for each in messages] == ["a", "b"]
+    assert [each["MessageId"] for each in replies] == [each["MessageId"] for each in messages] * 2
+
+
+@simulated
 async def test_a_send_with_an_unknown_outcome_is_not_repeated(gateway, monkeypatch):
     async def lose_response(_):
         raise Timeout(outcome="unknown")

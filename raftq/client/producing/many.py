@@ -89,6 +89,12 @@ def by_partition(
     yield from lists.items()
 
 
+def fixed_partition(key: bytes | None, dedup_id: str | None, partitions: int) -> Partition | None:
+    """The partition that `divide` gives a message, or None if any open one will do."""
+    route = key or (dedup_id or "").encode()
+    return partition_for(route, partitions) if route else None
+
+
 class BatchPlan(NamedTuple):
     """The messages of one batch. `positions` indexes the input; None if batches are in input order."""
 

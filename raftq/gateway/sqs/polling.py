@@ -15,8 +15,8 @@ Rules:
 2. Polls share a poller only if they have the same user, subscription and visibility timeout, because a
    take has one of each.
 3. A poll of a FIFO queue has a poller of its own: a take may return several messages of a group, and two
-   workers would handle them out of order. So has a poll with a visibility timeout of 0, whose messages
-   stay visible to the others.
+   workers would handle them out of order. A poll with a visibility timeout of 0 has its own too: each
+   such poll must see the same messages, and a shared take would divide them.
 4. A due poll ends empty only after a take of its own has returned nothing at all. A take that returns
    fewer messages than were wanted may have been cut short by their size.
 5. A take is never cancelled for a poll that has gone, because its messages would stay hidden. They go to
@@ -106,7 +106,7 @@ class _Poller:
         self._may_have_messages = True
         """Whether a take is worth its cost for polls that are not due."""
         self._linger: asyncio.TimerHandle | None = None
-        """Runs while the next take waits for the last one."""
+        """Set while a take is running and the next must wait. Its timer ends that wait (rule 6)."""
         self._watching: asyncio.Task[None] | None = None
         self._watched_polls = 0
         self._recount_timer: asyncio.TimerHandle | None = None
@@ -229,9 +229,10 @@ class _Poller:
                 member.answer([])
 
     def requeue(self, leases: list[Lease]) -> None:
-        """Give back, in the background, messages that no poll has got (rule 5)."""
-        has_ended = self._visibility_timeout == 0
-        if leases and not has_ended and self._request_id is None:
+        """Requeue, in the background, messages that no poll has got (rule 5)."""
+        are_hidden = self._visibility_timeout != 0
+        has_attempt_id = self._request_id is not None
+        if leases and are_hidden and not has_attempt_id:
             self._spawn(self._requeue(leases))
 
     async def _requeue(self, leases: list[Lease]) -> None:
@@ -243,7 +244,8 @@ class _Poller:
 
 def _hand_out(leases: list[Lease], members: list[_Waiter]) -> list[Lease]:
     """Fill one member after another, as their own takes would have. Returns the leases that are left."""
-    # Cached metadata can miss that the queue was created again as a FIFO queue (rule 3).
+    # Polls of a FIFO queue share a take if the cache still describes a standard queue of the same name.
+    # Only one of them may get messages (rule 3).
     is_fifo = leases[0].message.source.target.is_by_key
     for member in members:
         if leases and member.is_waiting:

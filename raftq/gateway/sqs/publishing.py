@@ -7,8 +7,9 @@ Rules:
 
 1. A key's messages in a round are all in one batch, and a failure ends the send. So no message
    overtakes a failed one with the same key.
-2. Concurrent rounds share a batch only if they come from one user and have one destination. Otherwise a
-   round would wait for a partition that it does not need, or lose its freedom to avoid one that is down.
+2. Concurrent rounds share a batch only if they come from one user, and either all need the same partition
+   or none needs any. Otherwise a round could wait for a partition that it does not need. For the same reason,
+   nothing is shared in a queue that is split over clusters: the client would spread a shared request over all.
 3. Nothing is shared in a queue with a size limit. A shared batch could be refused although there is room
    for some of its members.
 4. After a refusal that one member may have caused, each is sent again by itself.
@@ -19,20 +20,22 @@ from collections.abc import Hashable, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq.client.encryption import OVERHEAD_BYTES
+from raftq.client.producing.many import fixed_partition
 from raftq.client.producing.outgoing import BATCH_BYTES, full_at
 from raftq.client.producing.receipts import Receipt
 from raftq.client.sharing import Member, Resend, Sharing
 from raftq.env.clock import RealClock
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
-from raftq.gateway.federation import GatewayClient, destination_of
+from raftq.gateway.federation import GatewayClient
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 
 NO_DELAY: Final = 1e-6
 """Overrides the queue's delay. To raftq, 0 means the queue's delay."""
 _LONG_AGO: Final = 1.0
-"""A time of delivery, in seconds since 1970."""
+"""A `deliver_at` that has always passed, in seconds since 1970."""
 _LIMIT_PAUSES: Final = (0.02, 0.1, 0.5, 2.0)
 _CAUSED_BY_ONE: Final = (InvalidArgument, MessageTooLarge, QueueFull)
+"""The refusals of a batch that a single message can cause."""
 
 Published = Receipt | RaftqError
 
@@ -49,13 +52,6 @@ class Outgoing(NamedTuple):
     @property
     def is_delayed(self) -> bool:
         return self.delay not in (None, NO_DELAY)
-
-    @property
-    def route(self) -> bytes | None:
-        """What selects its partition. Without a route, any partition will do."""
-        if self.key is None and self.dedup_id is not None:
-            return self.dedup_id.encode()
-        return self.key
 
 
 class _Round(NamedTuple):
@@ -108,14 +104,16 @@ def _round_length(queue: SqsQueue, messages: Sequence[Outgoing]) -> int:
 def _lane_of(sending: _Round) -> Hashable | None:
     """Rounds with equal lanes may share a batch. None is for a round that shares with no other."""
     client, queue, messages = sending
-    if queue.config.get("max_messages") or queue.config.get("max_bytes"):
+    has_size_limit = bool(queue.config.get("max_messages") or queue.config.get("max_bytes"))
+    if has_size_limit or queue.is_split:
         return None
-    destinations = {destination_of(client, each.route, queue.partitions) for each in messages}
-    if len(destinations) > 1:
+    partitions = {fixed_partition(each.key, each.dedup_id, queue.partitions) for each in messages}
+    if len(partitions) > 1:
         return None
-    # Beside a delayed message, one with `NO_DELAY` needs a timer, and the next receive could miss it.
+    # In a batch with a delayed message, `NO_DELAY` becomes a real delay of a microsecond. A receive that
+    # follows at once could miss such a message, so delayed and immediate rounds stay apart.
     has_delays = any(each.is_delayed for each in messages)
-    return client, queue.name, destinations.pop(), has_delays
+    return client, queue.name, partitions.pop(), has_delays
 
 
 class _Room:

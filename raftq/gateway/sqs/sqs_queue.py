@@ -5,6 +5,7 @@ from typing import Final
 
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES
 from raftq.client.results import QueueSummary
+from raftq.federation.queues import FederatedQueue
 from raftq.limits import DEFAULT_MESSAGE_BYTES, MIB
 from raftq.queue_options import options_of
 
@@ -22,6 +23,8 @@ class SqsQueue:
         self.name = summary.name
         self.id = summary.id
         self.partitions = summary.partitions
+        self.is_split = isinstance(summary, FederatedQueue) and len(summary.clusters) > 1
+        """Whether it has parts in several clusters of a federation."""
         self.config = config = summary.config
         self.is_fifo = config.get("ordering") == "key"
         self.is_encrypted = bool(config.get("encrypted"))
