@@ -253,6 +253,15 @@ async def test_a_stalled_partition_holds_up_no_other(gateway, monkeypatch):
 
 
 @simulated
+async def test_a_send_needs_no_known_partitions(gateway):
+    """A federation describes a queue without partitions while its cluster does not respond."""
+    await gateway.admin.create_queue("q")
+    queue = await gateway.cache.get(gateway.admin, "q")
+    queue.partitions = 0
+    assert "MessageId" in await gateway.send("q", "x", MessageGroupId="g")
+
+
+@simulated
 async def test_each_send_keeps_its_own_delay(gateway):
     await gateway.admin.create_queue("q", semantics="sqs", delay=5)
     delays = {"first": None, "queue's": None, "none": 0, "own": 2}

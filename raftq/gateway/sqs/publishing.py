@@ -105,7 +105,8 @@ def _lane_of(sending: _Round) -> Hashable | None:
     """Rounds with equal lanes may share a batch. None is for a round that shares with no other."""
     client, queue, messages = sending
     has_size_limit = bool(queue.config.get("max_messages") or queue.config.get("max_bytes"))
-    if has_size_limit or queue.is_split:
+    is_unavailable = not queue.partitions  # A federation then knows nothing of its options.
+    if has_size_limit or queue.is_split or is_unavailable:
         return None
     partitions = {fixed_partition(each.key, each.dedup_id, queue.partitions) for each in messages}
     if len(partitions) > 1:
