@@ -12,6 +12,7 @@ from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.measurements import ReplayReport
 from raftq.spark.pipeline.recordings.sources import Source
 from raftq.spark.pipeline.replay import replay
+from raftq.spark.time_span import Moment
 
 
 async def _delete_queues(prefix: str, client: AsyncClient) -> None:
@@ -28,6 +29,8 @@ def measure_replay(
     speed: str,
     keep: bool,
     consumers: int | None = None,
+    since: Moment | None = None,
+    until: Moment | None = None,
 ) -> Row:
     """Replay into new queues, which are deleted unless `keep`, and return a row of results.
 
@@ -36,7 +39,14 @@ def measure_replay(
     target, prefix = Connection.resolve(url), f"bench-{secrets.token_hex(4)}-"
     try:
         report = replay(
-            source, target, speed=speed, consumers=consumers, prefix=prefix, spark=spark
+            source,
+            target,
+            speed=speed,
+            consumers=consumers,
+            since=since,
+            until=until,
+            prefix=prefix,
+            spark=spark,
         )
     finally:
         if not keep:

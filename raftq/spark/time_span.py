@@ -3,7 +3,7 @@
 import math
 import re
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple, Self
 
 from raftq.env.clock import RealClock
@@ -41,6 +41,12 @@ class TimeSpan(NamedTuple):
     @property
     def is_bounded(self) -> bool:
         return self.since is not None or self.until is not None
+
+    def moments(self) -> tuple[datetime | None, datetime | None]:
+        """The arguments for which `parse` gives this span again."""
+        epoch = datetime.fromtimestamp(0, UTC)
+        since, until = (None if at is None else epoch + timedelta(microseconds=at) for at in self)
+        return since, until
 
     def includes(self, log_time: int) -> bool:
         return self.includes_any(log_time, log_time)

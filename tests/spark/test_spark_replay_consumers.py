@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import time
 from contextlib import nullcontext
 from itertools import count
@@ -38,7 +39,7 @@ class MadeUp:
     def __init__(self, cluster):
         self.cluster = cluster
         self.subscriptions = []
-        self.gaps = []
+        self.notes = []
         self.blocks = {}
 
     def add(self, queue, subscription="default", *, dies=lambda _: False, delay_us=0, keys=None):
@@ -232,6 +233,54 @@ def test_verification_reads_what_the_consumers_have_settled(cluster, made_up, mo
     columns = player._columns
     monkeypatch.setattr(player, "_columns", lambda *given: columns(*given)._replace(keys=None))
     assert "differs from the source" in copy(cluster, name).mismatches[0]
+
+
+def archived(cluster, directory):
+    assert run("archive", directory, "--url", cluster.url).exit_code == 0
+    return directory
+
+
+def moment_between_sends():
+    time.sleep(0.005)
+    moment = time.time()
+    time.sleep(0.005)
+    return moment
+
+
+@pytest.mark.parametrize("consumers", [[], ["--consumers", 2]])
+def test_a_span_of_an_archive_is_replayed(made_up, tmp_path, consumers):
+    with live_cluster(tmp_path / "data") as cluster:
+        made_up.cluster = cluster
+        name = cluster.queue(3)
+        bounds = ["--since", moment_between_sends()]
+        cluster.fill(name, range(3, 5))
+        bounds += ["--until", moment_between_sends()]
+        cluster.fill(name, range(5, 9))
+        made_up.add(name)
+        archive = archived(cluster, tmp_path / "archive")
+        cluster.client.create_queue(f"a-{name}", retain="log")
+        options = ["--to", cluster.url, "--prefix", "a-", "--speed", "max", *bounds, *consumers]
+        assert "3 messages were before --since" in run("replay", archive, *options).stdout
+        assert cluster.numbers(f"a-{name}") == [3, 4]
+        benchmark = ["--url", cluster.url, "--json", *bounds, *consumers]
+        assert json.loads(run("bench", "--replay", archive, *benchmark).stdout)["messages"] == 2
+        for source in (cluster.url, cluster.data):
+            assert "only if the source is a log archive" in run("replay", source, *options).stderr
+        assert run("bench", *bounds).exit_code == 2
+
+
+def test_a_gap_at_the_end_of_a_partition_is_reported(made_up, tmp_path):
+    with live_cluster(tmp_path / "data") as cluster:
+        name = cluster.queue(3)
+        archive = archived(cluster, tmp_path / "archive")
+        earlier = set(archive.rglob("*"))
+        cluster.client.send(name, os.urandom(200_000))
+        added = set(archived(cluster, archive).rglob("*")) - earlier
+        lost = max(added, key=lambda path: path.stat().st_size)
+        lost.unlink()
+        report = copy(cluster, name, source=archive, consumers=None, allow_gaps=True)
+    [note] = report.notes
+    assert f"{lost.name} is missing" in note
 
 
 def test_commands(made_up, tmp_path):

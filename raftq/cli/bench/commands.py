@@ -91,6 +91,8 @@ def run(
     recorded: Recorded = None,
     speed: Annotated[str, typer.Option(help="With --replay: a factor like 10, or max.")] = "max",
     consumers: Consumers = None,
+    since: spark_jobs.SinceOption = None,
+    until: spark_jobs.UntilOption = None,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
     as_json: JsonOption = False,
 ) -> None:
@@ -109,6 +111,8 @@ def run(
         raise typer.BadParameter("--replay cannot be combined with cases or --ledger")
     if consumers is not None and not recorded:
         raise typer.BadParameter("--consumers needs --replay")
+    if (since is not None or until is not None) and not recorded:
+        raise typer.BadParameter("--since and --until need --replay")
     if secure and (url or recorded):
         raise typer.BadParameter("--secure cannot be combined with --url or --replay")
     names = choose(workload or SHARED, (*SHARED, *_LOCAL), "unknown case")
@@ -136,6 +140,8 @@ def run(
                 keep=keep,
                 speed=speed,
                 consumers=consumers,
+                since=since,
+                until=until,
                 master=master,
             )
         elif cases:
@@ -157,13 +163,22 @@ def _replay(
     keep: Path | None,
     speed: str,
     consumers: int | None,
+    since: str | None,
+    until: str | None,
     master: str,
 ) -> None:
     def replay_once(_case: str) -> Row:
         before = loop.run(broker.totals())
         keeps_queues = keep is not None and not url
         row = measure_replay(
-            spark, source, broker.url, speed=speed, consumers=consumers, keep=keeps_queues
+            spark,
+            source,
+            broker.url,
+            speed=speed,
+            consumers=consumers,
+            since=first,
+            until=last,
+            keep=keeps_queues,
         )
         return row | loop.run(broker.costs_since(before, row["messages"]))
 
@@ -173,14 +188,17 @@ def _replay(
         from raftq.spark.pipeline import replay  # noqa: PLC0415
         from raftq.spark.pipeline.consumers.recorded import open_logs  # noqa: PLC0415
         from raftq.spark.pipeline.recordings import sources  # noqa: PLC0415
+        from raftq.spark.time_span import TimeSpan  # noqa: PLC0415
 
         # Refuse wrong arguments before starting anything.
         replay.parse_speed(speed)
+        span = TimeSpan.parse(since, until)
+        first, last = span.moments()  # A time like 24h must mean the same in every round.
         source = spark_jobs.read_source(recorded, DEFAULT_TIMEOUT)
         if consumers is None:
-            sources.open_recording(source)
+            sources.open_recording(source, span=span)
         else:
-            with open_logs(source, (), allow_gaps=False):
+            with open_logs(source, (), allow_gaps=False, span=span):
                 pass
         with (
             blocking_cluster(SharedRaftq(url), keep) as broker,

@@ -52,6 +52,8 @@ def replay(
     ] = "1",
     consumers: Consumers = None,
     queues: spark_jobs.QueuesOption = None,
+    since: spark_jobs.SinceOption = None,
+    until: spark_jobs.UntilOption = None,
     prefix: Annotated[str, typer.Option(help="Put this before each queue's name.")] = "",
     backup: spark_jobs.BackupOption = None,
     timing: Timing = "log-time",
@@ -75,6 +77,7 @@ def replay(
     ```
     raftq replay raftq-data --to raftq://staging:7400 --speed 10
     raftq replay raftq-data --to raftq://staging:7400 --speed 10 --consumers 40
+    raftq replay /archives/raftq --to raftq://staging:7400 --since 2030-12-23 --until 2030-12-24
     raftq replay history --to raftq://staging:7400 --speed max --plot replay.png
     raftq replay raftq://broker:7400 --to raftq://broker:7400 --queue orders --prefix copy-
     ```
@@ -96,6 +99,8 @@ def replay(
             speed=speed,
             consumers=consumers,
             queues=queues or (),
+            since=since,
+            until=until,
             prefix=prefix,
             timing=timing,
             verify=verify,
@@ -107,7 +112,7 @@ def replay(
     if as_json:
         print_json(report.to_map())
     else:
-        _show(report)
+        _show(report, since)
     if plot is not None:
         from raftq.spark.pipeline.replaying.plots import plot_replay  # noqa: PLC0415
 
@@ -126,7 +131,7 @@ def _check_plot(path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
 
 
-def _show(report: "ReplayReport") -> None:
+def _show(report: "ReplayReport", since: str | None) -> None:
     def percentiles(found: dict[str, float] | None) -> str:
         shown = [f"{name} {value:,.1f}" for name, value in (found or {}).items()]
         return "  ".join(shown).replace("p999", "p99.9") or "-"
@@ -143,7 +148,8 @@ def _show(report: "ReplayReport") -> None:
         ("behind schedule (ms)", percentiles(report.lag_ms)),
     ]
     if report.skipped:
-        rows.append(("skipped", f"{report.skipped:,} messages were no longer in the source"))
+        where = "no longer in the source" if since is None else "before --since, or missing"
+        rows.append(("skipped", f"{report.skipped:,} messages were {where}"))
     if report.resumed:
         rows.append(("not measured", f"{report.resumed:,} messages of task attempts that failed"))
     verdicts = {

@@ -32,6 +32,7 @@ from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.pipeline.replaying import player
 from raftq.spark.pipeline.replaying.deliverable import Outcomes
 from raftq.spark.pipeline.replaying.player import Check, Played, ReplaySchedule, ReplayTarget
+from raftq.spark.time_span import Moment, TimeSpan
 
 _NOT_COPIED: Final = frozenset(name for name, each in STORED.items() if not each.replay)
 _NOT_COPIED_FOR_CONSUMERS: Final = _NOT_COPIED - set(DELIVERY_OPTIONS) | {"paused"}
@@ -48,6 +49,7 @@ class _Settings:
     """The checked arguments of `replay`. `speed` is None for "max"."""
 
     connection: Connection
+    span: TimeSpan
     speed: float | None
     column: str
     prefix: str
@@ -65,6 +67,8 @@ def replay(
     speed: float | str = 1,
     consumers: int | None = None,
     queues: Sequence[str] = (),
+    since: Moment | None = None,
+    until: Moment | None = None,
     prefix: str = "",
     timing: str = "log_time",
     verify: bool = True,
@@ -77,17 +81,20 @@ def replay(
     """Publish the messages of `source` to a cluster, creating the queues that it lacks.
 
     Args:
-        source: A cluster's URL or `Connection`, data directories, or an export.
+        source: A cluster's URL or `Connection`, data directories, a log archive, or an export.
         to: The target cluster's URL or `Connection`.
         speed: A multiple of the recorded pace of the arrivals, or "max".
         consumers: Also play the consumers, with this many slots for each subscription. A slot holds a
             message for its recorded handling time, and fails where the recording did.
         queues: The queues to replay; all if empty.
+        since: For a log archive, the earliest log time of a message: a datetime, ISO 8601, seconds since
+            1970, or a duration before now such as "24h".
+        until: For a log archive, the log time before which the messages end.
         prefix: Put before each queue's name in the target.
         timing: Pace by "log_time" (when the source appended a message) or "timestamp".
         verify: Read the target back, compare, and check that its consumers can get the messages.
             The result is in the report's `verified`.
-        allow_gaps: Continue if offsets are missing inside the source.
+        allow_gaps: Continue if offsets are missing inside the source, or a log archive has a gap.
         tasks: The most Spark tasks to use; by default one for each executor core.
         spark: The session to run on. Without one, a session is started and stopped.
         master: The Spark master of that session.
@@ -105,6 +112,7 @@ def replay(
         raise InvalidArgument(f"tasks must be at least 1, not {tasks}")
     check_consumers(consumers)
     settings = _Settings(
+        span=TimeSpan.parse(since, until),
         speed=parse_speed(speed),
         column=parse_choice(timing, ("log_time", "timestamp"), "timing"),
         connection=to if isinstance(to, Connection) else Connection.resolve(to),
@@ -116,8 +124,9 @@ def replay(
         progress=progress,
     )
     if consumers is None:
-        return _replay_messages(open_recording(source, queues, allow_gaps=allow_gaps), settings)
-    with recorded.open_logs(source, queues, allow_gaps=allow_gaps) as recording:
+        recording = open_recording(source, queues, allow_gaps=allow_gaps, span=settings.span)
+        return _replay_messages(recording, settings)
+    with recorded.open_logs(source, queues, allow_gaps=allow_gaps, span=settings.span) as recording:
         return _replay_with_consumers(source, recording, consumers, settings)
 
 
@@ -151,7 +160,7 @@ def _replay_with_consumers(
     settings.progress("starting Spark", 0, None)
     with spark_tasks.executors(settings.spark, settings.master, "raftq replay") as executors:
         settings.progress("reading the recorded attempts", 0, None)
-        with recorded.read_attempts(executors, source, recording) as attempts:
+        with recorded.read_attempts(executors, source, recording, settings.span) as attempts:
             subscriptions = attempts.subscriptions
             if not subscriptions:
                 raise InvalidArgument(
@@ -198,10 +207,7 @@ def _play_consumers(
         target, [report for result in results for report in result.subscriptions], dead_before
     )
     report = _report(recording, target, played, [], settings.speed, consumed=weights.keys())
-    notes = [
-        *report.notes,
-        *(f"the recorded attempts are incomplete: {gap}" for gap in attempts.gaps),
-    ]
+    notes = [*report.notes, *attempts.notes]
     notes += [note for result in results for note in result.notes]
     if unconsumed := recording.queues.keys() - weights.keys():
         notes.append(f"no consumers were played for {_listed(unconsumed)}, which had no deliveries")
@@ -476,5 +482,8 @@ def _report(
         verified=None,
         mismatches=[],
         timeline=total.timeline(),
-        notes=list(_notes(recording, target, consumed)),
+        notes=[
+            *(f"the source may lack messages: {gap}" for gap in recording.gaps),
+            *_notes(recording, target, consumed),
+        ],
     )

@@ -29,6 +29,7 @@ from raftq.spark.pipeline.recordings import log_files
 from raftq.spark.pipeline.recordings.recording import Recording
 from raftq.spark.pipeline.recordings.sources import Source, is_url, open_recording
 from raftq.spark.tasks import Tasks
+from raftq.spark.time_span import TimeSpan
 
 Result = TypeVar("Result")
 Task = Callable[[Recording, Iterable[bytes]], Coroutine[Any, Any, Result]]
@@ -44,7 +45,9 @@ _BLOCKS: Final = (
 
 
 @contextmanager
-def open_logs(source: Source, queues: Sequence[str], *, allow_gaps: bool) -> Iterator[Recording]:
+def open_logs(
+    source: Source, queues: Sequence[str], *, allow_gaps: bool, span: TimeSpan
+) -> Iterator[Recording]:
     """The messages of a source that also has their deliveries.
 
     A cluster is read from its log files, because a queue no longer serves what its consumers have settled.
@@ -52,14 +55,15 @@ def open_logs(source: Source, queues: Sequence[str], *, allow_gaps: bool) -> Ite
     Raises: InvalidArgument for an export or a backup, and what `open_recording` raises.
     """
     queues = [queues] if isinstance(queues, str) else queues
-    if isinstance(source, Connection) or is_url(source):
+    is_cluster = isinstance(source, Connection) or is_url(source)
+    if is_cluster and not span.is_bounded:  # `open_recording` refuses a span of a cluster.
         connection = source if isinstance(source, Connection) else Connection.resolve(str(source))
         nodes = remote_nodes(connection)
         with renewing_log_leases(nodes):
             recording = log_files.open_nodes(nodes, queues, str(connection))
             yield replace(recording, allow_gaps=allow_gaps)
         return
-    recording = open_recording(source, queues, allow_gaps=allow_gaps)
+    recording = open_recording(source, queues, allow_gaps=allow_gaps, span=span)
     if not recording.has_deliveries:
         raise InvalidArgument(
             f"{recording.name} has messages but no deliveries, so its consumers cannot be played; "
@@ -70,10 +74,10 @@ def open_logs(source: Source, queues: Sequence[str], *, allow_gaps: bool) -> Ite
 
 @dataclass(frozen=True)
 class RecordedAttempts:
-    """`subscriptions` are those that had deliveries. `gaps` says what the source lacks."""
+    """`subscriptions` are those that had deliveries. `notes` are for the report."""
 
     subscriptions: list[RecordedSubscription]
-    gaps: list[str]
+    notes: list[str]
     _executors: Tasks
     _blocks: DataFrame
 
@@ -87,15 +91,18 @@ class RecordedAttempts:
 
 @contextmanager
 def read_attempts(
-    executors: Tasks, source: Source, recording: Recording
+    executors: Tasks, source: Source, recording: Recording, span: TimeSpan
 ) -> Iterator[RecordedAttempts]:
-    """The attempts of the recording's queues, until the block ends."""
+    """The attempts of the recording's queues in the span, until the block ends."""
     assert executors.spark is not None
+    since, until = span.moments()
     with ExitStack() as stack:
         with _history_arguments(source) as arguments:
             history = read_history(
                 executors.spark,
                 queues=list(recording.queues),
+                since=since,
+                until=until,
                 allow_gaps=recording.allow_gaps,
                 **arguments,
             )
@@ -106,7 +113,26 @@ def read_attempts(
         )
         blocks = in_order.mapInArrow(_blocks, _BLOCKS).persist(StorageLevel.DISK_ONLY)
         stack.callback(blocks.unpersist)
-        yield RecordedAttempts(_subscriptions(blocks), history.gaps, executors, blocks)
+        notes = [
+            f"the recorded attempts are incomplete: {gap}"
+            for gap in history.gaps
+            if not any(known in gap for known in recording.gaps)
+        ]
+        if span.since is not None:
+            notes += _earlier_backlogs(history, span.since)
+        yield RecordedAttempts(_subscriptions(blocks), notes, executors, blocks)
+
+
+def _earlier_backlogs(history: History, since: int) -> list[str]:
+    """Messages from before the span kept the recorded consumers busy, but they are not replayed."""
+    sent = sql.unix_micros("sent_at")
+    earlier = history.attempts.where(sent.isNull() | (sent < since))
+    counts = earlier.groupBy("queue_name", "subscription").agg(sql.count("*").alias("deliveries"))
+    return [
+        f"queue {row.queue_name!r}: subscription {row.subscription!r} had {row.deliveries:,} deliveries of "
+        "messages from before --since, which are not replayed, so the replayed waits may be too short"
+        for row in sorted(counts.collect())
+    ]
 
 
 @contextmanager
