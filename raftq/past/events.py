@@ -28,7 +28,7 @@ from raftq.queue.commands import layout
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.move import FENCE
 from raftq.queue.commands.reader import decode
-from raftq.queue.journal import DEPARTED, REMOVED, WAITING, Change
+from raftq.queue.journal import DEPARTED, GIVEN_BACK, REMOVED, WAITING, Change
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Published
 from raftq.queue.state.partition import Partition as PartitionState
@@ -61,7 +61,12 @@ IMPORTED: Final = "imported"
 DECLARED: Final = {"commit_publish": "published", "commit_ack": "acked"}
 """What a transaction's COMMIT declares, and the event that must follow from it."""
 
-_RENAMED: Final = {"rejected": "nacked", "released": "requeued", "interrupted": "requeued"}
+_RENAMED: Final = {
+    "rejected": "nacked",
+    GIVEN_BACK: "nacked",
+    "released": "requeued",
+    "interrupted": "requeued",
+}
 """The kinds of change in the journal that have another name as events."""
 _FOR_WAITS: Final = frozenset((WAITING, REMOVED, DEPARTED))
 """The kinds of change in the journal that only `raftq.past.waits` needs."""
@@ -90,6 +95,8 @@ class LogEvent(NamedTuple):
     """When the messages are ready, if the event makes them wait. See `raftq.past.waits`."""
     move: int = 0
     """With `index`, it orders a subscription's events across the groups that have had its partition."""
+    is_given_back: bool = False
+    """Whether it is a nack that has no reason and counts no failure."""
 
     @property
     def stop(self) -> int:
@@ -197,6 +204,7 @@ def changes(
                 transaction=transaction.start if meta.position in transaction else None,
                 due_at=change.due,
                 move=change.move,
+                is_given_back=change.kind == GIVEN_BACK,
             )
             if event.event in KINDS:
                 yield from publish_times.attach(event)

@@ -6,6 +6,8 @@ WAITING: Final = "waiting"
 """The messages begin to wait in the subscription, or their due time has changed."""
 REMOVED: Final = "removed"
 """The messages were unfinished when their subscription or partition was deleted, or left the cluster."""
+GIVEN_BACK: Final = "given back"
+"""A nack without a reason that counts no failure, as for prefetched messages that no handler has seen."""
 DEPARTED: Final = "departed"
 """The move with the number `move` has taken the partition out of this group."""
 

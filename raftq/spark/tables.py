@@ -181,9 +181,8 @@ _ON_REQUEST: Final = frozenset(
 
 TABLES: Final = tuple(_COLUMNS)
 
-WAITS: Final = StructType(
-    [StructField(name, kind) for name, kind in (_COLUMNS[EVENTS] | {"move": LongType()}).items()]
-)
+_WAITS: Final = _COLUMNS[EVENTS] | {"move": LongType(), "is_given_back": BooleanType()}
+WAITS: Final = StructType([StructField(name, kind) for name, kind in _WAITS.items()])
 """The input of `raftq.spark.analysis`: `events` with the rows that `raftq.past.waits` adds."""
 
 

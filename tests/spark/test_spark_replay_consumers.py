@@ -14,6 +14,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_live import KEY, InProcess, TaskKilled, live_cluster, shipped
 from typer.testing import CliRunner
+from waiting import until
 
 import raftq
 from raftq.cli.main import app
@@ -314,7 +315,10 @@ def test_recorded_consumers_are_played_on_spark(cluster, spark, kind, tmp_path):
     name = cluster.queue(partitions=2, delivery_limit=2)
     client = cluster.client
     client.subscribe(name, "audit")
+    begun = moment_between_sends()
     cluster.fill(name, range(8))
+    # These two reach no handler, so they are neither failures nor handling times.
+    client.nack(client.receive(name, max_messages=2), count=False)
     while messages := client.receive(name):
         time.sleep(0.03)
         if int(messages[0].body) % 3:
@@ -324,15 +328,24 @@ def test_recorded_consumers_are_played_on_spark(cluster, spark, kind, tmp_path):
     client.ack(client.receive(name, subscription="audit"))
     client.receive(name, subscription="audit", visibility_timeout=3_600)
     client.send(name, b"8", delay=86_400)
+    crashed = cluster.queue(1, delivery_limit=1)
+    client.receive(crashed, visibility_timeout=0.05)
+    until(lambda: client.describe_queue(crashed).dead)
     assert run("archive", tmp_path, "--url", cluster.url).exit_code == 0
+    span = {"since": begun} if kind == "archive" else {}
     source = {"archive": tmp_path, "url": Connection.resolve(cluster.url), "data": cluster.data}[
         kind
     ]
-    report = copy(cluster, name, source=source, speed=100, consumers=2, spark=spark)
-    assert (report.verified, report.messages) == (True, 9)
+    report = copy(
+        cluster, name, crashed, source=source, speed=100, consumers=2, spark=spark, **span
+    )
+    assert (report.verified, report.messages) == (True, 10)
     assert dead_bodies(cluster, f"copy-{name}") == dead_bodies(cluster, name) == [0, 3, 6]
     assert {letter.error for letter in client.dead_letters(f"copy-{name}")} == {"<boom>"}
-    audit, default = report.subscriptions
+    reports = {(one.queue, one.subscription): one for one in report.subscriptions}
+    audit, default = reports[f"copy-{name}", "audit"], reports[f"copy-{name}", "default"]
+    expired = reports[f"copy-{crashed}", "default"]
+    assert (expired.replayed.dead, expired.assumed, expired.handling_seconds) == (1, 1, None)
     assert (default.recorded.attempts, default.replayed.attempts, default.assumed) == (11, 11, 0)
     assert default.handling_seconds["p90"] >= 0.015
     assert (audit.recorded.attempts, audit.replayed.attempts, audit.assumed) == (2, 2, 7)

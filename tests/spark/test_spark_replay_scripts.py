@@ -106,12 +106,25 @@ def test_sessions_and_leases_do_not_wait_for_each_other():
     assert handling_times(sessions + leases + groups) == wanted
 
 
-def test_the_end_of_a_buffer_is_given_back_but_a_failure_is_not():
-    attempts = [attempt(0, 400), attempt(0, 800, "nacked"), attempt(0, 1200)]
-    attempts += [attempt(0, 500, "nacked"), attempt(0, 500, "nacked")]
-    estimated = estimate(attempts)
-    assert [one.outcome for one in estimated] == ["acked", "nacked", "acked", *["requeued"] * 2]
-    assert handling_times(attempts) == [400, 400, 400, None, None]
+def test_messages_that_were_given_back_have_had_no_slot():
+    skipped = [attempt(0, 5_000, "given back")] * 20
+    attempts = [*skipped, attempt(0, 400), attempt(0, 800, "nacked"), attempt(0, 1200)]
+    assert handling_times(attempts) == [None] * 20 + [400] * 3
+    assert busy_slots(estimate(attempts)) == 1
+
+
+def test_the_tasks_of_spark_do_not_divide_a_subscription(spark):
+    attempts = [attempt(0, 10 * (n + 1), offset=n) for n in range(40)]
+    columns = ["partition", "offset", "delivery", "session", "sent", "due", "delivered", "ended"]
+    table = {name: [getattr(one, name) for one in attempts] for name in [*columns, "outcome"]}
+    names = {"queue_name": ["jobs"] * 40, "subscription": ["default"] * 40}
+    session = spark.newSession()
+    session.conf.set("spark.sql.shuffle.partitions", 2)
+    rows = session.createDataFrame(
+        list(zip(*(table | names).values(), strict=True)), [*table, *names]
+    )
+    [block] = recorded.blocks_of(rows).collect()
+    assert (block.handling, block.slots) == (400 * MS, 1)
 
 
 def test_attempts_that_no_handler_ended_have_no_handling_time():
@@ -137,8 +150,9 @@ def test_a_script_fails_where_the_recording_did():
     ]
 
 
-def test_a_requeue_is_part_of_the_wait():
-    attempts = [attempt(5, 500, "requeued", due=1), attempt(600, 610, due=500, handling=10)]
+@pytest.mark.parametrize("outcome", ["requeued", "given back"])
+def test_a_requeue_is_part_of_the_wait(outcome):
+    attempts = [attempt(5, 500, outcome, due=1), attempt(600, 610, due=500, handling=10)]
     [step] = script_of(attempts, typical=0, speed=1)
     assert (step.due, step.left) == (1 * MS, 600 * MS)
 
@@ -161,6 +175,7 @@ def test_every_script_settles_its_message_without_waiting_for_the_future():
     assert played(attempt(0, 5, "requeued")) == [("ACK", 7, 0)]
     assert played(attempt(None, None, "waiting")) == [("ACK", 7, 0)]
     assert played(attempt(None, 9, "discarded")) == [("ACK", 0, 0)]
+    assert played(*estimate([attempt(0, 30_000, "abandoned")])) == [("DEAD_LETTER", 7, 0)]
     assert played(attempt(None, 9, "dead")) == [("DEAD_LETTER", 0, 0)]
     assert played(failed) == [("NACK", 20, 0), ("ACK", 7, 0)]
     next_year = attempt(None, None, "scheduled", due=1e11)

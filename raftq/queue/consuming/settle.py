@@ -28,6 +28,7 @@ from raftq.queue.commands.core import Ack, Extend, Item, Nack, Start
 from raftq.queue.commands.item_columns import ItemColumns
 from raftq.queue.config import DISCARD
 from raftq.queue.effects import DeadLettered, Effect, Result
+from raftq.queue.journal import GIVEN_BACK
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import Settled
 from raftq.queue.state import deliveries
@@ -458,14 +459,14 @@ def requeue(
         subscription.in_flight_messages -= stop - start
         if ending.reject or (ending.counts and limit and failures >= limit):
             if partition.journal is not None:
-                _record_end(partition, subscription, span, attempt, due=None)
+                _record_end(partition, subscription, span, attempt, ending, due=None)
             dead.append(span)
             continue
         due = ending.due
         if not due and ending.counts and partition.config.backoff_us:
             due = now + _backoff(partition, span)
         if partition.journal is not None:
-            _record_end(partition, subscription, span, attempt, due=max(due, now))
+            _record_end(partition, subscription, span, attempt, ending, due=max(due, now))
         for piece in _still_deliverable(partition, subscription, span, now, dead_lettered):
             if due > now:
                 first_due |= subscription.delay(due, piece)
@@ -486,12 +487,17 @@ def requeue(
 
 
 def _record_end(
-    partition: Partition, subscription: Subscription, span: Span, attempt: Attempt, due: int | None
+    partition: Partition,
+    subscription: Subscription,
+    span: Span,
+    attempt: Attempt,
+    ending: Ending,
+    due: int | None,
 ) -> None:
+    is_given_back = ending.outcome == NACKED and not ending.counts and not ending.error
+    kind = GIVEN_BACK if is_given_back else ending.outcome
     ended = (attempt.delivery, attempt.session, span.delivery_count)
-    partition.record(
-        attempt.outcome, subscription, span.start, span.stop, attempt.error, ended, due
-    )
+    partition.record(kind, subscription, span.start, span.stop, attempt.error, ended, due)
 
 
 def _backoff(partition: Partition, span: Span) -> int:

@@ -33,7 +33,7 @@ class History:
     """What happened in a span of log time. Use it in a `with` block, whose end frees the staged tables."""
 
     events: DataFrame
-    """The table `events`, with its default columns and `due_at`."""
+    """The table `events`, with its default columns, `due_at` and `is_given_back` (see `LogEvent`)."""
     messages: DataFrame
     """The messages that were sent in the span: queue, queue_name, partition, offset, key and sent_at."""
     attempts: DataFrame
@@ -155,7 +155,7 @@ def read_history(
         since_start = attempts.where(_lasts_until("ended_at", start))
         attempts = attempts.drop("due_by")
         return History(
-            events=events.select(*schema_of(EVENTS).fieldNames(), "due_at"),
+            events=events.select(*schema_of(EVENTS).fieldNames(), "due_at", "is_given_back"),
             messages=in_span.messages,
             attempts=attempts.where(~_is_before("delivered_at", start)),
             earlier_attempts=attempts.where(

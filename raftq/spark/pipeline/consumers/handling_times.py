@@ -36,7 +36,7 @@ from typing import Final, NamedTuple
 
 from raftq.limits import LAZY_ACK_MICROS
 from raftq.spark.pipeline.consumers.held_acks import held_micros
-from raftq.spark.pipeline.consumers.scripts import ACKED, DEAD, NACKED, REQUEUED, Attempt
+from raftq.spark.pipeline.consumers.scripts import ACKED, DEAD, GIVEN_BACK, NACKED, Attempt
 
 _SAMPLE_ATTEMPTS: Final = 1_500
 """Models are compared on this many consecutive attempts of a session."""
@@ -78,7 +78,6 @@ class _Consumer:
     def __init__(self, attempts: Sequence[Attempt], model: _Model) -> None:
         self.started: dict[int, int] = {}
         self.handling: dict[int, int] = {}
-        self.given_back: set[int] = set()
         self.observations: list[_Observation] = []
         self.overtakings = 0
         self._attempts = attempts
@@ -123,12 +122,7 @@ class _Consumer:
         return None
 
     def _end(self, ending: list[int], now: int) -> None:
-        self._note_given_back(ending)
-        handled = [
-            position
-            for position in ending
-            if self._attempts[position].outcome in _HANDLED and position not in self.given_back
-        ]
+        handled = [position for position in ending if self._attempts[position].outcome in _HANDLED]
         running = [position for position in handled if position in self._running]
         unstarted = [position for position in handled if position not in self._running]
         if unstarted and not running:
@@ -145,18 +139,6 @@ class _Consumer:
             self._buffer.pop(position, None)
         self._previous_end = now
         self._fill_slots(now)
-
-    def _note_given_back(self, ending: list[int]) -> None:
-        """A consumer gives back the end of its buffer with a nack that has no error text."""
-        nacked_without_error = {
-            position
-            for position in ending
-            if self._attempts[position].outcome == NACKED and not self._attempts[position].error
-        }
-        for position in reversed(self._buffer):
-            if position not in nacked_without_error:
-                return
-            self.given_back.add(position)
 
     def _share_time(self, in_turn: list[int], now: int) -> None:
         """One slot has handled these messages, and the start of the first is known."""
@@ -309,9 +291,7 @@ def _estimate_session(attempts: Sequence[Attempt]) -> list[Attempt]:
     consumer = _Consumer(attempts, _best_model(attempts))
     return [
         attempt._replace(
-            outcome=REQUEUED if position in consumer.given_back else attempt.outcome,
-            started=consumer.started.get(position),
-            handling=consumer.handling.get(position),
+            started=consumer.started.get(position), handling=consumer.handling.get(position)
         )
         for position, attempt in enumerate(attempts)
     ]
@@ -367,11 +347,13 @@ def _without_other_groups(attempts: list[Attempt]) -> list[Attempt]:
 def estimate(attempts: Sequence[Attempt]) -> list[Attempt]:
     """The deliveries of one subscription, which are in the order of delivery, with their estimates.
 
-    `handling` stays None unless a handler ended the attempt. One that was given back becomes `REQUEUED`.
+    `handling` stays None unless a handler ended the attempt.
     """
     by_group = defaultdict[int, list[int]](list)
     for position, attempt in enumerate(attempts):
-        by_group[attempt.group].append(position)
+        # A worker can hold and give back thousands of a hot key's messages, none of which has had a slot.
+        if attempt.outcome != GIVEN_BACK:
+            by_group[attempt.group].append(position)
     estimated = list(attempts)
     for positions in by_group.values():
         sessions = defaultdict[object, dict[int, Attempt]](dict)

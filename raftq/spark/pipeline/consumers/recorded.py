@@ -24,7 +24,17 @@ from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate_after
 from raftq.spark.pipeline.consumers.origins import pack
 from raftq.spark.pipeline.consumers.playing import RecordedSubscription
-from raftq.spark.pipeline.consumers.scripts import SCHEDULED, WAITING, Attempt
+from raftq.spark.pipeline.consumers.scripts import (
+    ABANDONED,
+    DEAD,
+    EXPIRED,
+    GIVEN_BACK,
+    NACKED,
+    REQUEUED,
+    SCHEDULED,
+    WAITING,
+    Attempt,
+)
 from raftq.spark.pipeline.recordings import log_files
 from raftq.spark.pipeline.recordings.recording import Recording
 from raftq.spark.pipeline.recordings.sources import Source, is_url, open_recording
@@ -108,10 +118,7 @@ def read_attempts(
             )
         # The history stays, because Spark rebuilds a cached table whose input is freed.
         stack.enter_context(history)
-        in_order = _attempt_rows(history).orderBy(
-            "queue_name", "subscription", "delivered", "partition", "delivery", "offset"
-        )
-        blocks = in_order.mapInArrow(_blocks, _BLOCKS).persist(StorageLevel.DISK_ONLY)
+        blocks = blocks_of(_attempt_rows(history)).persist(StorageLevel.DISK_ONLY)
         stack.callback(blocks.unpersist)
         notes = [
             f"the recorded attempts are incomplete: {gap}"
@@ -162,13 +169,17 @@ def _attempt_rows(history: History) -> DataFrame:
         .groupBy(*session_columns)
         .agg(sql.min("group").alias("group"))
     )
-    deliveries = history.attempts.join(groups, session_columns, "left").select(
-        *("queue_name", "subscription", "partition", "offset", "outcome"),
-        sql.unix_micros("sent_at").alias("sent"),
-        sql.unix_micros("due_at").alias("due"),
-        sql.unix_micros("delivered_at").alias("delivered"),
-        sql.unix_micros("ended_at").alias("ended"),
-        *("error", "key", "group", "session", "delivery"),
+    deliveries = (
+        _with_unhandled_outcomes(history)
+        .join(groups, session_columns, "left")
+        .select(
+            *("queue_name", "subscription", "partition", "offset", "outcome"),
+            sql.unix_micros("sent_at").alias("sent"),
+            sql.unix_micros("due_at").alias("due"),
+            sql.unix_micros("delivered_at").alias("delivered"),
+            sql.unix_micros("ended_at").alias("ended"),
+            *("error", "key", "group", "session", "delivery"),
+        )
     )
     is_scheduled = (sql.col("outcome") == WAITING) & (sql.col("due_at") > sql.lit(history.until))
     waits = history.waiting.select(
@@ -180,6 +191,43 @@ def _attempt_rows(history: History) -> DataFrame:
     )
     rows = deliveries.unionByName(waits, allowMissingColumns=True)
     return rows.fillna({"error": "", "group": 0, "session": 0, "delivery": 0})
+
+
+def _with_unhandled_outcomes(history: History) -> DataFrame:
+    """The table `attempts`, whose outcomes `nacked` and `dead` now mean that a handler ended the attempt.
+
+    Otherwise the time in a prefetch buffer, or a whole visibility timeout, would count as a handling time.
+    """
+    attempt_columns = ["queue", "subscription", "partition", "offset", "delivery"]
+    is_unhandled = sql.col("event").isin(EXPIRED, REQUEUED) | sql.col("is_given_back")
+    unhandled = (
+        history.events.where(is_unhandled)
+        .groupBy(*attempt_columns)
+        .agg(sql.count_if(sql.col("due_at") > sql.col("log_time")).alias("delays"))
+    )
+    outcome = sql.col("outcome")
+    exact_outcome = (
+        sql.when(sql.col("delays").isNull(), outcome)
+        .when(outcome == DEAD, ABANDONED)
+        .when((outcome == NACKED) & (sql.col("delays") > 0), EXPIRED)
+        .when(outcome == NACKED, GIVEN_BACK)
+        .otherwise(outcome)
+    )
+    joined = history.attempts.join(unhandled, attempt_columns, "left")
+    return joined.withColumn("outcome", exact_outcome)
+
+
+def blocks_of(rows: DataFrame) -> DataFrame:
+    """The packed and estimated attempts, as rows of `_BLOCKS`.
+
+    One task gets all of a subscription. A task that began in the middle of it would not know the messages
+    that were in flight then, and would take the wait behind them for handling time.
+    """
+    names = ("queue_name", "subscription")
+    in_order = rows.repartition(*names).sortWithinPartitions(
+        *names, "delivered", "partition", "delivery", "offset"
+    )
+    return in_order.mapInArrow(_blocks, _BLOCKS)
 
 
 def _blocks(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

@@ -7,7 +7,8 @@ always settles the message, because a replay ends only when the subscription is 
 |---------------------------------------------------|--------------------------------------------------|
 | acked, nacked or dead-lettered by a handler       | the same, after its handling time                |
 | requeued, or given back from a prefetch buffer    | no step; the wait goes on                        |
-| expired                                           | a nack after the typical handling time           |
+| expired, or given back with a delay               | a nack after the typical handling time           |
+| dead-lettered when it expired or was requeued     | a reject after the typical handling time         |
 | dead-lettered, and redriven later                 | a nack that lasts until the redrive              |
 | still in flight or waiting at the end             | an ack after the typical handling time           |
 | discarded or dead-lettered while it waited        | an ack or a reject at once                       |
@@ -28,6 +29,11 @@ OPEN: Final = "open"
 WAITING: Final = "waiting"
 SCHEDULED: Final = "scheduled"
 DISCARDED: Final = "discarded"
+
+GIVEN_BACK: Final = "given back"
+"""The table calls this `nacked`, but the consumer returned the message unhandled, to be ready at once."""
+ABANDONED: Final = "abandoned"
+"""The table calls this `dead`, but no handler ended the attempt: it expired or was requeued."""
 
 
 class Attempt(NamedTuple):
@@ -96,7 +102,7 @@ def script_of(attempts: Sequence[Attempt], *, typical: int, speed: float | None)
     for position, attempt in enumerate(attempts):
         if waiting_since is None:
             waiting_since = attempt.due
-        if attempt.outcome == REQUEUED:
+        if attempt.outcome in {REQUEUED, GIVEN_BACK}:
             continue
         following = attempts[position + 1] if position + 1 < len(attempts) else None
         if attempt.delivered is None:
@@ -125,7 +131,12 @@ def _undelivered(attempt: Attempt, typical: int) -> Step:
 
 
 def _delivered(attempt: Attempt, typical: int) -> Step:
-    actions = {ACKED: Action.ACK, OPEN: Action.ACK, DEAD: Action.DEAD_LETTER}
+    actions = {
+        ACKED: Action.ACK,
+        OPEN: Action.ACK,
+        DEAD: Action.DEAD_LETTER,
+        ABANDONED: Action.DEAD_LETTER,
+    }
     return Step(
         actions.get(attempt.outcome, Action.NACK),
         hold=typical if attempt.handling is None else attempt.handling,
@@ -142,7 +153,7 @@ def _retry_delay(attempt: Attempt, following: Attempt, hold: int, speed: float |
     if following.delivered is None or following.due is None or attempt.ended is None:
         return 0
     delay = max(following.due - attempt.ended, 0)
-    if attempt.outcome == DEAD:
+    if attempt.outcome in {DEAD, ABANDONED}:
         return scaled(delay, speed)  # A redrive is an arrival.
     if attempt.outcome == EXPIRED and attempt.delivered is not None:
         # Its consumer was probably gone. The message stayed away until the expiry, but held no slot.
