@@ -36,7 +36,7 @@ from raftq.bench.clusters import blocking_cluster
 from raftq.bench.warm_up import warm_up
 from raftq.client.partitions import Columns, PartitionClient
 from raftq.env import loop
-from raftq.spark.pipeline.connection import Connection
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.live import SCHEMA, LiveReader
 from raftq.spark.pipeline.replay import replay

@@ -8,7 +8,7 @@ from pyspark.sql import SparkSession
 from raftq.bench.results import Measured, Row, row_of
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.spark.pipeline.connection import Connection
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline.measurements import ReplayReport
 from raftq.spark.pipeline.recordings.sources import Source
 from raftq.spark.pipeline.replay import replay

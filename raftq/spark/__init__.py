@@ -12,6 +12,7 @@
     pipeline/    the live source, the sink, export and replay
     backups/     reads and audits a backup
     logs/        reads Raft logs from data directories
+    connection.py  how a driver or an executor reaches a cluster, with the requests in client.py
     tasks.py     runs functions on executors; shuffle.py groups their output by key, without
                  Spark in sorted_blocks.py
     session.py   starts and stops a Spark session in this process; java.py finds a Java for it

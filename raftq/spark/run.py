@@ -305,8 +305,8 @@ def _opened_logs(request: _Request) -> Iterator[_Audit]:
     """The nodes of a running cluster keep their files until the block ends."""
     from raftq.spark.audits.log_audit import LogAudit  # noqa: PLC0415 - optional dependencies.
     from raftq.spark.audits.runner import AuditOptions  # noqa: PLC0415
+    from raftq.spark.connection import Connection  # noqa: PLC0415
     from raftq.spark.files.remote import remote_nodes, renewing_log_leases  # noqa: PLC0415
-    from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
 
     chosen = _chosen(request.only)
     if bool(request.directories) == bool(request.url):

@@ -11,7 +11,7 @@ from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.parsing import parse_choice
 from raftq.security.permissions import USAGE_QUEUE
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline.connection import iterate
+from raftq.spark.connection import iterate
 from raftq.spark.pipeline.recordings.recording import Cursor, Recording
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 

@@ -78,8 +78,9 @@ def steps(progress: ProgressBar) -> Callable[[str, int, int | None], None]:
 def read_source(
     given: list[str] | None, timeout: float, *, default_url: str = "", backup: str | None = None
 ) -> "Source":
-    from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
-    from raftq.spark.pipeline.recordings.sources import backup_at, is_url  # noqa: PLC0415
+    from raftq.spark.connection import Connection  # noqa: PLC0415
+    from raftq.spark.pipeline.recordings.sources import backup_at  # noqa: PLC0415
+    from raftq.spark.places import is_url  # noqa: PLC0415
 
     if backup is not None and (found := backup_at(given or (), backup)):
         return found

@@ -85,7 +85,7 @@ def replay(
     if plot is not None:
         _check_plot(plot)
     with spark_jobs.spark_errors(), ProgressBar() as progress:
-        from raftq.spark.pipeline import connection  # noqa: PLC0415
+        from raftq.spark import connection  # noqa: PLC0415
         from raftq.spark.pipeline import replay as pipeline  # noqa: PLC0415
 
         try:

@@ -263,7 +263,7 @@ def _audit(
     sides: list[_Side], queue: str, target_queue: str | None, master: str, *, as_json: bool
 ) -> None:
     with spark_jobs.spark_errors(), ProgressBar() as progress:
-        from raftq.spark.pipeline.connection import Connection  # noqa: PLC0415
+        from raftq.spark.connection import Connection  # noqa: PLC0415
         from raftq.spark.pipeline.mirror_audit import audit_mirror  # noqa: PLC0415
 
         progress.phase("comparing both sides")

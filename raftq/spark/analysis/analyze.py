@@ -20,7 +20,7 @@ from raftq.spark.analysis.history import History, read_history
 from raftq.spark.analysis.queries import aggregate
 from raftq.spark.analysis.report import AnalysisReport, make_report
 from raftq.spark.analysis.scans import Source
-from raftq.spark.pipeline.recordings.sources import is_url, local_path
+from raftq.spark.places import is_url, local_path
 from raftq.spark.session import is_local, session
 from raftq.spark.tasks import DEFAULT_MASTER, Progress, no_progress, task_errors
 from raftq.spark.time_span import Moment, TimeSpan, positive_micros

@@ -15,8 +15,8 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.spark.batch_arrays import BatchArrays
 from raftq.spark.files.columns import BATCH, record_batch_rows
+from raftq.spark.headers import header_maps
 from raftq.spark.logs.rows import BatchRow
-from raftq.spark.pipeline.blocks import header_maps
 
 
 def _offset(batches: BatchArrays, rows: list[BatchRow]) -> pa.Array:

@@ -6,9 +6,9 @@ from typing import Any, Final, NamedTuple
 from raftq.errors import InvalidArgument
 from raftq.parsing import normalize_choice
 from raftq.past.catalog import Catalog
+from raftq.spark.connection import Connection
 from raftq.spark.options import COMMON, Options
 from raftq.spark.paths import source_path
-from raftq.spark.pipeline.connection import Connection
 from raftq.spark.tables import BATCHES, EVENTS, MESSAGES, columns_of
 from raftq.spark.time_span import ALL_TIME, TimeSpan
 

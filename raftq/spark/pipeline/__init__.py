@@ -7,7 +7,6 @@
     recordings/        the inputs of export and replay
     live.py, writing/  `format("raftq")` with the option `servers`: the source and the sink
     blocks.py          converts stored batches to Arrow and back
-    connection.py      how a driver or an executor reaches a cluster, with the requests in client.py
 
 Everything that runs in a task is plain Python and Arrow, and needs no JVM.
 """

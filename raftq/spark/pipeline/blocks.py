@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from raftq import batch
-from raftq.batch import EncodedHeaders, HeaderValue
+from raftq.batch import EncodedHeaders
 from raftq.client.encryption import Keyring
 from raftq.client.partitions import BatchFields, Columns, PartitionClient, fields_of, partition_for
 from raftq.client.producing.outgoing import full_at
@@ -24,7 +24,6 @@ from raftq.limits import MIB
 from raftq.spark.batch_arrays import BatchArrays, fixed_array
 
 TIMESTAMP: Final = pa.timestamp("us", tz="UTC")
-HEADERS: Final = pa.map_(pa.string(), pa.string())
 BLOCK: Final = pa.schema(
     {
         "offset": pa.int64(),
@@ -121,24 +120,6 @@ def to_list(values: pa.Array) -> list[Any]:
     """Like `to_pylist`, without an Arrow scalar for each value."""
     found: list[Any] = values.to_numpy(zero_copy_only=False).tolist()
     return found
-
-
-def header_maps(raw: pa.Array) -> pa.Array:
-    """CBOR headers as maps of strings. Equal headers are decoded once."""
-    distinct = raw.dictionary_encode(null_encoding="encode")
-    maps = [
-        [(name, header_text(value)) for name, value in batch.decode_headers(encoded or b"").items()]
-        for encoded in to_list(distinct.dictionary)
-    ]
-    return pa.array(maps, HEADERS).take(distinct.indices)
-
-
-def header_text(value: HeaderValue) -> str | None:
-    if isinstance(value, bytes):
-        return value.decode("utf-8", "backslashreplace")
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    return None if value is None else str(value)
 
 
 def map_bodies(rows: pa.RecordBatch, change: Callable[[bytes], bytes]) -> pa.RecordBatch:

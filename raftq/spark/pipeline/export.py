@@ -28,7 +28,8 @@ from raftq.spark.pipeline.recordings.recording import (
     Recording,
     isolated,
 )
-from raftq.spark.pipeline.recordings.sources import Source, local_path, open_recording
+from raftq.spark.pipeline.recordings.sources import Source, open_recording
+from raftq.spark.places import local_path
 from raftq.spark.time_span import Moment, TimeSpan
 
 _LOCK: Final = ".raftq-lock"

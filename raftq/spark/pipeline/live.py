@@ -28,10 +28,11 @@ from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, Inp
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotFound
+from raftq.spark.client import PipelineClient
+from raftq.spark.connection import Connection, iterate
+from raftq.spark.headers import header_maps
 from raftq.spark.options import EARLIEST, LATEST, LIVE, Options, Timestamp
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.client import PipelineClient
-from raftq.spark.pipeline.connection import Connection, iterate
 from raftq.spark.tables import arrow_schema
 from raftq.spark.time_zones import parse_zone, zone_of_task
 from raftq.spark.versions import (
@@ -304,7 +305,7 @@ def _column(field: pa.Field, block: pa.RecordBatch, task: OffsetRange) -> pa.Arr
     if field.name in constants:
         return pa.repeat(pa.scalar(constants[field.name], field.type), len(block))
     if field.name == "headers":
-        return blocks.header_maps(block["raw_headers"])
+        return header_maps(block["raw_headers"])
     return block[field.name]
 
 

@@ -13,8 +13,8 @@ from raftq.federation.mirrors.comparison import Comparison, dropped_copies
 from raftq.federation.mirrors.first_pass import COMPLETE_FROM
 from raftq.federation.mirrors.mirror import producer_name
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline.client import PipelineClient, producer_id
-from raftq.spark.pipeline.connection import Connection
+from raftq.spark.client import PipelineClient, producer_id
+from raftq.spark.connection import Connection
 from raftq.tasks import together
 
 _TASK_MESSAGES: Final = 1_000_000

@@ -21,7 +21,7 @@ from raftq.limits import SECOND
 from raftq.parsing import parse_choice
 from raftq.queue_options import DELIVERY_OPTIONS, STORED, options_of
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline.connection import Connection
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline.consumers import playing, recorded
 from raftq.spark.pipeline.consumers import target as consumed_target
 from raftq.spark.pipeline.consumers.shares import split_by_queue

@@ -21,8 +21,8 @@ from raftq.batch import read_header
 from raftq.client.message import Message
 from raftq.errors import InvalidArgument
 from raftq.limits import SECOND
+from raftq.spark.client import PipelineClient, producer_id
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.client import PipelineClient, producer_id
 from raftq.spark.pipeline.consumers.figures import Tally
 from raftq.spark.pipeline.consumers.origins import Origins, Sent
 from raftq.spark.pipeline.consumers.scripts import Attempt, Step, own_delay, scaled, script_of

@@ -19,8 +19,8 @@ from pyspark.sql import functions as sql
 
 from raftq.errors import InvalidArgument
 from raftq.spark.analysis.history import History, read_history
+from raftq.spark.connection import Connection
 from raftq.spark.files.remote import remote_nodes, renewing_log_leases
-from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate_after
 from raftq.spark.pipeline.consumers.origins import pack
 from raftq.spark.pipeline.consumers.playing import RecordedSubscription
@@ -37,7 +37,8 @@ from raftq.spark.pipeline.consumers.scripts import (
 )
 from raftq.spark.pipeline.recordings import log_files
 from raftq.spark.pipeline.recordings.recording import Recording
-from raftq.spark.pipeline.recordings.sources import Source, is_url, open_recording
+from raftq.spark.pipeline.recordings.sources import Source, open_recording
+from raftq.spark.places import is_url
 from raftq.spark.tasks import Tasks
 from raftq.spark.time_span import TimeSpan
 

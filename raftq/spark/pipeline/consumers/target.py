@@ -12,7 +12,7 @@ from typing import Final
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.spark.pipeline.connection import Connection
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline.consumers.playing import RecordedSubscription
 from raftq.spark.pipeline.measurements import SubscriptionReport
 from raftq.spark.pipeline.replaying.player import ReplayTarget

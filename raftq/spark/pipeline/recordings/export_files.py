@@ -34,6 +34,7 @@ from raftq.errors import Corrupted, InvalidArgument, RaftqError, UnsupportedVers
 from raftq.limits import MAX_PARTITIONS, MIB, SECOND
 from raftq.queue.config import check_queue_name
 from raftq.security.permissions import SYSTEM_QUEUES
+from raftq.spark.headers import HEADERS, header_maps
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
 from raftq.spark.pipeline.recordings.recording import (
@@ -60,7 +61,7 @@ _BLOCKS_MAX: Final = 1_000
 _DAY_US: Final = 86_400 * SECOND
 _NAME: Final = re.compile(r"part-(\d+)-(\d+)-(\d+)\.parquet")
 _UNFINISHED: Final = ".raftq-unfinished-"
-_SCHEMA: Final = pa.schema([("partition", pa.int64()), *blocks.BLOCK, ("headers", blocks.HEADERS)])
+_SCHEMA: Final = pa.schema([("partition", pa.int64()), *blocks.BLOCK, ("headers", HEADERS)])
 
 
 class ExportedQueue(msgspec.Struct):
@@ -285,7 +286,7 @@ class PartWriter:
             self.close()
             self._day, self._start = day, offsets.start
         partition = pa.repeat(self._partition, len(block))
-        columns = [partition, *block.columns, blocks.header_maps(block["raw_headers"])]
+        columns = [partition, *block.columns, header_maps(block["raw_headers"])]
         self._buffer.append(pa.record_batch(columns, schema=_SCHEMA))
         self._stop = offsets.stop
         self._size += block.nbytes

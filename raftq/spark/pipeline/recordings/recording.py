@@ -11,8 +11,8 @@ from raftq.client.partitions import PartitionClient
 from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.security.permissions import SYSTEM_QUEUES
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
 
 QueuePartition = tuple[str, int]

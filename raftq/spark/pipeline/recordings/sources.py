@@ -1,22 +1,19 @@
 """Opening a recording: a live cluster, an export, a backup, a log archive, or data directories."""
 
-import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import unquote, urlsplit
 
 from raftq.archive.repository import ArchiveRepository, find_archive
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.env.stores import is_s3, open_s3
 from raftq.errors import InvalidArgument
-from raftq.parsing import parse_path
 from raftq.spark.backups.location import BackupLocation, find_backup
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.recordings import duplicate_records, export_files, log_files
 from raftq.spark.pipeline.recordings.backup_files import open_backup
 from raftq.spark.pipeline.recordings.log_archive import open_log_archive
@@ -29,29 +26,11 @@ from raftq.spark.pipeline.recordings.recording import (
     isolated,
 )
 from raftq.spark.pipeline.recordings.s3_files import S3Path
+from raftq.spark.places import is_url, local_path
 from raftq.spark.time_span import ALL_TIME, TimeSpan
 from raftq.tasks import together
 
 Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
-
-
-def local_path(given: str | Path) -> Path:
-    """A path or a `file://` URL as an absolute path. Raises: InvalidArgument for other URLs."""
-    text = str(given)
-    if text.startswith("file://"):
-        text = unquote(urlsplit(text).path)
-    elif "://" in text:
-        raise InvalidArgument("a local or mounted directory is needed here, not a URL")
-    if re.fullmatch(r"([^/]*:.*@.*|[^/]+:\d+)", text) and not Path(text).exists():
-        # Not repeated: it may hold a password.
-        raise InvalidArgument("an address was given as a directory; start it with raftq://")
-    if not text:
-        raise InvalidArgument("the directory's name is empty")
-    return parse_path(text).resolve()
-
-
-def is_url(source: object) -> bool:
-    return isinstance(source, str) and source.strip().lower().startswith(("raftq://", "raftqs://"))
 
 
 def backup_at(paths: Sequence[str | Path], name: str | None = None) -> BackupLocation | None:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftq.client.results import SubscriptionCounts
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.queue.structures.ranges import union
-from raftq.spark.pipeline.client import PipelineClient
+from raftq.spark.client import PipelineClient
 
 
 class Outcomes(NamedTuple):

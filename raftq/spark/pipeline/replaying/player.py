@@ -27,9 +27,9 @@ from raftq.client.partitions import Columns, PartitionClient, PartitionWriter, S
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange
 from raftq.limits import SECOND
+from raftq.spark.client import PipelineClient
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.client import PipelineClient
-from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.measurements import Measurements
 from raftq.spark.pipeline.recordings.recording import (
     Cursor,

@@ -5,7 +5,7 @@ ids no longer have to continue without duplicates.
 """
 
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.spark.pipeline.client import PipelineClient, ProducerPosition
+from raftq.spark.client import PipelineClient, ProducerPosition
 from raftq.tasks import together
 
 

@@ -28,7 +28,7 @@ from typing import Final
 from raftq.client.compat import older_nodes
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import ProducerFenced, ProtocolError, UnsupportedVersion
-from raftq.spark.pipeline.client import PipelineClient
+from raftq.spark.client import PipelineClient
 from raftq.tasks import together
 
 DRIVER: Final = -1

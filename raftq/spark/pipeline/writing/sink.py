@@ -27,10 +27,10 @@ from raftq.batch import decode_headers, encode_headers
 from raftq.client.partitions import PartitionWriter
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
+from raftq.spark.client import PipelineClient, ProducerPosition
+from raftq.spark.connection import Connection
 from raftq.spark.options import LIVE, Options
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.client import PipelineClient, ProducerPosition
-from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.writing import identity, stored_rows
 from raftq.spark.pipeline.writing.fencing import DRIVER, take_token
 from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows

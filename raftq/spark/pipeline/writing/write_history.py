@@ -26,8 +26,8 @@ from raftq.batch import read_header
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, UnsupportedVersion
 from raftq.limits import MAX_PRODUCERS
+from raftq.spark.client import PipelineClient, ProducerPosition, producer_id
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.client import PipelineClient, ProducerPosition, producer_id
 from raftq.spark.pipeline.writing.compat import OldProducers
 from raftq.spark.pipeline.writing.fencing import DRIVER, RunFence, producer_name
 from raftq.spark.pipeline.writing.stored_rows import StoredRows
