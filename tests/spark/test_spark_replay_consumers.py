@@ -124,6 +124,25 @@ def test_each_subscription_fails_on_its_own_messages(cluster, made_up):
     ]
 
 
+@pytest.mark.parametrize("forwards", [False, True])
+def test_a_target_takes_a_second_run(cluster, made_up, forwards):
+    name = cluster.queue(3)
+    made_up.add(name, dies=lambda body: body == b"2")
+    if forwards:
+        cluster.client.create_queue(f"copy-{name}", dead_letter_queue=cluster.queue())
+    for _run in range(2):
+        report = copy(cluster, name)
+        assert (report.mismatches, report.subscriptions[0].replayed.dead) == ([], 1)
+
+
+def test_a_second_run_within_the_dedup_window_says_why_it_failed(cluster, made_up):
+    name = cluster.queue(dedup_window=3_600)
+    cluster.client.send(name, b"1", dedup_id="a")
+    made_up.add(name)
+    assert copy(cluster, name).verified
+    assert "duplicates of an earlier run" in copy(cluster, name).mismatches[0]
+
+
 def test_a_killed_task_continues(cluster, made_up, monkeypatch):
     name = cluster.queue(30, partitions=2)
     made_up.add(name, dies=lambda body: int(body) % 4 == 0)

@@ -145,9 +145,9 @@ class Consumers:
         await together([*(one.slots.run(self._published) for one in subscriptions), publish()])
         consumed = Consumed(played[0], subscriptions=[], problems=[], notes=[])
         for subscription in subscriptions:
-            queue = self._target.queues[subscription.source.queue].name
-            consumed.subscriptions.append(subscription.report(queue, self._fleet.slots))
-            where = f"queue {queue!r}: subscription {subscription.source.name!r}"
+            queue = self._target.queues[subscription.source.queue]
+            consumed.subscriptions.append(subscription.report(queue.name, self._fleet.slots))
+            where = f"queue {queue.name!r}: subscription {subscription.source.name!r}"
             missing = subscription.messages - subscription.slots.settled
             if self._is_resumed:
                 consumed.notes.append(
@@ -155,9 +155,10 @@ class Consumers:
                     "backlog are those since Spark retried it"
                 )
             elif missing > 0:
-                consumed.problems.append(
-                    f"{where} dropped {missing:,} replayed messages, or another consumer took them"
-                )
+                cause = "or another consumer took them"
+                if queue.config.get("dedup_window_us"):
+                    cause = "perhaps as duplicates of an earlier run; use another --prefix"
+                consumed.problems.append(f"{where} dropped {missing:,} replayed messages, {cause}")
         return consumed
 
     def _script(self, source: RecordedSubscription, attempts: list[Attempt]) -> list[Step]:
