@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 import typer
 
@@ -109,10 +109,8 @@ def run(
     """
     if recorded and (workload or ledger):
         raise typer.BadParameter("--replay cannot be combined with cases or --ledger")
-    if consumers is not None and not recorded:
-        raise typer.BadParameter("--consumers needs --replay")
-    if (since is not None or until is not None) and not recorded:
-        raise typer.BadParameter("--since and --until need --replay")
+    if not recorded and any(option is not None for option in (consumers, since, until)):
+        raise typer.BadParameter("--consumers, --since and --until need --replay")
     if secure and (url or recorded):
         raise typer.BadParameter("--secure cannot be combined with --url or --replay")
     names = choose(workload or SHARED, (*SHARED, *_LOCAL), "unknown case")
@@ -132,18 +130,8 @@ def run(
     total = rounds * (1 if recorded else len(names))
     with reporting(total, as_json=as_json, path=results) as reporter:
         if recorded:
-            _replay(
-                reporter,
-                recorded,
-                rounds,
-                url=url,
-                keep=keep,
-                speed=speed,
-                consumers=consumers,
-                since=since,
-                until=until,
-                master=master,
-            )
+            options = _ReplayOptions(recorded, speed, consumers, since=since, until=until)
+            _replay(reporter, options, rounds, url=url, keep=keep, master=master)
         elif cases:
             with ExitStack() as stack:
                 data = keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -154,17 +142,21 @@ def run(
         reporter.run(local, rounds, partial(measure, messages, seconds))
 
 
+class _ReplayOptions(NamedTuple):
+    sources: list[str]
+    speed: str
+    consumers: int | None
+    since: str | None
+    until: str | None
+
+
 def _replay(
     reporter: Reporter,
-    recorded: list[str],
+    options: _ReplayOptions,
     rounds: int,
     *,
     url: str | None,
     keep: Path | None,
-    speed: str,
-    consumers: int | None,
-    since: str | None,
-    until: str | None,
     master: str,
 ) -> None:
     def replay_once(_case: str) -> Row:
@@ -174,10 +166,10 @@ def _replay(
             spark,
             source,
             broker.url,
-            speed=speed,
-            consumers=consumers,
-            since=first,
-            until=last,
+            speed=options.speed,
+            consumers=options.consumers,
+            since=since,
+            until=until,
             keep=keeps_queues,
         )
         return row | loop.run(broker.costs_since(before, row["messages"]))
@@ -191,11 +183,11 @@ def _replay(
         from raftq.spark.time_span import TimeSpan  # noqa: PLC0415
 
         # Refuse wrong arguments before starting anything.
-        replay.parse_speed(speed)
-        span = TimeSpan.parse(since, until)
-        first, last = span.moments()  # A time like 24h must mean the same in every round.
-        source = spark_jobs.read_source(recorded, DEFAULT_TIMEOUT)
-        if consumers is None:
+        replay.parse_speed(options.speed)
+        span = TimeSpan.parse(options.since, options.until)
+        since, until = span.moments()  # A time like 24h must mean the same in every round.
+        source = spark_jobs.read_source(options.sources, DEFAULT_TIMEOUT)
+        if options.consumers is None:
             sources.open_recording(source, span=span)
         else:
             with open_logs(source, (), allow_gaps=False, span=span):
