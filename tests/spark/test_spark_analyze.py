@@ -1,5 +1,6 @@
 """`raftq analyze` on Spark, against a workload that notes the truth, and against a model."""
 
+import asyncio
 import json
 import math
 import shutil
@@ -33,10 +34,28 @@ from raftq.spark.tasks import no_progress
 SLO = 10
 
 
+class ShopWithHandovers(Shop):
+    async def _run(self, client):
+        await asyncio.gather(super()._run(client), self._hand_over(client))
+
+    async def _hand_over(self, client):
+        """Each message waits 3 s for each of its deliveries. Only the first waits more than the SLO in all."""
+        give_back = {"count": False}
+        postpone = {"count": False, "delay": 20}
+        fail = {}
+        await client.create_queue("handovers")
+        for nacks in ([give_back] * 3, [give_back, fail, give_back], [postpone]):
+            await client.send("handovers", b"job")
+            for options in [*nacks, None]:
+                await asyncio.sleep(3)
+                [message] = await client.receive("handovers", wait=60)
+                await (message.ack() if options is None else message.nack(**options))
+
+
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory):
     data = tmp_path_factory.mktemp("shop")
-    recorded = Shop(seconds=300, rate=0.5).record(data)
+    recorded = ShopWithHandovers(seconds=300, rate=0.5).record(data)
     recorded.data = data
     return recorded
 
@@ -73,7 +92,7 @@ def met_count(truth, slo):
 
 
 def test_the_figures_are_those_that_the_workload_noted(analyzed, shop):
-    assert analyzed.queues.keys() == shop.truths.keys()
+    assert analyzed.queues.keys() == {*shop.truths, ("handovers", "default")}
     assert analyzed.report["gaps"] == []
     for name, truth in shop.truths.items():
         queue = analyzed.queues[name]
@@ -94,6 +113,7 @@ def test_each_planted_incident_is_named_and_the_healthy_queue_is_not(analyzed):
     findings = [
         (finding["name"], finding["kind"], *finding["causes"])
         for finding in analyzed.report["findings"]
+        if finding["name"] != "handovers"
     ]
     # The share of failed payments is about at the threshold for a finding.
     assert set(findings) - {("payments", "failures")} == {
@@ -135,6 +155,21 @@ def test_errors_retries_and_keys(analyzed, shop):
         loads[attempt.key.decode()] += attempt.in_flight
     heaviest = {load["key"]: load["in_flight_seconds"] for load in payments["keys"][:3]}
     assert heaviest == pytest.approx(dict(loads.most_common(3)), rel=0.02)
+
+
+def test_a_message_that_is_given_back_has_not_failed_and_goes_on_waiting(analyzed):
+    queue = analyzed.queues["handovers", "default"]
+    assert (queue["messages"], queue["attempts"], queue["outcomes"]["nacked"]) == (3, 10, 7)
+    assert (queue["given_back"], queue["failed"]) == (5, 1)
+    assert [(group["error"], group["attempts"]) for group in queue["errors"]] == [
+        ("(no reason given)", 1)
+    ]
+    assert queue["retries"] == {"attempts": 1, "succeeded": 1, "failed": 0, "failed_seconds": 0}
+    assert (queue["slo_met"], queue["slo_missed"]) == (2, 1)
+    assert queue["wait_seconds"]["max"] == pytest.approx(12, abs=0.5)
+    assert [period["missed"] for period in queue["worst_periods"]] == [1]
+    sums = [sum(step[name] for step in queue["timeline"]) for name in ("arrived", "retried")]
+    assert sums == [3, 1]
 
 
 def test_parquet_files_replace_only_those_of_an_earlier_run(analyzed):
@@ -195,8 +230,10 @@ TIME = pa.timestamp("us", "UTC")
 PERIODS = pa.schema(
     {
         **dict.fromkeys(("queue_name", "subscription", "outcome", "error", "reason"), pa.string()),
-        **dict.fromkeys(("queue", "partition", "offset", "attempt", "session"), pa.int64()),
+        **dict.fromkeys(("queue", "partition", "offset", "session"), pa.int64()),
+        **dict.fromkeys(("is_first", "is_retry", "is_failed", "is_given_back"), pa.bool_()),
         **dict.fromkeys(("due_at", "due_by", "delivered_at", "ended_at", "left_at"), TIME),
+        "first_due_at": TIME,
         "delivery": pa.int64(),
         "key": pa.binary(),
     }
@@ -212,6 +249,7 @@ def at(seconds):
 def aggregate_rows(spark, rows, *, seconds, lag=0):
     """The rows give times in seconds, and are by default different messages of the queue `jobs`."""
     defaults = {"queue_name": "jobs", "subscription": "default", "queue": 1, "partition": 0}
+    defaults |= {"is_first": True, "is_retry": False, "is_failed": False, "is_given_back": False}
     complete = [
         defaults
         | {"offset": offset}
@@ -234,7 +272,8 @@ def aggregate_rows(spark, rows, *, seconds, lag=0):
 
 def attempt(due, delivered, ended, outcome="acked", **columns):
     times = {"due_at": due, "delivered_at": delivered, "ended_at": ended}
-    return {"attempt": 1, "outcome": "open" if ended is None else outcome, **times, **columns}
+    ending = {"outcome": "open" if ended is None else outcome, "is_failed": outcome == "nacked"}
+    return times | ending | columns
 
 
 @pytest.mark.soak
@@ -267,7 +306,7 @@ def test_what_counts_against_the_slo(spark):
         "prompt": [attempt(0, SLO, 50)],
         "slow-retry": [
             attempt(0, 1, 2, "nacked", offset=0),
-            attempt(5, 30, 31, attempt=2, offset=0),
+            attempt(5, 30, 31, is_first=False, is_retry=True, offset=0),
         ],
         "overdue": [{"due_at": 50, "outcome": "waiting"}],
         "just-sent": [{"due_at": 95, "outcome": "waiting"}],

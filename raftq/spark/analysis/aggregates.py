@@ -29,7 +29,7 @@ class Percentiles(NamedTuple):
 
 
 class Retries(NamedTuple):
-    """The attempts after a message's first."""
+    """The attempts at messages that have failed before."""
 
     attempts: int = 0
     succeeded: int = 0
@@ -48,13 +48,15 @@ class Totals:
     attempts: int = 0
     outcomes: dict[str, int] = field(default_factory=dict)
     """The number of attempts with each outcome."""
+    given_back: int = 0
+    """The nacked attempts that a consumer never started, such as those from its prefetch buffer."""
     failed: int = 0
     failed_seconds: float = 0.0
     dead: int = 0
     wait: Percentiles = field(default_factory=Percentiles)
     """Of the waits that ended in a delivery."""
     in_flight: Percentiles = field(default_factory=Percentiles)
-    """Of the attempts that ended."""
+    """Of the attempts that ended, and were not given back."""
     met: int = 0
     """Messages that were delivered, and none of whose waits missed the SLO."""
     missed: int = 0
@@ -81,10 +83,10 @@ class Bucket(NamedTuple):
     arrived: int = 0
     """Messages that became due for their first attempt."""
     retried: int = 0
-    """Messages that became due again."""
+    """Messages that became due again after a failure."""
     delivered: int = 0
     handled: int = 0
-    """Attempts that a consumer ended with an ack or a nack."""
+    """Attempts that a consumer ended with an ack or a failure."""
     failed: int = 0
     longest_wait: float = 0.0
     """Of the waits that began in the bucket."""

@@ -50,7 +50,13 @@ class History:
     periods: DataFrame
     """The rows and columns of `attempts`, `earlier_attempts` and `waiting` together.
 
-    Where `due_at` is unknown, the added column `due_by` says when the message was first seen waiting.
+    It has these added columns:
+
+    - `due_by`: where `due_at` is unknown, when the message was first seen waiting.
+    - `is_failed`: the attempt expired, made a dead letter, had an error or counted against the delivery limit.
+    - `is_given_back`: it was nacked without a count, a reason or a delay, as from a prefetch buffer.
+    - `first_due_at`: when the message was due before it was given back any number of times.
+    - `is_first`: the message has had no attempt before. `is_retry`: it has had one that failed.
     """
     gaps: list[str]
     """What the source lacks. It is empty unless gaps were allowed."""
@@ -153,7 +159,7 @@ def read_history(
             last_time = min(last_time, span.until)
         waiting = waiting.where(_lasts_until("left_at", start))
         since_start = attempts.where(_lasts_until("ended_at", start))
-        attempts = attempts.drop("due_by")
+        attempts = attempts.drop(*periods.ANALYSIS_COLUMNS)
         return History(
             events=events.select(*schema_of(EVENTS).fieldNames(), "due_at", "is_given_back"),
             messages=in_span.messages,
@@ -161,7 +167,7 @@ def read_history(
             earlier_attempts=attempts.where(
                 _is_before("delivered_at", start) & _lasts_until("ended_at", start)
             ),
-            waiting=waiting.drop("due_by"),
+            waiting=waiting.drop(*periods.ANALYSIS_COLUMNS),
             periods=since_start.unionByName(waiting, allowMissingColumns=True),
             gaps=gaps,
             since=scans.moment(min(max(summary.first_time, start), last_time)),

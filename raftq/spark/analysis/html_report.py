@@ -58,7 +58,8 @@ th { color: #59636e; white-space: nowrap } .number { text-align: right; white-sp
 
 _TERMS: Final = {
     "Wait": (
-        "From when a message is due to its delivery. Delays and backoff are not waiting. The "
+        "From when a message is due to its delivery. Delays and backoff are not waiting. A message "
+        "that a consumer gives back from its prefetch buffer has not failed, and goes on waiting. The "
         "percentiles cover deliveries; what was never delivered is in the backlog and the SLO share."
     ),
     "Time in flight": PREFETCH_NOTE,

@@ -36,6 +36,11 @@ _UNACKED: Final = ("nacked", "expired", "requeued")
 _WAITS: Final = (WAITING, BACKLOG, "redriven", *_UNACKED)
 _LEAVES: Final = ("dead", "discarded", REMOVED)
 
+ANALYSIS_COLUMNS: Final = (
+    *("due_by", "first_due_at", "is_first", "is_retry", "is_failed", "is_given_back"),
+)
+"""The columns that only `History.periods` has."""
+
 _EVENTS_PER_TASK: Final = 500_000
 """A task sorts about this many events in memory, so a longer log takes more tasks and no more memory."""
 
@@ -69,7 +74,7 @@ def periods_of(
     """
     tasks = max(event_count // _EVENTS_PER_TASK + 1, tasks_min)
     events = each_message(ranges.where(sql.col("subscription").isNotNull())).select(
-        *_MESSAGE, "subscription", *_ORDER, "group", "event", *_DETAILS
+        *_MESSAGE, "subscription", *_ORDER, "group", "event", "is_given_back", *_DETAILS
     )
     periods = _paired(_without_repeats(events.repartition(tasks, *_MESSAGE)))
     sends = messages.select(*_MESSAGE, "key", "sent_at").repartition(tasks, *_MESSAGE)
@@ -105,8 +110,19 @@ def _without_repeats(events: DataFrame) -> DataFrame:
 
 def _paired(events: DataFrame) -> DataFrame:
     life = Window.partitionBy(*_MESSAGE, "subscription").orderBy(*_ORDER)
+    so_far = life.rowsBetween(Window.unboundedPreceding, Window.currentRow)
+    event = sql.col("event")
+    # A requeue has a reason only if the message is blamed for a consumer that vanished.
+    is_harmless = sql.col("is_given_back") | ((event == "requeued") & sql.isnull("reason"))
+    # With a delay, the message is postponed, and its wait begins anew.
+    gives_back = sql.col("is_given_back") & sql.col("due_at").eqNullSafe(sql.col("log_time"))
+    new_due_at = sql.when(event.isin(*_WAITS) & ~gives_back, sql.coalesce("due_at", "log_time"))
     neighbors = events.withColumns(
         {
+            "first_due_at": sql.last(new_due_at, ignorenulls=True).over(so_far),
+            "harmless_ends": sql.count_if(is_harmless).over(so_far),
+            "next_is_harmless": sql.lead(is_harmless).over(life),
+            "next_gives_back": sql.lead(gives_back).over(life),
             "due_before": sql.lag("due_at").over(life),
             "waited_at": sql.lag(sql.when(sql.col("event") == BACKLOG, sql.col("log_time"))).over(
                 life
@@ -121,7 +137,6 @@ def _paired(events: DataFrame) -> DataFrame:
             "then_index": sql.lead("index", 2).over(life),
         }
     )
-    event = sql.col("event")
     next_event = sql.col("next_event")
     is_attempt = event.isin(*_IN_FLIGHT)
     # A gap can hide the end of this delivery and the start of the one that the next event ends.
@@ -143,12 +158,21 @@ def _paired(events: DataFrame) -> DataFrame:
     is_lost_wait = next_event.isin(*_LEAVES) & ~is_duplicate & ~_is_fatal("", "next_")
     is_wait = event.isin(*_WAITS) & (next_event.isNull() | is_lost_wait)
     has_end = ~is_attempt | (attempt_outcome != "open")
+    deliveries = sql.coalesce("delivery_count", sql.lit(0))
+    attempts_before = sql.when(is_attempt, deliveries - 1).otherwise(deliveries)
+    is_unacked = is_attempt & sql.coalesce(is_settled & (next_event != "acked"), sql.lit(False))
+    is_failed = is_unacked & (~sql.col("next_is_harmless") | (attempt_outcome == "dead"))
     return neighbors.where(is_attempt | is_wait).select(
         *_MESSAGE,
         "subscription",
         is_attempt.alias("is_attempt"),
         sql.when(is_attempt, sql.col("due_before")).otherwise(sql.col("due_at")).alias("due_at"),
         sql.when(is_attempt, sql.col("waited_at")).otherwise(sql.col("log_time")).alias("due_by"),
+        "first_due_at",
+        (attempts_before == 0).alias("is_first"),
+        (attempts_before > sql.col("harmless_ends")).alias("is_retry"),
+        is_failed.alias("is_failed"),
+        (is_unacked & sql.col("next_gives_back")).alias("is_given_back"),
         "log_time",
         sql.when(has_end, sql.col("next_at")).alias("ended_at"),
         "delivery_count",
@@ -176,7 +200,7 @@ def _is_fatal(end: str, following: str) -> Column:
 
 
 def attempts_of(periods: DataFrame, names: DataFrame) -> DataFrame:
-    """The table `attempts`, and the column `due_by`. `names` has the columns `queue` and `queue_name`."""
+    """The table `attempts`, and `ANALYSIS_COLUMNS`. `names` has the columns `queue` and `queue_name`."""
     # No duration may be negative. The log times of two groups can differ, and an SQS client can lease
     # a message again during its backoff.
     delivered_at = sql.col("log_time")
@@ -194,7 +218,7 @@ def attempts_of(periods: DataFrame, names: DataFrame) -> DataFrame:
         sql.col("reason").alias("error"),
         "session",
         "delivery",
-        "due_by",
+        *ANALYSIS_COLUMNS,
     )
 
 
@@ -242,7 +266,7 @@ def waiting_of(periods: DataFrame, names: DataFrame, ranges: DataFrame) -> DataF
         sql.col("ended_at").alias("left_at"),
         "reason",
         "outcome",
-        "due_by",
+        *ANALYSIS_COLUMNS,
     )
 
 

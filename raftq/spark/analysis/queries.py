@@ -8,7 +8,10 @@ Rules:
 
 1. Waits that ended in no delivery count too. Otherwise a subscription without consumers would have no
    backlog, and would meet any SLO.
-2. Every query limits its own result. No number of messages, keys, errors or days can fill the driver.
+2. A message that a consumer gives back goes on waiting, from `first_due`. That is routine with prefetching,
+   and would otherwise look like failures and retries, and cut a long wait into short ones that meet the SLO.
+   Only the backlog leaves out the time in the consumer's buffer, and uses `due`.
+3. Every query limits its own result. No number of messages, keys, errors or days can fill the driver.
 """
 
 import json
@@ -46,10 +49,12 @@ _OUTCOMES: Final = ("acked", "nacked", "expired", "requeued", "dead", "open")
 _WAITS: Final = """
 WITH in_micros AS (
   SELECT coalesce(queue_name, concat('#', queue)) AS name, subscription, queue, partition, offset, key,
-    attempt, error, session, delivery, reason, outcome = 'dead' AS is_dead,
+    error, session, delivery, reason, outcome = 'dead' AS is_dead,
+    is_first, is_retry, is_failed, is_given_back,
     IF(delivered_at IS NULL, NULL, outcome) AS outcome,
     -- A message that was due before the source begins has waited at least since it was first seen.
     unix_micros(coalesce(due_at, due_by)) AS due,
+    unix_micros(least(first_due_at, coalesce(due_at, due_by))) AS first_due,
     unix_micros(coalesce(delivered_at, left_at)) AS wait_end,
     unix_micros(delivered_at) AS delivered, unix_micros(ended_at) AS ended
   FROM {periods}
@@ -57,19 +62,19 @@ WITH in_micros AS (
   SELECT *, coalesce(ended, {until}) - delivered AS flight,
     -- A delayed message that is not due yet, or was removed before it was, has not waited.
     IF(
-      due <= coalesce(wait_end, {until}), coalesce(wait_end, greatest(due, {complete_until})) - due, NULL
+      due <= coalesce(wait_end, {until}),
+      coalesce(wait_end, greatest(due, {complete_until})) - first_due, NULL
     ) AS wait
   FROM in_micros
 )
 SELECT * EXCEPT (reason),
   coalesce(delivered < {since}, false) AS is_earlier,
-  coalesce(wait > {slo}, false) AS missed,
+  coalesce(wait > {slo}, false) AND NOT is_given_back AS missed,
   outcome IS NULL AND wait IS NOT NULL AND wait_end IS NULL AS is_waiting,
   -- Nobody wanted a message that its sender withdrew, or whose subscription was deleted.
   outcome IS NULL AND wait IS NOT NULL AND wait_end IS NOT NULL
     AND coalesce(reason, '') NOT IN ('cancelled', 'unsubscribed') AS is_removed,
-  coalesce(outcome IN ('nacked', 'expired', 'dead'), false) AS is_failed,
-  coalesce(outcome IN ('acked', 'nacked', 'dead'), false) AS is_handled
+  coalesce(outcome IN ('acked', 'dead') OR (outcome = 'nacked' AND is_failed), false) AS is_handled
 FROM timed
 """
 
@@ -78,7 +83,7 @@ FROM timed
 _TOTALS: Final = """
 WITH messages AS (
   SELECT name, subscription, bool_or(missed OR is_removed) AS missed,
-    bool_or(outcome IS NOT NULL AND wait IS NOT NULL) AS is_judged
+    bool_or(outcome IS NOT NULL AND wait IS NOT NULL AND NOT is_given_back) AS is_judged
   FROM {waits} GROUP BY name, subscription, queue, partition, offset
 ), by_message AS (
   SELECT name, subscription, count(*) AS messages,
@@ -89,17 +94,18 @@ WITH messages AS (
     count_if(outcome = 'acked') AS outcome_acked, count_if(outcome = 'nacked') AS outcome_nacked,
     count_if(outcome = 'expired') AS outcome_expired, count_if(outcome = 'dead') AS outcome_dead,
     count_if(outcome = 'requeued') AS outcome_requeued, count_if(outcome = 'open') AS outcome_open,
+    count_if(is_given_back) AS given_back,
     count_if(is_failed) AS failed, sum(IF(is_failed, flight / 1e6, 0)) AS failed_seconds,
     count_if(is_waiting) AS waiting, max(IF(is_waiting, wait / 1e6, NULL)) AS oldest_waiting,
     count_if(is_removed) AS removed, count_if(is_dead) AS dead,
-    count_if(attempt > 1) AS retries,
-    count_if(attempt > 1 AND outcome = 'acked') AS retries_succeeded,
-    count_if(attempt > 1 AND is_failed) AS retries_failed,
-    sum(IF(attempt > 1 AND is_failed, flight / 1e6, 0)) AS retries_failed_seconds
+    count_if(is_retry AND outcome IS NOT NULL AND NOT is_given_back) AS retries,
+    count_if(is_retry AND outcome = 'acked') AS retries_succeeded,
+    count_if(is_retry AND is_failed) AS retries_failed,
+    sum(IF(is_retry AND is_failed, flight / 1e6, 0)) AS retries_failed_seconds
   FROM {waits} GROUP BY name, subscription
 ), durations AS (
   SELECT name, subscription, stack(2, 'wait', wait, 'flight', ended - delivered) AS (measure, micros)
-  FROM {waits} WHERE outcome IS NOT NULL
+  FROM {waits} WHERE outcome IS NOT NULL AND NOT is_given_back
 ), bins AS (
   SELECT name, subscription, measure, count(*) AS size, max(micros) / 1e6 AS seconds
   FROM durations WHERE micros IS NOT NULL
@@ -128,9 +134,9 @@ LIMIT {limit}
 # certain, so they are merged first, which leaves few rows to sort.
 _PERIODS: Final = """
 WITH pieces AS (
-  SELECT number, min(due) AS start, max(due + wait) AS stop, count(*) AS missed, max(wait) AS longest,
-    bool_or(is_waiting) AS is_ongoing
-  FROM {waits} WHERE missed GROUP BY number, due DIV {slo}
+  SELECT number, min(first_due) AS start, max(first_due + wait) AS stop, count(*) AS missed,
+    max(wait) AS longest, bool_or(is_waiting) AS is_ongoing
+  FROM {waits} WHERE missed GROUP BY number, first_due DIV {slo}
 ), marked AS (
   SELECT *, coalesce(start > max(stop) OVER (
     PARTITION BY number ORDER BY start ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING
@@ -162,7 +168,8 @@ WITH lives AS (
 ), changes AS (
   SELECT timeline, start, step, stack(3,
     IF(wait IS NULL, NULL, due),
-      IF(attempt > 1, 'retried', 'arrived'), wait, 1, 0,
+      CASE WHEN is_first THEN 'arrived' WHEN is_retry AND due = first_due THEN 'retried' ELSE 'resumed' END,
+      wait, 1, 0,
     wait_end,
       IF(outcome IS NULL, 'removed', 'delivered'), IF(is_handled OR outcome = 'open', flight, NULL),
       IF(wait IS NULL, 0, -1), IF(outcome IS NULL, 0, 1),
@@ -184,7 +191,7 @@ SELECT timeline, bucket,
   count_if(kind = 'arrived') AS arrived, count_if(kind = 'retried') AS retried,
   count_if(kind = 'delivered') AS delivered, count_if(kind = 'handled') AS handled,
   count_if(kind IN ('handled', 'returned') AND value = 1) AS failed,
-  max(IF(kind IN ('arrived', 'retried'), value, 0)) / 1e6 AS longest_wait,
+  max(IF(kind IN ('arrived', 'retried', 'resumed'), value, 0)) / 1e6 AS longest_wait,
   count_if(kind = 'delivered' AND value IS NOT NULL) AS timed,
   sum(IF(kind = 'delivered', coalesce(value, 0), 0) / 1e6) AS timed_seconds,
   sum(backlog) AS backlog_change, sum(backlog * weight) AS backlog_weighted,
@@ -414,6 +421,7 @@ def _totals(row: Row) -> Totals:
         messages=row.messages,
         attempts=row.attempts,
         outcomes={outcome: row[f"outcome_{outcome}"] for outcome in _OUTCOMES},
+        given_back=row.given_back,
         failed=row.failed,
         failed_seconds=round(row.failed_seconds, 6),
         dead=row.dead,

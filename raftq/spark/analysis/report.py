@@ -162,6 +162,7 @@ def _subscription_map(subscription: SubscriptionReport) -> dict[str, Any]:
         "oldest_waiting_seconds": totals.oldest_waiting_seconds,
         "removed": totals.removed,
         "outcomes": totals.outcomes,
+        "given_back": totals.given_back,
         "failed": totals.failed,
         "failed_seconds": totals.failed_seconds,
         "retries": totals.retries._asdict(),
