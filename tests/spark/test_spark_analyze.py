@@ -23,11 +23,14 @@ import raftq
 from raftq.cli.main import app
 from raftq.embedded import Cluster
 from raftq.errors import InvalidArgument, QueueNotFound
-from raftq.spark.analysis import aggregates, parquet_files
+from raftq.spark.analysis import aggregates, parquet_files, scans
 from raftq.spark.analysis import analyze as analyze_module
 from raftq.spark.analysis.analyze import analyze
 from raftq.spark.analysis.error_groups import error_group
+from raftq.spark.analysis.history import History
+from raftq.spark.analysis.html_report import render_html
 from raftq.spark.analysis.queries import aggregate
+from raftq.spark.analysis.report import make_report
 from raftq.spark.pipeline.connection import loop_thread
 from raftq.spark.tasks import no_progress
 
@@ -345,6 +348,52 @@ def test_a_group_whose_archive_ends_earlier_has_no_outage(spark):
     assert (jobs.totals.waiting, jobs.totals.missed, jobs.details.periods) == (2, 0, [])
     [period] = abandoned.details.periods
     assert (period.longest_wait, period.is_ongoing) == (35, True)
+
+
+@pytest.mark.soak
+def test_a_span_can_begin_after_one_group_of_an_archive_ends(spark):
+    rows = [{"due_at": -100, "outcome": "waiting"}]
+    report = make_report("archive", aggregate_rows(spark, rows, seconds=100, lag=150))
+    [finding] = report.findings
+    assert finding.start == finding.stop == EPOCH
+    assert finding.title in render_html(report)
+
+
+@pytest.fixture
+def ends_at_1000(monkeypatch):
+    """A function that analyzes a log from 0 to 1000 s, and returns the `History` that the queries get."""
+    tables = ("events", "messages", "attempts", "earlier_attempts", "waiting", "periods")
+
+    def history_of(source, *, since=0, archive_end=None):
+        history = History(
+            **dict.fromkeys(tables), gaps=[], since=at(min(since, 1000)), until=at(1000)
+        )
+        end_micros = None if archive_end is None else round((EPOCH + archive_end) * 1_000_000)
+        monkeypatch.setattr(scans, "archive_end", lambda _: end_micros)
+        monkeypatch.setattr(analyze_module, "read_history", lambda *_, **__: history)
+        monkeypatch.setattr(analyze_module, "aggregate", lambda _, history, **__: history)
+        monkeypatch.setattr(analyze_module, "make_report", lambda _, history: history)
+        return analyze(source, since=at(since), until=at(3000), spark=object())
+
+    return history_of
+
+
+def test_an_archive_whose_groups_end_far_apart_has_a_gap(ends_at_1000, tmp_path):
+    assert ends_at_1000(tmp_path, archive_end=990).gaps == []
+    assert ends_at_1000(tmp_path, archive_end=600).gaps == [
+        f"some groups are archived only up to {at(600):%Y-%m-%dT%H:%M:%SZ}"
+    ]
+
+
+def test_a_source_that_ends_before_the_span_has_a_gap(ends_at_1000, tmp_path):
+    assert ends_at_1000(tmp_path, since=2000).gaps == [
+        f"the source has nothing from {at(2000):%Y-%m-%dT%H:%M:%SZ} on"
+    ]
+
+
+def test_the_span_of_an_idle_cluster_is_the_one_asked_for(ends_at_1000):
+    history = ends_at_1000("raftq://127.0.0.1:7400", since=2000)
+    assert (history.since, history.until, history.gaps) == (at(2000), at(3000), [])
 
 
 @pytest.mark.soak

@@ -94,13 +94,13 @@ def analyze(
             **options,
         ) as history:
             if any(map(is_url, places)):
-                history = _lasting_until(history, min(read_at, _datetime(span.until) or read_at))
+                history = _lasting_until(history, read_at, span)
             # An archive's groups end at different times. What waits at the end of one group's log
             # may have been delivered before another's ends, and must not look like an outage.
             complete_until = min(history.until, _datetime(archive_end) or history.until)
             aggregates = aggregate(
                 running,
-                _with_lag_noted(history, complete_until),
+                replace(history, gaps=[*history.gaps, *_early_ends(history, complete_until, span)]),
                 slo_micros=slo_micros,
                 complete_until=complete_until,
                 progress=progress,
@@ -125,19 +125,23 @@ def _describe(place: str | Path) -> str:
 
 
 def _datetime(micros: int | None) -> datetime | None:
-    return None if micros is None else datetime.fromtimestamp(micros / SECOND, UTC)
+    return None if micros is None else scans.moment(micros)
 
 
-def _lasting_until(history: History, end: datetime) -> History:
+def _lasting_until(history: History, read_at: datetime, span: TimeSpan) -> History:
     """A cluster writes nothing while nothing happens, but its backlog goes on waiting."""
-    return replace(history, until=max(history.until, end))
+    until = max(history.until, min(read_at, _datetime(span.until) or read_at))
+    since = max(history.since, min(until, _datetime(span.since) or history.since))
+    return replace(history, since=since, until=until)
 
 
-def _with_lag_noted(history: History, complete_until: datetime) -> History:
-    if history.until - complete_until <= _ARCHIVE_LAG_MAX:
-        return history
-    gap = f"some groups are archived only up to {complete_until:%Y-%m-%dT%H:%M:%SZ}"
-    return replace(history, gaps=[*history.gaps, gap])
+def _early_ends(history: History, complete_until: datetime, span: TimeSpan) -> Iterator[str]:
+    """Gaps at the end of the source, without which a stopped archiver would look like a quiet time."""
+    if history.until - complete_until > _ARCHIVE_LAG_MAX:
+        yield f"some groups are archived only up to {complete_until:%Y-%m-%dT%H:%M:%SZ}"
+    since = _datetime(span.since)
+    if since is not None and history.until < since:
+        yield f"the source has nothing from {since:%Y-%m-%dT%H:%M:%SZ} on"
 
 
 def _is_small(places: Sequence[str | Path]) -> bool:

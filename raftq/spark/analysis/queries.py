@@ -344,7 +344,8 @@ class _Queries:
         for row in self._ranked(_PERIODS, waits=waits, slo=self._slo_micros, limit=limit):
             period = BadPeriod(
                 start=max(row.start / SECOND, self._since),
-                stop=row.stop / SECOND,
+                # In an archive, the last time that all groups have reached can precede the span.
+                stop=max(row.stop / SECOND, self._since),
                 missed=row.missed,
                 longest_wait=row.longest / SECOND,
                 is_ongoing=row.is_ongoing,
