@@ -97,9 +97,8 @@ def sample(session: int) -> Iterator[tuple[str, str, float, int]]:
                 yield pid, kind, seconds, int(fields[21]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def measure(directory: Path, checkout: Path, options: list[str]) -> dict[str, Any]:
-    command = [sys.executable, "-m", "raftq", "audit", str(directory), "--json", "--allow-partial"]
-    command += ["--ledger", str(directory / "ledger"), *options]
+def run_sampled(command: list[str], checkout: Path) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The JSON that a command prints, and the CPU time and peak memory of each kind of its processes."""
     kinds = "driver", "jvm", "workers"
     used: dict[str, tuple[str, float]] = {}
     peaks = dict.fromkeys(kinds, 0)
@@ -113,10 +112,19 @@ def measure(directory: Path, checkout: Path, options: list[str]) -> dict[str, An
             time.sleep(SAMPLE_SECONDS)
         output.seek(0)
         report = json.load(output)
-    return {
-        **{name: report[name] for name in ("verdict", "messages", "seconds")},
+    return report, {
         "cpu_seconds": {k: round(sum(s for of, s in used.values() if of == k), 1) for k in kinds},
         "peak_mib": peaks,
+    }
+
+
+def measure(directory: Path, checkout: Path, options: list[str]) -> dict[str, Any]:
+    command = [sys.executable, "-m", "raftq", "audit", str(directory), "--json", "--allow-partial"]
+    command += ["--ledger", str(directory / "ledger"), *options]
+    report, costs = run_sampled(command, checkout)
+    return {
+        **{name: report[name] for name in ("verdict", "messages", "seconds")},
+        **costs,
         "checked": {each["name"]: each["checked"] for each in report["audits"]},
     }
 
