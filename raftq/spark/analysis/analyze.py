@@ -31,6 +31,23 @@ _ARCHIVE_LAG_MAX: Final = timedelta(minutes=5)
 _SMALL_BYTES: Final = 32 * MIB
 """Below this size, compiling the queries takes longer than interpreting them."""
 
+_SETTINGS: Final = {
+    # Other readers take Spark's default timestamps for local times.
+    "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
+}
+_LOCAL_SETTINGS: Final = {
+    # pyspark compresses the files of staged tables anyway, and choosing a scheme for each column is slow.
+    "spark.sql.inMemoryColumnarStorage.compressed": "false",
+    # With one task for each core, an aggregate by message or by key would grow until it fills the heap.
+    "spark.sql.adaptive.coalescePartitions.initialPartitionNum": "128",
+    "spark.sql.adaptive.advisoryPartitionSizeInBytes": "4m",
+    # Otherwise each task of a shuffle writes a file for each of those partitions.
+    "spark.shuffle.sort.bypassMergeThreshold": "1",
+    "spark.buffer.pageSize": "2m",
+}
+_COLLECTOR_OPTIONS: Final = "-XX:+UseParallelGC -Xmn256m -XX:GCTimeRatio=4"
+"""The default collector takes more of the heap the longer a job runs, however little of it is in use."""
+
 
 def analyze(
     source: Source,
@@ -161,9 +178,10 @@ def _is_small(places: Sequence[str | Path]) -> bool:
 
 @contextmanager
 def _own_session(master: str, places: Sequence[str | Path]) -> Iterator[SparkSession]:
-    # Other readers take Spark's default timestamps for local times.
-    settings = {"spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS"}
+    settings = dict(_SETTINGS)
     is_short = is_local(master) and _is_small(places)
+    if is_local(master) and not is_short:
+        settings |= _LOCAL_SETTINGS | {"spark.driver.extraJavaOptions": _COLLECTOR_OPTIONS}
     with session(
         app_name="raftq analyze", master=master, short_job=is_short, settings=settings
     ) as spark:

@@ -27,7 +27,8 @@ from raftq.queue.journal import DEPARTED, REMOVED, WAITING
 from raftq.queue.state.dead_letters import DELIVERY_LIMIT
 from raftq.queue.state.origins import REPEATED
 
-_MESSAGE: Final = ("queue", "partition", "offset")
+_MESSAGE: Final = ("offset", "partition", "queue")
+"""The offset comes first, because Spark reads whole rows in a sort only if their first columns are equal."""
 _ORDER: Final = ("move", "index", "position")
 _DETAILS: Final = ("log_time", "due_at", "delivery", "delivery_count", "session", "reason")
 
