@@ -373,7 +373,7 @@ def ends_at_1000(monkeypatch):
         monkeypatch.setattr(analyze_module, "read_history", lambda *_, **__: history)
         monkeypatch.setattr(analyze_module, "aggregate", lambda _, history, **__: history)
         monkeypatch.setattr(analyze_module, "make_report", lambda _, history: history)
-        return analyze(source, since=at(since), until=at(3000), spark=object())
+        return analyze(source, queues="jobs", since=at(since), until=at(3000), spark=object())
 
     return history_of
 
@@ -446,24 +446,26 @@ def test_damage_is_a_gap(spark, shop, tmp_path):
 
 
 @pytest.mark.soak
-def test_a_cluster_and_its_archive(spark, tmp_path):
+def test_a_secured_cluster_and_its_archive(spark, tmp_path):
     """The log ends with the sends, so only the clock tells how long the backlog has waited."""
     with loop_thread() as thread:
-        cluster = Cluster(1, data=tmp_path / "data", groups=1)
+        cluster = Cluster(1, data=tmp_path / "data", groups=1, admin_password="secret")
         thread.run(cluster.start())
+        url = cluster.url.replace("://", "://admin:secret@")
         try:
-            with raftq.Client(cluster.url) as client:
+            with raftq.Client(url) as client:
                 client.create_queue("jobs")
                 client.send_many("jobs", [b"job"] * 10)
                 client.ack(client.receive("jobs", max_messages=4, wait=60))
-            command = ["archive", str(tmp_path / "archive"), "--url", cluster.url]
+            command = ["archive", str(tmp_path / "archive"), "--url", url]
             result = CliRunner().invoke(app, command)
             assert result.exit_code == 0, result.output
             began = datetime.now(UTC).timestamp()
-            live = analyze(cluster.url, spark=spark)
+            live = analyze(url, spark=spark)
         finally:
             thread.run(cluster.stop())
     assert live.until >= began
+    assert "secret" not in live.source
     for report in (live, analyze(tmp_path / "archive", spark=spark)):
         [totals] = [queue.totals for queue in report.queues]
         assert (totals.messages, totals.attempts, totals.waiting) == (10, 4, 6)

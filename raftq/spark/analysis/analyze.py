@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from pyspark.sql import SparkSession
+from pyspark.sql import functions as sql
 
 from raftq.client.transport.url import parse_url
 from raftq.env.stores import is_s3
@@ -15,6 +16,7 @@ from raftq.errors import InvalidArgument
 from raftq.limits import MIB, SECOND
 from raftq.parsing import Duration
 from raftq.redaction import redact
+from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.analysis import parquet_files, scans
 from raftq.spark.analysis.history import History, read_history
 from raftq.spark.analysis.queries import aggregate
@@ -110,6 +112,8 @@ def analyze(
             only_attempts=False,
             **options,
         ) as history:
+            if queues is None:
+                history = _without_system_queues(history)
             if any(map(is_url, places)):
                 history = _lasting_until(history, read_at, span)
             # An archive's groups end at different times. What waits at the end of one group's log
@@ -143,6 +147,12 @@ def _describe(place: str | Path) -> str:
 
 def _datetime(micros: int | None) -> datetime | None:
     return None if micros is None else scans.moment(micros)
+
+
+def _without_system_queues(history: History) -> History:
+    """A secured cluster's own queues need no consumer, and would lead every report as outages."""
+    is_system = sql.col("queue_name").isin(*SYSTEM_QUEUES)
+    return replace(history, periods=history.periods.where(~is_system.eqNullSafe(True)))
 
 
 def _lasting_until(history: History, read_at: datetime, span: TimeSpan) -> History:
