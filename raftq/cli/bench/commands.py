@@ -44,6 +44,19 @@ Messages = Annotated[
         "and replay-singles (default 50,000, and at most that many for each of --seconds).",
     ),
 ]
+ResultsFile = Annotated[
+    Path | None, typer.Option(**FILE, help="Append one JSON line per case and round to this file.")
+]
+LedgerFile = Annotated[
+    Path | None,
+    typer.Option(
+        **FILE, help="Record the batches of the publish-* cases, for `raftq audit --ledger`."
+    ),
+]
+KeptData = Annotated[
+    Path | None,
+    typer.Option(**DIRECTORY, help="Keep the nodes' data in this new or empty directory."),
+]
 Secure = Annotated[bool, typer.Option("--secure", help="Start the nodes with TLS and users.")]
 Recorded = Annotated[
     list[str] | None,
@@ -73,20 +86,9 @@ def run(
     seconds: Seconds = 5.0,
     rounds: Annotated[int, typer.Option(help="Number of rounds; each runs every case once.")] = 1,
     messages: Messages = None,
-    results: Annotated[
-        Path | None,
-        typer.Option(**FILE, help="Append one JSON line per case and round to this file."),
-    ] = None,
-    ledger: Annotated[
-        Path | None,
-        typer.Option(
-            **FILE, help="Record the batches of the publish-* cases, for `raftq audit --ledger`."
-        ),
-    ] = None,
-    keep: Annotated[
-        Path | None,
-        typer.Option(**DIRECTORY, help="Keep the nodes' data in this new or empty directory."),
-    ] = None,
+    results: ResultsFile = None,
+    ledger: LedgerFile = None,
+    keep: KeptData = None,
     secure: Secure = False,
     recorded: Recorded = None,
     speed: Annotated[str, typer.Option(help="With --replay: a factor like 10, or max.")] = "max",
