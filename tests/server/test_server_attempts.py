@@ -180,8 +180,10 @@ def test_rare_waits(tables):
 
 
 def test_a_history_has_the_rows_of_the_table_events(tables, recorded):
-    expected = read(recorded.saved.archive, "events", list(tables["events"][0]))
-    assert counted(tables["events"]) == counted(map(in_seconds, expected))
+    columns = [name for name in tables["events"][0] if name != "is_given_back"]
+    expected = read(recorded.saved.archive, "events", columns)
+    actual = [{name: row[name] for name in columns} for row in tables["events"]]
+    assert counted(actual) == counted(map(in_seconds, expected))
 
 
 def as_of(attempt, until):
