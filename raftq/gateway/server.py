@@ -1,6 +1,7 @@
 """Runs the application with uvicorn: on the caller's event loop, or in worker processes."""
 
 import asyncio
+import gc
 import multiprocessing
 import os
 import signal
@@ -120,6 +121,7 @@ async def _serve_until_signal(settings: Settings, on_listening: Callable[[str], 
     with ExitStack() as signals:  # Until the gateway listens, a signal ends it at once.
         async with serving(settings) as endpoint:
             signals.enter_context(stop_on_signal(stop.set, seconds=_EXIT_SECONDS))
+            _freeze_start_up_objects()
             on_listening(endpoint)
             await stop.wait()
 
@@ -135,7 +137,17 @@ def _worker_app(settings: Settings, shared_directory: Path) -> Starlette:
     buffer_output()
     logs.configure()
     threading.Thread(target=stop_with_supervisor, daemon=True).start()
-    return create_app(settings, shared_directory)
+    app = create_app(settings, shared_directory)
+    _freeze_start_up_objects()
+    return app
+
+
+def _freeze_start_up_objects() -> None:
+    """Every full collection would otherwise visit all imported modules, and pause all requests.
+
+    Collections stay frequent, unlike in a node, because a failed request's traceback holds its body.
+    """
+    gc.freeze()
 
 
 async def _prepare(settings: Settings) -> socket.socket:
