@@ -120,10 +120,14 @@ def test_the_tasks_of_spark_do_not_divide_a_subscription(spark):
     names = {"queue_name": ["jobs"] * 40, "subscription": ["default"] * 40}
     session = spark.newSession()
     session.conf.set("spark.sql.shuffle.partitions", 2)
-    rows = session.createDataFrame(
-        list(zip(*(table | names).values(), strict=True)), [*table, *names]
-    )
-    [block] = recorded.blocks_of(rows).collect()
+    try:
+        rows = session.createDataFrame(
+            list(zip(*(table | names).values(), strict=True)), [*table, *names]
+        )
+        [block] = recorded.blocks_of(rows).collect()
+    finally:
+        # Creating a DataFrame activates its session. Later tests need the shared one to be active.
+        spark.createDataFrame([], "offset bigint")
     assert (block.handling, block.slots) == (400 * MS, 1)
 
 
