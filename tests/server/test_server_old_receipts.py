@@ -11,6 +11,7 @@ from server_world import World
 import raftq
 from raftq.backup.restore import restore
 from raftq.errors import InvalidArgument, NoQuorum, ProtocolError
+from raftq.server.stats.hosted import open_partition
 from raftq.wire import operations as ops
 
 
@@ -207,6 +208,30 @@ def test_a_redrive_by_an_old_receipt_needs_only_the_manage_permission():
         old = world.call(send)
         world.add_user("operator", manage="q")
         assert world.call(lambda client: client.redrive("q", offsets=[old]), "operator").count == 0
+
+
+def test_a_receipt_counts_in_a_copy_that_is_truncated_inside_its_batch():
+    repository = new_repository()
+
+    async def send(client):
+        await client.create_queue("q", partitions=1)
+        receipts = await client.send_many("q", [b"done", b"later"], delay=[0, 86_400])
+        await client.ack(await client.receive("q", wait=30))
+        return receipts
+
+    async def cancel_in_copy(client):
+        await client.delete_queue("q", force=True)
+        await restore(client, repository, repository.manifest())
+        copy = await client.describe_queue("q")
+        machine = world.group("n1", copy.partitions[0].group).machine
+        # A truncation that passes the second message does this, but only in a much longer log.
+        open_partition(machine, copy.id, 0).truncate_below(1)
+        return await client.cancel("q", receipts[1])
+
+    with World("n1") as world:
+        receipts = run(world, send)
+        back_up(world, repository)
+        assert run(world, cancel_in_copy) == 1
 
 
 def test_the_comparison_gets_past_damage_on_the_leader():

@@ -39,11 +39,13 @@ async def _holds_batch(call: ServerCall, fields: ops.FindBatch) -> ops.BatchPres
     """Raises: ReplicaDamaged, which clients retry on the next leader."""
     partition = await _confirmed_partition(call)
     start = Offset(fields["base_offset"])
-    if not partition.released <= start < partition.next_offset:
+    # The log may be truncated inside the batch, which is then still kept for its later messages.
+    first = Offset(max(start, partition.released))
+    if first >= partition.next_offset:
         return {"holds": False}
     try:
         batches = call.group.log.batches(
-            partition.queue, partition.number, start, Offset(start + 1), max_bytes=1
+            partition.queue, partition.number, first, Offset(first + 1), max_bytes=1
         )
     except (Corrupted, OSError) as error:
         raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error
