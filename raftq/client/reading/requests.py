@@ -79,14 +79,14 @@ class QueueReads:
         *,
         wait_us: int = 0,
         share: int = 1,
-        max_bytes: int = READ_BYTES,
+        max_bytes: int | None = None,
         deadline: RetryDeadline | None = None,
     ) -> Batches:
         """Send one READ to the partition's leader. `share` is the number of reads that run at once."""
         router = self._router
         info = self.info
         group = self._group_of(partition)
-        max_bytes = min(max_bytes, _BUFFER_BYTES // share)
+        max_bytes = min(READ_BYTES if max_bytes is None else max_bytes, _BUFFER_BYTES // share)
         parts = reading.encode_read(Read(info.id, partition, offset, max_bytes, wait_us))
 
         async def attempt(deadline: RetryDeadline) -> Batches:
