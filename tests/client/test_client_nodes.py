@@ -157,6 +157,29 @@ def test_nobody_waits_for_silent_nodes_beyond_his_time(silent):
     run(scenario, nodes=3)
 
 
+@pytest.mark.parametrize("has_refused", [False, True])
+def test_a_dead_machine_does_not_keep_a_caller_from_a_node_that_is_back(has_refused):
+    async def scenario(cluster):
+        cluster.create_queue("orders")
+        loop = asyncio.get_running_loop()
+        n1, n2 = cluster.nodes.values()
+        n2.silent = True
+        async with cluster.client() as client:
+            await client.send("orders", b"1")
+            if has_refused:
+                n1.kill()
+                loop.call_later(0.9, lambda: cluster.loop.create_task(n1.start()))
+            else:
+                n1.silent = True
+                loop.call_later(0.9, setattr, n1, "silent", False)
+            await asyncio.sleep(0.01)
+            begun = loop.time()
+            await client.get_queue("orders")
+            assert loop.time() - begun < 2.5
+
+    run(scenario, nodes=2)
+
+
 def test_without_a_quorum_the_node_that_answers_is_believed():
     """The others are silent; that no node could be reached would be wrong."""
 

@@ -12,7 +12,7 @@ Rules:
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftq.client.ledger import LedgerWriter
@@ -247,7 +247,10 @@ class ConnectionPool(ABC):
         if is_connected:
             # A node that just failed a request is still better than none.
             seconds = min(seconds, self.allow_network(SLOW_SECONDS))
-        found, failures = await self._dial_first(self._shuffled(candidates), seconds)
+        others = [each for each in known if each not in candidates]
+        found, failures = await self._dial_first(
+            self._shuffled(candidates), seconds, avoided=others
+        )
         if found is None:
             found = next((each for each in self._connections.values() if each.is_open), None)
         if found is None:
@@ -293,16 +296,19 @@ class ConnectionPool(ABC):
         return [left.pop(self.outside.entropy.below(len(left))) for _ in addresses]
 
     async def _dial_first(
-        self, addresses: list[Address], seconds: float
+        self, addresses: list[Address], seconds: float, *, avoided: Iterable[Address] = ()
     ) -> tuple[Connection | None, list[RaftqError]]:
         """Return the first connection that succeeds, and the errors so far.
 
         Addresses are dialed in order, the next one as soon as one fails or takes `SLOW_SECONDS`.
+        While only silent ones are left, those that were `avoided` or have refused get another turn.
+        Otherwise one dead machine would keep the caller from the nodes that have just come back.
         """
         clock = self.outside.clock
         until = clock.monotonic() + int(min(seconds, DIAL_SECONDS) * SECOND_US)
         waiting, dials = list(addresses), dict[Address, asyncio.Task[Connection]]()
-        failures: list[RaftqError] = []
+        resting = list(avoided)
+        failures: dict[Address, RaftqError] = {}
         finished = asyncio.Event()
         is_next = True
         while waiting or dials:
@@ -312,9 +318,9 @@ class ConnectionPool(ABC):
                 dials[address].add_done_callback(lambda _: finished.set())
             pause = until - clock.monotonic()
             if pause <= 0:
-                failures += [ConnectionFailed(f"{each} did not respond") for each in dials]
+                failures |= {each: ConnectionFailed(f"{each} did not respond") for each in dials}
                 break
-            if waiting:
+            if waiting or resting:
                 pause = min(pause, int(SLOW_SECONDS * SECOND_US))
             is_next = False
             try:
@@ -322,17 +328,24 @@ class ConnectionPool(ABC):
                     await finished.wait()
             except TimeoutError:
                 is_next = True
+                if not waiting and clock.monotonic() < until:
+                    waiting = [each for each in resting if not self._is_avoided(each)]
+                    resting = [each for each in resting if each not in waiting]
             finished.clear()
             for address in [each for each, opening in dials.items() if opening.done()]:
                 opening = dials.pop(address)
                 if opening.cancelled():
                     raise closed_error()
                 try:
-                    return opening.result(), failures
+                    return opening.result(), list(failures.values())
                 except RaftqError as error:
-                    failures.append(error)
+                    failures[address] = error
                     is_next = True
-        return None, failures
+                    if (
+                        type(error) is ConnectionFailed
+                    ):  # A refused login would only be refused again.
+                        resting.append(address)
+        return None, list(failures.values())
 
     def _open(self, address: Address) -> asyncio.Task[Connection]:
         """Return the task that dials the address. It is shared, so callers must not cancel it."""
