@@ -28,6 +28,7 @@ nav:
   - raftq: index.md
   - Use queues:
       - Tutorial: guide/tutorial.md
+      - Run tasks: guide/tasks.md
       - Send and receive: guide/queues.md
       - Run workers: guide/workers.md
       - Retries and dead letters: guide/retries.md
@@ -149,4 +150,5 @@ nav:
       - 0040 The Django outbox: decisions/0040-django-outbox.md
       - 0041 Shared commits: decisions/0041-shared-commits.md
       - 0042 Removing messages: decisions/0042-removing-messages.md
+      - 0043 Results before acks: decisions/0043-results-before-acks.md
       - Differences from the Raft paper: decisions/raft-divergence.md

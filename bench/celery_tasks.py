@@ -39,9 +39,12 @@ Started = tuple[str, Sequence[int]]
 
 
 def create(url: str, done: Path) -> Any:
-    """An application whose task appends one byte to `done`. BENCH_DEFAULTS drops the guarantees."""
+    """An application whose task appends one byte to `done`.
+
+    BENCH_DEFAULTS drops the guarantees, and BENCH_RESULTS is the URL of a store for results.
+    """
     name = done.name
-    app = Celery(broker=url)
+    app = Celery(broker=url, backend=os.environ.get("BENCH_RESULTS") or None)
     app.conf.update(task_default_queue=name, worker_enable_remote_control=False)
     if not os.environ.get("BENCH_DEFAULTS"):
         quorum = Queue(name, Exchange(name), name, queue_arguments={"x-queue-type": "quorum"})
@@ -52,9 +55,10 @@ def create(url: str, done: Path) -> Any:
         )
 
     @app.task(name="count", shared=False)
-    def count() -> None:
+    def count() -> str:
         with done.open("ab") as file:
             file.write(b".")
+        return "counted"
 
     return app
 

@@ -295,6 +295,35 @@ class Conflict(RaftqError):
     versions: Mapping[bytes, int | None] = MappingProxyType({})
 
 
+class InvalidCall(InvalidArgument, TypeError):
+    """The arguments do not fit the task's signature, or are not plain JSON; nothing was enqueued."""
+
+    code = 61
+
+
+class JobNotFound(RaftqError, LookupError):
+    """No job has this id, or raftq no longer has its outcome; see keep_result and results_ttl."""
+
+    code = 62
+
+
+class JobFailed(RaftqError):
+    """The job is dead or was discarded, or its return value could not be stored.
+
+    Attributes:
+        job_id: The id of the job.
+        reason: Such as "delivery_limit", "rejected", "cancelled", "expired" or "unstorable_result".
+        error: The type and text of its last exception; empty if it had none.
+        traceback: That exception's traceback, if the task has `keep_result`.
+    """
+
+    code = 63
+    job_id: str = ""
+    reason: str = ""
+    error: str = ""
+    traceback: str = ""
+
+
 def _tree(base: type[RaftqError]) -> list[type[RaftqError]]:
     found = [base]
     for child in base.__subclasses__():

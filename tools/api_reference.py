@@ -22,6 +22,13 @@ SECTIONS = {
         "raftq.QueueProducer",
         "raftq.QueueConsumer",
     ],
+    "Tasks": [
+        *(
+            f"raftq.jobs.{name}"
+            for name in ("Jobs", "Task", "AsyncTask", "Job", "Retry", "current")
+        ),
+        *(f"raftq.jobs.{name}" for name in ("Context", "Recorded", "RecordedCall")),
+    ],
     "Options": [f"raftq.client.options.{kind}Options" for kind in ("Queue", "Message", "Many")],
     "Sending and receiving": [
         "raftq.Producer",
@@ -56,7 +63,14 @@ SECTIONS = {
 }
 
 WITHOUT_MEMBERS = {
-    *("Client", "FederatedClient", "FederatedMessage", "BlockingNode", "BlockingCluster"),
+    *(
+        "Client",
+        "FederatedClient",
+        "FederatedMessage",
+        "BlockingNode",
+        "BlockingCluster",
+        "AsyncTask",
+    ),
     *("QueueClient", "QueueProducer", "QueueConsumer"),
     *(name for name in raftq.__all__ if name.startswith("Blocking")),
 }
@@ -68,10 +82,13 @@ RETURNED_ONLY = {
     "FederatedConsumer",
     "FederatedProducer",
     "FederatedReceipts",
+    "Job",
     "PendingReceipt",
     "Producer",
     "Reader",
     "Receipts",
+    "Recorded",
+    "Task",
     "Transaction",
 }
 """Classes whose constructors are internal."""

@@ -10,7 +10,7 @@ _SEARCHED_BYTES: Final = 1_024
 
 
 def task_name(body: bytes) -> str | None:
-    """The field "task", if a JSON object begins with it, as a Django task does."""
+    """The field "task", if a JSON object begins with it, as the call of a task does."""
     if found := _FIRST_FIELD.match(body, 0, _SEARCHED_BYTES):
         with suppress(ValueError):
             name: str = json.loads(found[1])

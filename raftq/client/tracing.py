@@ -227,6 +227,12 @@ def process_span(message: ReceivedMessage) -> Iterator[Any]:
         context.detach(token)
 
 
+def name_task(span: Any, name: str) -> None:
+    """Say in a process span which task its message calls, if it calls one."""
+    if name:
+        span.set_attribute("messaging.raftq.task", name)
+
+
 def end_early(span: Any, error: BaseException) -> None:
     """End the process span of a handler that cannot be stopped, and may never return."""
     _record(span, error)

@@ -6,7 +6,8 @@
     handlers     on the application's threads or event loop: calls the function
     hooks        middleware, `on_start` and `on_stop`
     main_thread  gives that thread to the handler of a process with one slot
-    jobs         options for single jobs, and reports of those that were killed
+    jobs         options for single jobs, and the hook that stores their results
+    burst        decides when a worker with `burst` stops
     loading      imports a handler or a hook by name
     flags        parses the text of command-line flags
     logs         escapes the text of exceptions

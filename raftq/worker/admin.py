@@ -23,7 +23,7 @@ from raftq.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse
 from raftq.observability.dropped_lines import DroppedLinesCollector
 from raftq.observability.histogram import BOUNDS_MICROS
 from raftq.pending import small_port_limit
-from raftq.worker.health import WorkerHealth
+from raftq.worker.health import EndedJobs, WorkerHealth
 from raftq.worker.logs import log
 
 
@@ -71,18 +71,34 @@ class WorkerCollector(Collector):
         stuck = GaugeMetricFamily(
             "raftq_worker_jobs_stuck", "Overdue handlers that cannot be stopped.", labels=["queue"]
         )
-        ended = CounterMetricFamily(
-            "raftq_worker_jobs", "Handler calls that have ended.", labels=["queue", "outcome"]
-        )
-        durations = HistogramMetricFamily(
-            "raftq_worker_job_seconds", "Duration of handler calls.", labels=["queue"]
-        )
-        bounds = [*(str(bound / SECOND_US) for bound in BOUNDS_MICROS), "+Inf"]
+        by_queue: dict[tuple[str, ...], EndedJobs] = {}
+        by_task: dict[tuple[str, ...], EndedJobs] = {}
         for queue, jobs in health.queues.items():
             running.add_metric([queue], jobs.running)
             stuck.add_metric([queue], jobs.stuck)
-            for outcome, count in jobs.ended.items():
-                ended.add_metric([queue, outcome], count)
-            buckets = list(zip(bounds, accumulate(jobs.durations.counts), strict=True))
-            durations.add_metric([queue], buckets, jobs.durations.sum_micros / SECOND_US)
-        yield from (running, stuck, ended, durations)
+            by_queue[queue,] = jobs
+            for task, of_task in list(jobs.by_task.items()):  # The client's thread adds to it.
+                by_task[queue, task] = of_task
+        yield from (running, stuck)
+        yield from _ended_metrics("job", "handler calls", ["queue"], by_queue)
+        yield from _ended_metrics("task", "attempts at tasks", ["queue", "task"], by_task)
+
+
+def _ended_metrics(
+    noun: str, what: str, labels: list[str], by_labels: dict[tuple[str, ...], EndedJobs]
+) -> tuple[Metric, Metric]:
+    ended = CounterMetricFamily(
+        f"raftq_worker_{noun}s",
+        f"{what.capitalize()} that have ended.",
+        labels=[*labels, "outcome"],
+    )
+    durations = HistogramMetricFamily(
+        f"raftq_worker_{noun}_seconds", f"Duration of {what}.", labels=labels
+    )
+    bounds = [*(str(bound / SECOND_US) for bound in BOUNDS_MICROS), "+Inf"]
+    for values, jobs in by_labels.items():
+        for outcome, count in jobs.ended.items():
+            ended.add_metric([*values, outcome], count)
+        buckets = list(zip(bounds, accumulate(jobs.durations.counts), strict=True))
+        durations.add_metric(values, buckets, jobs.durations.sum_micros / SECOND_US)
+    return ended, durations

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, Self, cast
 from raftq.client.message import BaseMessage, Target
 from raftq.env.threads import RealRLock
 from raftq.ids import Micros, Offset, Partition
+from raftq.worker.jobs import JobReport
 from raftq.worker.recycling import ProcessLimits
 
 _LENGTH: Final = struct.Struct("!I")
@@ -35,6 +36,7 @@ class Setup(NamedTuple):
     limits: ProcessLimits = ProcessLimits()
     reports_dropped_lines: bool = False
     """A worker that was started before an upgrade may not know `DroppedLines`."""
+    logs_to_stderr: bool = False
 
 
 class HandlerLoaded(NamedTuple):
@@ -93,6 +95,8 @@ class Done(NamedTuple):
     reason: str | None
     memory: int = 0
     """The resident bytes of the process, if they are limited."""
+    report: JobReport | None = None
+    """None if it is empty, so that a worker from before an upgrade can read the rest."""
 
 
 class SettleCall(NamedTuple):
@@ -152,8 +156,10 @@ def encode(item: object) -> bytes:
     match item:
         case RunHandler(job, copy, name):
             item = "run", job, name, copy[:-1], tuple(copy.target)
-        case Done():
-            item = "done", *item
+        case Done(job, reason, memory, None):
+            item = "done", job, reason, memory
+        case Done(job, reason, memory, JobReport(is_rejected, retry_delay, details)):
+            item = "done", job, reason, memory, is_rejected, retry_delay, details
         case Started(job):
             item = "started", job
     data = pickle.dumps(item)
@@ -166,8 +172,8 @@ def _decode(data: bytes | bytearray) -> Any:
         match item:
             case "run", job, name, fields, target:
                 return RunHandler(job, MessageCopy._make((*fields, Target._make(target))), name)
-            case "done", job, reason, memory:
-                return Done(job, reason, memory)
+            case "done", job, reason, memory, *report:
+                return Done(job, reason, memory, JobReport(*report) if report else None)
             case "started", job:
                 return Started(job)
     return item

@@ -37,7 +37,7 @@ from raftq.worker.dispatch import Job, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, Submit, clean_up_loop, run_loop
 from raftq.worker.hooks import Hooks
-from raftq.worker.jobs import JobOptions, flush
+from raftq.worker.jobs import JobOptions, JobReport, flush
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
@@ -49,6 +49,8 @@ _FLUSH_SECONDS: Final = 0.3
 _REPORT_SECONDS: Final = 1.0
 _CLEAN_UP_SECONDS: Final = 10.0
 """The worker kills this process sooner if it is in a hurry."""
+
+_NO_REPORT: Final = JobReport()
 
 _Sender = channel.ProcessChannel | channel.DirectChannel
 
@@ -171,9 +173,10 @@ class _Server:
             uninterrupted(jobs.wait)
             if (request := jobs.receive()) is None:
                 return
-            outcome = self._runner.call_here(self._accept(request))
+            job = self._accept(request)
+            outcome = self._runner.call_here(job)
             restore_signals()
-            self._done(request.job, outcome)
+            self._done(request.job, outcome, job.report)
 
     def retire(self) -> None:
         self._loop.call_soon_threadsafe(self._worker.send, channel.Retire())
@@ -219,15 +222,17 @@ class _Server:
 
     def _start(self, number: int, job: Job) -> None:
         def ended(outcome: asyncio.Future[Outcome]) -> None:
-            self._done(number, "CancelledError" if outcome.cancelled() else outcome.result())
+            reason = "CancelledError" if outcome.cancelled() else outcome.result()
+            self._done(number, reason, job.report)
 
         self._runner.start(job).add_done_callback(ended)
 
-    def _done(self, number: int, reason: Outcome) -> None:
+    def _done(self, number: int, reason: Outcome, report: JobReport) -> None:
         message = self._running.pop(number)
         memory = resident_bytes() if self._reports_memory else 0
+        done = channel.Done(number, reason, memory, None if report == _NO_REPORT else report)
         with settle_span(message, reason) if _is_unsettled(message) else nullcontext():
-            self._worker.send(channel.Done(number, reason, memory))
+            self._worker.send(done)
 
     async def _time_out(self, number: int, message: BaseMessage) -> None:
         is_cancelled = await self._runner.time_out(message)
@@ -248,7 +253,7 @@ def _load(setup: channel.Setup) -> tuple[Handler, Hooks]:
     with refusing_workers():
         spawn.prepare(setup.main)
         handler: Handler = pickle.loads(setup.handler)  # noqa: S301 - it comes from the worker.
-        is_command = isinstance(handler, NamedHandler)
+        is_command = setup.logs_to_stderr or isinstance(handler, NamedHandler)
         handler = loaded(handler)
         hooks: Hooks = pickle.loads(setup.hooks).loaded()  # noqa: S301
         if is_command:  # Only now, because any of these modules may configure logging.

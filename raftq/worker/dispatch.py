@@ -4,9 +4,9 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq.backoff import Backoff
 from raftq.client import tracing
@@ -15,15 +15,19 @@ from raftq.client.consuming.scheduler import Scheduler
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.federation.polled import PolledParts
+from raftq.queue_options import OPTIONS
 from raftq.tasks import cancel_all
+from raftq.worker.burst import Burst
 from raftq.worker.health import QueueJobs, WorkerHealth
 from raftq.worker.jobs import (
+    JobEnding,
     JobOptions,
+    JobReport,
     ProcessDied,
     SupervisedHandler,
     flush,
+    is_last_attempt,
     options_of,
-    report_lost,
     runs_alone,
 )
 from raftq.worker.logs import escape, log
@@ -37,13 +41,16 @@ _OPTIONS_SECONDS: Final = 2.0
 
 _NAME_LENGTH_MAX: Final = 200
 
+_STORING_MAX: Final = 256
+"""How many jobs may wait for their results to be stored without taking a slot. A crash repeats them."""
+
 PolledConsumer = Consumer[Any] | PolledParts
 
 Outcome = str | None
 """Why a handler failed, or None if it succeeded."""
 
 NOT_STARTED: Final = ""
-"""The outcome of a suspect whose handler was not called. It goes back without a failure."""
+"""The outcome of a suspect whose handler was not called, or of a postponed job. It is no failure."""
 
 
 class Killed(str):
@@ -57,6 +64,12 @@ class Killed(str):
         outcome = cls(error)
         outcome.error = error
         return outcome
+
+
+class _Overdue(str):
+    """The outcome of a handler that has ended long after its message was settled as failed."""
+
+    __slots__ = ()
 
 
 @dataclass(slots=True)
@@ -82,7 +95,8 @@ class DispatchOptions:
     supervised: SupervisedHandler | None = None
 
 
-class Job(NamedTuple):
+@dataclass(eq=False, slots=True)
+class Job:
     """A message to handle, within `time_limit` seconds."""
 
     message: BaseMessage
@@ -92,12 +106,18 @@ class Job(NamedTuple):
     """Commits a suspect's START, and returns whether it may run. From then on a crash counts against
     it, so a runner that is isolated calls this only once it has a process for it.
     """
-    options: JobOptions = JobOptions()
+    options: JobOptions = field(default_factory=JobOptions)
+    report: JobReport = field(default_factory=JobReport)
+
+    @property
+    def name(self) -> str:
+        """The name of its task, if it has one. That may come from the message."""
+        return escape(self.options.name[:_NAME_LENGTH_MAX])
 
     @property
     def label(self) -> str:
-        """What the log calls it. The name may come from the message."""
-        return f"{escape(self.options.name[:_NAME_LENGTH_MAX])} {self.message!r}".lstrip()
+        """What the log calls it."""
+        return f"{self.name} {self.message!r}".lstrip()
 
     @property
     def overdue_reason(self) -> str:
@@ -157,7 +177,7 @@ def settle_span(message: BaseMessage, reason: Outcome) -> AbstractContextManager
 
 
 class JobDispatcher:
-    """Runs on the client's thread. The consumers must not be open yet."""
+    """Runs on the client's thread. The consumers must not be open yet; `prepare` runs before they open."""
 
     def __init__(
         self,
@@ -169,7 +189,11 @@ class JobDispatcher:
         schedules: ScheduleSender | None = None,
         *,
         health: WorkerHealth | None = None,
+        prepare: Callable[[], Awaitable[None]] | None = None,
+        burst: Burst | None = None,
     ) -> None:
+        self._prepare = prepare
+        self._burst = burst
         self._health = health or WorkerHealth((), policy.slots, deadline)
         self._schedules = schedules
         self._consumers = consumers
@@ -192,6 +216,8 @@ class JobDispatcher:
             consumer.join(self._scheduler, self._schedule)
         self._is_due = False
         self._running: set[asyncio.Task[None]] = set()
+        self._storing: set[Job] = set()
+        """The running jobs that have freed their slots, and only wait for `job_ended`."""
         self._is_stopping = False
         self._finished = asyncio.Event()
         self._error: Exception | None = None
@@ -247,6 +273,8 @@ class JobDispatcher:
 
     async def _open(self) -> None:
         await self._runner.open(self._schedule_soon, self._fail)
+        if self._prepare is not None:
+            await self._prepare()
         if self._schedules is not None:
             await self._schedules.open()
         for consumer in self._consumers:
@@ -256,7 +284,11 @@ class JobDispatcher:
             self._schedule()
         self._health.is_consuming = True
         if self._schedules is not None:
-            await self._schedules.run()
+            await self._schedules.run(only_due=self._burst is not None)
+        if self._burst is not None:
+            await self._burst.wait(lambda: bool(self._running))
+            log.info("nothing is ready or running")
+            self.stop()
 
     async def _follow_options(self) -> None:
         while True:
@@ -266,7 +298,8 @@ class JobDispatcher:
 
     def _free(self) -> int:
         deferred = self._isolation.deferred if self._isolation else 0
-        return min(self._policy.slots - len(self._running) + deferred, self._runner.free)
+        taken = len(self._running) - len(self._storing) - deferred
+        return min(self._policy.slots - taken, self._runner.free)
 
     def _schedule_soon(self) -> None:
         """Handlers that end together share one round, and one receive."""
@@ -296,7 +329,8 @@ class JobDispatcher:
         job = Job(message, time_limit, consumer.is_unsettled, confirm, options)
         outcome: asyncio.Future[Outcome] | None = None
         if options.is_lost:
-            job, outcome = job._replace(confirm=None, time_limit=None), self._loop.create_future()
+            job.confirm = job.time_limit = None
+            outcome = self._loop.create_future()
             outcome.set_result(Killed.by(ProcessDied("its worker died during its last attempt")))
             log.error("the handler failed on %s: %s", job.label, outcome.result())
         elif self._runner.is_isolated or not confirm:
@@ -311,16 +345,17 @@ class JobDispatcher:
             if outcome is None and await self._confirm(consumer, message):
                 outcome = self._runner.start(job)
             reason = await self._counted(consumer, job, outcome) if outcome else NOT_STARTED
-            if isinstance(reason, Killed):
-                await self._settle_lost(consumer, job, reason.error)
-            else:
-                await self._settle(consumer, job, reason)
+            if not isinstance(reason, _Overdue):
+                await self._end(consumer, job, reason)
             if job.confirm and outcome and not self._runner.is_isolated:
                 await consumer.finish_suspect(message)
         except Exception as error:
             self._fail(error)
         finally:
-            self._scheduler.ended(message)
+            if job in self._storing:
+                self._storing.remove(job)
+            else:
+                self._scheduler.ended(message)
             self._running -= {asyncio.current_task(self._loop)}
             self._schedule_soon()
             if self._is_stopping and not self._running:
@@ -338,27 +373,32 @@ class JobDispatcher:
             if job.time_limit is not None and await self._runner.is_stuck(job, outcome):
                 is_stuck = True
                 jobs.stuck += 1
-                self._count(jobs, "failed", began)
+                self._count(jobs, job, "failed", began)
                 await self._fail_stuck(consumer, job)
                 await outcome  # It keeps its slot and its key.
-                return job.overdue_reason
+                return _Overdue(job.overdue_reason)
             reason = await outcome
         except asyncio.CancelledError:
             outcome.cancel()
-            self._count(jobs, "abandoned", began)
+            self._count(jobs, job, "abandoned", began)
             log.warning("abandoned the handler of %s; the message will be redelivered", job.label)
             raise
         finally:
             jobs.running -= 1
             jobs.stuck -= is_stuck
         if reason != NOT_STARTED:
-            self._count(jobs, "succeeded" if reason is None else "failed", began)
+            self._count(jobs, job, "succeeded" if reason is None else "failed", began)
         return reason
 
-    def _count(self, jobs: QueueJobs, outcome: str, began: int) -> None:
+    def _count(self, jobs: QueueJobs, job: Job, outcome: str, began: int) -> None:
         setattr(self._stats, outcome, getattr(self._stats, outcome) + 1)
-        jobs.ended[outcome] += 1
-        jobs.durations.observe(self._now() - began)
+        duration_us = self._now() - began
+        jobs.add(outcome, duration_us)
+        if name := job.name:
+            jobs.of_task(name).add(outcome, duration_us)
+            log.debug(
+                "%s %r has %s after %.3f s", name, job.message, outcome, duration_us / SECOND_US
+            )
 
     async def _fail_stuck(self, consumer: PolledConsumer, job: Job) -> None:
         log.error(
@@ -369,35 +409,78 @@ class JobDispatcher:
         )
         self._scheduler.overdue(job.message)
         self._schedule_soon()
-        await self._settle_lost(consumer, job, TimeoutError(job.overdue_reason))
+        await self._end(consumer, job, Killed.by(TimeoutError(job.overdue_reason)))
 
-    async def _settle_lost(self, consumer: PolledConsumer, job: Job, error: Exception) -> None:
-        if self._policy.supervised is not None:
-            await report_lost(self._policy.supervised, job.message, error)
-        await self._settle(consumer, job, str(error))
+    async def _end(self, consumer: PolledConsumer, job: Job, reason: Outcome) -> None:
+        """Settle only after `job_ended`. Otherwise a crash could leave an acknowledged job without its result."""
+        loss = reason.error if isinstance(reason, Killed) else None
+        # A handler that could not be stopped may still write to its report.
+        report = job.report if loss is None else JobReport()
+        if (handler := self._policy.supervised) is not None:
+            dead_reason = _dead_reason(consumer, job, report) if reason else ""
+            ending = JobEnding(reason, dead_reason, report.details, loss)
+            if (work := handler.job_ended(job.message, ending)) is not None:
+                if reason is None:
+                    self._free_slot_early(job)
+                await work
+        await self._settle(consumer, job, report, reason)
 
-    async def _settle(self, consumer: PolledConsumer, job: Job, reason: Outcome) -> None:
+    def _free_slot_early(self, job: Job) -> None:
+        """Let the next job start, so that several results share a write.
+
+        A job with a key keeps its slot. Its successor could otherwise be acknowledged first, and a
+        crash would then repeat the two out of order. A suspect keeps it, because it may run alone.
+        """
+        message = job.message
+        if (
+            message.key is None
+            and not message.source.suspicion
+            and len(self._storing) < _STORING_MAX
+        ):
+            self._storing.add(job)
+            self._scheduler.ended(message)
+            self._schedule_soon()
+
+    async def _settle(
+        self, consumer: PolledConsumer, job: Job, report: JobReport, reason: Outcome
+    ) -> None:
         message = job.message
         if not consumer.is_unsettled(message):
             return
         if reason == NOT_STARTED:
-            await consumer.settle_nack([message], delay=0, reason="", count=False, reject=False)
+            delay = report.retry_delay or 0
+            await consumer.settle_nack([message], delay=delay, reason="", count=False, reject=False)
             return
         # A handler process has the application's tracer, so it reports this span itself.
         with nullcontext() if self._runner.is_isolated else settle_span(message, reason):
             if reason is None:
                 await consumer.settle_ack([message])
-            else:
-                is_last = job.options.is_last_attempt
-                delay = 0.0 if is_last else self._delay(consumer, job)
-                await consumer.settle_nack(
-                    [message], delay=delay, reason=reason, count=True, reject=is_last
-                )
+                return
+            is_rejected = report.is_rejected or job.options.is_last_attempt
+            delay = 0.0 if is_rejected else report.retry_delay or self._delay(consumer, job)
+            await consumer.settle_nack(
+                [message], delay=delay, reason=str(reason), count=True, reject=is_rejected
+            )
 
     def _delay(self, consumer: PolledConsumer, job: Job) -> float:
-        message, own = job.message, job.options.backoff
-        first = self._policy.backoff if own is None else own
+        """The seconds until the next attempt. With 0, the queue applies its own backoff."""
+        first = job.options.backoff
+        limit = max(self._policy.max_backoff, first or 0)
         if first is None:
-            first = 0.0 if consumer.info.config.get("backoff_us") else DEFAULT_BACKOFF
-        backoff = Backoff(first=first, limit=max(self._policy.max_backoff, own or 0))
-        return backoff.pause(message.failures) * self._policy.uniform(0.5, 1)
+            first = self._policy.backoff
+        if first is None:
+            of_queue = consumer.info.config.get("backoff_us", 0) / SECOND_US
+            if of_queue and not job.options.caps_queue_backoff:
+                return 0.0
+            first = of_queue or DEFAULT_BACKOFF
+            limit = max(limit, of_queue)
+        pause = Backoff(first=first, limit=limit).pause(job.message.failures)
+        return pause * self._policy.uniform(0.5, 1)
+
+
+def _dead_reason(consumer: PolledConsumer, job: Job, report: JobReport) -> str:
+    """Why the job's failure makes its message a dead letter; empty if it does not."""
+    if report.is_rejected or job.options.is_last_attempt:
+        return "rejected"
+    queue_limit = consumer.info.config.get("delivery_limit", OPTIONS["delivery_limit"].default)
+    return "delivery_limit" if is_last_attempt(job.message, queue_limit) else ""

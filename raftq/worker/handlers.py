@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
 from functools import partial
 from queue import SimpleQueue
@@ -20,7 +20,7 @@ from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
 from raftq.worker.hooks import Hooks, Lifespan
 from raftq.worker.jobs import Postponed, around_job
 from raftq.worker.loading import Handler, is_async
-from raftq.worker.logs import describe, enable_loggers, log
+from raftq.worker.logs import describe, enable_loggers, escape, log
 from raftq.worker.shutdown import flush_output
 
 UserHandler = Callable[[Message], object] | Callable[[BlockingMessage], object]
@@ -62,6 +62,9 @@ class HandlerRunner:
         self._loop = asyncio.get_running_loop()
         self._timeouts: dict[BaseMessage, asyncio.Timeout] = {}
         self._tasks: dict[asyncio.Future[Outcome], asyncio.Task[Outcome]] = {}
+        self._awaited: set[asyncio.Task[Any]] = set()
+        """The tasks that run what plain handlers have returned."""
+        self._is_closed = False
         self._thread_spans: dict[BaseMessage, Any] = {}
         """The spans of running plain functions, which cannot be cancelled."""
         self._jobs: SimpleQueue[tuple[Job, asyncio.Future[Outcome]] | None] = SimpleQueue()
@@ -130,8 +133,12 @@ class HandlerRunner:
 
     async def close(self, seconds: float) -> None:
         """Only `on_stop` gets the `seconds`, because a handler's thread cannot be stopped."""
+        self._is_closed = True
         for _ in range(self._threads):
             self._jobs.put(None)
+        if self._awaited:
+            with suppress(RuntimeError):  # The handlers' loop has closed.
+                self._loop.call_soon_threadsafe(_cancel, self._awaited)
         for message in list(self._thread_spans):
             self._end_span(message, asyncio.CancelledError("abandoned at shutdown"))
         lifespan, self._lifespan = self._lifespan, None
@@ -144,10 +151,8 @@ class HandlerRunner:
 
     async def _run_on_stop(self, lifespan: Lifespan) -> None:
         """Abandoned handlers leave their middleware first, which may return what `on_stop` closes."""
-        if tasks := list(self._tasks.values()):
-            for task in tasks:
-                if not task.cancelling():
-                    task.cancel()
+        if tasks := [*self._tasks.values(), *self._awaited]:
+            _cancel(tasks)
             await asyncio.wait(tasks, timeout=CANCEL_SECONDS / 2)
         await lifespan.stop()
 
@@ -194,7 +199,8 @@ class HandlerRunner:
             with _span(job.message) as span, ExitStack() as stack:
                 if span is not None:
                     self._thread_spans[job.message] = span
-                stack.enter_context(around_job(self._handler, job.message))
+                    tracing.name_task(span, job.name)
+                stack.enter_context(around_job(self._handler, job.message, job.report))
                 self._hooks.enter(stack, job.message)
                 stack.push(self._end_fork)
                 self._call_plain(job)
@@ -208,9 +214,21 @@ class HandlerRunner:
         """Keep this a frame of its own: freezegun gives real time to code near `threading`'s."""
         result = self._handler(job.message)
         if inspect.isawaitable(result):  # A lambda or decorator around an async function.
-            work = self._finish(result, job)
+            work = self._await_returned(result, job)
             if failure := asyncio.run_coroutine_threadsafe(work, self._loop).result():
                 raise failure
+
+    async def _await_returned(self, result: Awaitable[object], job: Job) -> BaseException | None:
+        """Return the error. A future between threads would replace some errors, and lose their causes."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._awaited.add(task)
+        try:
+            return await self._finish(result, job)
+        except (Exception, asyncio.CancelledError) as error:
+            return error
+        finally:
+            self._awaited.discard(task)
 
     async def _call_async(self, job: Job) -> Outcome:
         try:
@@ -259,8 +277,19 @@ class HandlerRunner:
             return None
         if isinstance(error, Postponed):
             return NOT_STARTED
-        log.error("the handler failed on %s", job.label, exc_info=error)
+        if isinstance(error, asyncio.CancelledError) and self._is_closed:
+            return NOT_STARTED  # It was abandoned, which the dispatcher has logged.
+        if job.report.retry_delay is None:
+            log.error("the handler failed on %s", job.label, exc_info=error)
+        else:
+            log.warning("the handler asks for a retry of %s: %s", job.label, escape(str(error)))
         return describe(error)
+
+
+def _cancel(tasks: Iterable[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        if not task.cancelling():
+            task.cancel()
 
 
 def _resolve(outcome: asyncio.Future[Outcome], reason: Outcome) -> None:

@@ -19,17 +19,36 @@ OUTCOMES: Final = ("succeeded", "failed", "abandoned")
 _CHECK_INTERVAL_SECONDS: Final = 2.0
 _CHECK_SECONDS: Final = 5.0
 _BLOCKED_SECONDS: Final = 30.0
+_TASKS_MAX: Final = 500
+_OTHER_TASKS: Final = "__other__"
 
 
-class QueueJobs:
+class EndedJobs:
+    """Handler calls by their outcome, and their durations."""
+
+    def __init__(self) -> None:
+        self.ended = dict.fromkeys(OUTCOMES, 0)
+        self.durations = Histogram()
+
+    def add(self, outcome: str, duration_us: int) -> None:
+        self.ended[outcome] += 1
+        self.durations.observe(duration_us)
+
+
+class QueueJobs(EndedJobs):
     """The handler calls for one queue."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.running = 0
         self.stuck = 0
         """Running handlers that have exceeded their time limit and cannot be stopped."""
-        self.ended = dict.fromkeys(OUTCOMES, 0)
-        self.durations = Histogram()
+        self.by_task = defaultdict[str, EndedJobs](EndedJobs)
+
+    def of_task(self, name: str) -> EndedJobs:
+        """Names come from messages, so without a bound a sender could fill the metrics page."""
+        is_full = name not in self.by_task and len(self.by_task) >= _TASKS_MAX
+        return self.by_task[_OTHER_TASKS if is_full else name]
 
 
 class WorkerHealth:

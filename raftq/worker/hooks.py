@@ -36,11 +36,6 @@ class Hooks:
     on_start: Hook | None = None
     on_stop: Hook | None = None
 
-    def functions(self) -> list[Callable[..., object]]:
-        return [
-            each for each in (*self.middleware, self.on_start, self.on_stop) if each is not None
-        ]
-
     def loaded(self) -> "Hooks":
         """Import those that are given by name. Raises: InvalidArgument."""
         return Hooks([*map(loaded, self.middleware)], loaded(self.on_start), loaded(self.on_stop))

@@ -1,17 +1,17 @@
-"""Lets a handler that runs many kinds of jobs give each its own options, and learn of lost ones."""
+"""Lets a handler that runs many kinds of jobs give each its own options, and store how it has ended."""
 
-import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, NamedTuple
 
+from raftq.client.api import QueueClient
 from raftq.client.consuming.scheduler import must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.env.threads import run_on_thread
 from raftq.worker.logs import log
-
-_REPORT_SECONDS: Final = 10.0
 
 
 class ProcessDied(Exception):
@@ -19,28 +19,69 @@ class ProcessDied(Exception):
 
 
 class Postponed(Exception):
-    """The handler has requeued its message. That is neither a success nor a failure."""
+    """The job goes back to its queue. That is neither a success nor a failure."""
 
 
 class JobOptions(NamedTuple):
     """Replaces the worker's options for one attempt. Times are seconds; None keeps the worker's."""
 
     name: str = ""
-    """Shown in the log."""
+    """Shown in the log, the metrics and the trace."""
     time_limit: float | None = None
     backoff: float | None = None
     is_last_attempt: bool = False
     """A failure makes the message a dead letter."""
     is_lost: bool = False
     """Its last attempt has ended with a worker, so it fails without running again."""
+    caps_queue_backoff: bool = False
+    """The queue's `backoff` doubles only up to the worker's `max_backoff`."""
+
+
+@dataclass(slots=True)
+class JobReport:
+    """What a handler tells the worker about one attempt, besides returning or raising."""
+
+    is_rejected: bool = False
+    """A failure is final."""
+    retry_delay: float | None = None
+    """The job has asked to run again after this many seconds."""
+    details: bytes | None = None
+    """Passed on to `job_ended`, which may run in another process."""
+
+
+class JobEnding(NamedTuple):
+    """How an attempt has ended."""
+
+    failure: str | None
+    """None after a success, and empty for a job that is postponed."""
+    dead_reason: str
+    """If the failure makes the message a dead letter, its reason. Otherwise it is empty."""
+    details: bytes | None
+    loss: Exception | None
+    """The `TimeoutError` or `ProcessDied` that has ended the attempt, if the handler did not see it.
+
+    Without processes, the handler is then still running.
+    """
+
+
+class WorkerFacts(NamedTuple):
+    """How a worker runs its handler."""
+
+    has_processes: bool
+    has_main_thread: bool
+    max_handling_time: float | None
 
 
 class SupervisedHandler(ABC):
-    """A plain handler. The abstract methods run in the worker's own process. No method may settle."""
+    """A plain handler with more hooks. They run in the worker's own process, unless they say otherwise."""
 
-    def around_job(self, message: BaseMessage) -> AbstractContextManager[None]:
+    async def open(self, client: QueueClient[Any], facts: WorkerFacts) -> None:
+        """Called on the client's thread, before the worker uses any queue. An error ends the worker."""
+        del client, facts
+
+    def around_job(self, message: BaseMessage, report: JobReport) -> AbstractContextManager[None]:
         """Entered on the handler's thread outside all middleware, and left before the job is settled."""
-        del message
+        del message, report
         return nullcontext()
 
     def flush(self, seconds: float) -> None:
@@ -52,11 +93,11 @@ class SupervisedHandler(ABC):
         """Called on the client's thread before each job, so it must not block."""
 
     @abstractmethod
-    def job_lost(self, message: BaseMessage, error: Exception) -> None:
-        """The job has failed with `TimeoutError` or `ProcessDied`, and the handler saw neither.
+    def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
+        """Return the work, if any, that must be done before the message is settled.
 
-        Called on a new thread before the nack, with `error` as the current exception. Without
-        processes, the handler is still running.
+        It is called on the client's thread, so it must not block. The work has no time limit. If the
+        worker stops before that is done, the job runs again.
         """
 
 
@@ -80,29 +121,18 @@ def runs_alone(handler: SupervisedHandler | None, message: BaseMessage) -> bool:
     return must_run_alone(message) or options_of(handler, message).is_last_attempt
 
 
-def around_job(handler: object, message: BaseMessage) -> AbstractContextManager[None]:
-    return handler.around_job(message) if isinstance(handler, SupervisedHandler) else nullcontext()
+def is_last_attempt(message: BaseMessage, delivery_limit: int | None) -> bool:
+    return 0 < (delivery_limit or 0) <= message.failures + 1
+
+
+def around_job(
+    handler: object, message: BaseMessage, report: JobReport
+) -> AbstractContextManager[None]:
+    if isinstance(handler, SupervisedHandler):
+        return handler.around_job(message, report)
+    return nullcontext()
 
 
 async def flush(handler: object, seconds: float) -> None:
     if isinstance(handler, SupervisedHandler):
         await run_on_thread(partial(handler.flush, seconds), name="raftq-flush")
-
-
-async def report_lost(handler: SupervisedHandler, message: BaseMessage, error: Exception) -> None:
-    """A report that fails or hangs does not keep the job from being retried."""
-    try:
-        async with asyncio.timeout(_REPORT_SECONDS):
-            await run_on_thread(partial(_report, handler, message, error), name="raftq-report")
-    except TimeoutError:
-        log.warning("still reporting the failure of %r; not waiting for that", message)
-
-
-def _report(handler: SupervisedHandler, message: BaseMessage, error: Exception) -> None:
-    try:
-        try:
-            raise error
-        except Exception:
-            handler.job_lost(message, error)
-    except BaseException:
-        log.exception("cannot report the failure of %r", message)

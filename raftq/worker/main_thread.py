@@ -28,14 +28,16 @@ _RETURN_SECONDS: Final = 0.25
 
 
 def gets_main_thread(handler: Handler, concurrency: int, hooks: Hooks) -> bool:
+    """Whether the handler gets the main thread of this process."""
+    is_available = not is_patched() and threading.current_thread() is threading.main_thread()
+    return is_available and suits_main_thread(handler, concurrency, hooks)
+
+
+def suits_main_thread(handler: Handler, concurrency: int, hooks: Hooks) -> bool:
     """The event loop keeps it if the handler or `on_start` runs there, also through a decorator."""
     functions: list[Any] = [handler, hooks.on_start]
-    return (
-        concurrency == 1
-        and not is_patched()
-        and threading.current_thread() is threading.main_thread()
-        and not any(is_async(inspect.unwrap(each, stop=is_async)) for each in functions)
-    )
+    needs_loop = any(is_async(inspect.unwrap(each, stop=is_async)) for each in functions)
+    return concurrency == 1 and not needs_loop
 
 
 def uninterrupted(wait: Callable[[], Item]) -> Item:

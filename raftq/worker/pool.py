@@ -247,7 +247,7 @@ class ProcessPool:
         if child not in self._children:  # It has died, and `_recover` has taken the call.
             return
         if is_confirmed:
-            call.job = call.job._replace(confirm=None)
+            call.job.confirm = None
             self._send(child, number)
         else:
             self._receive(child, channel.Done(number, NOT_STARTED))
@@ -269,7 +269,9 @@ class ProcessPool:
                 if self._setup.concurrency > 1:  # Its other slots must not wait for a long job.
                     self._recycle(child, 0)
                 return
-            case channel.Done(number, reason, memory):
+            case channel.Done(number, reason, memory, report):
+                if report is not None:
+                    child.calls[number].job.report = report
                 self._done(child, number, reason)
                 self._recycle(child, memory)
                 if reason is None and not self._waiting:

@@ -22,7 +22,7 @@ from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument
 from raftq.worker.channel import Done, HandlerLoaded, ProcessChannel, RunHandler, Setup, Started
 from raftq.worker.hooks import Hooks
-from raftq.worker.loading import Handler, NamedHandler
+from raftq.worker.loading import Handler
 from raftq.worker.recycling import ProcessLimits
 from raftq.worker.watchdog import ProcessWatchdog, descendants, kill, kill_session
 
@@ -46,8 +46,18 @@ def pickled(code: Handler | Hooks) -> bytes:
         ) from None
 
 
-def setup_for(handler: Handler, concurrency: int, hooks: Hooks, limits: ProcessLimits) -> Setup:
-    """As with multiprocessing's "spawn", the process imports the program's main module first."""
+def setup_for(
+    handler: Handler,
+    concurrency: int,
+    hooks: Hooks,
+    limits: ProcessLimits,
+    *,
+    is_raftq_command: bool = False,
+) -> Setup:
+    """As with multiprocessing's "spawn", the process imports the program's main module first.
+
+    A process of `raftq worker` does not need that module, and logs as the command does.
+    """
     if is_patched():
         raise InvalidArgument(
             "a program that gevent has patched cannot supervise processes; "
@@ -55,7 +65,7 @@ def setup_for(handler: Handler, concurrency: int, hooks: Hooks, limits: ProcessL
         )
     main: dict[str, Any] = {"sys_argv": sys.argv}
     module = sys.modules["__main__"]
-    if not all(isinstance(each, NamedHandler) for each in (handler, *hooks.functions())):
+    if not is_raftq_command:
         if name := getattr(module.__spec__, "name", None):
             main["init_main_from_name"] = name
         elif Path(path := getattr(module, "__file__", "")).is_file():
@@ -69,6 +79,7 @@ def setup_for(handler: Handler, concurrency: int, hooks: Hooks, limits: ProcessL
         pickled(hooks),
         limits,
         reports_dropped_lines=True,
+        logs_to_stderr=is_raftq_command,
     )
 
 

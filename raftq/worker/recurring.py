@@ -48,7 +48,7 @@ class _Client(AsyncClient):
         return await self._call(ops.DESCRIBE_QUEUE(name=queue))
 
     async def check_parts(self, schedule: Schedule) -> None:
-        await _check_access(self, schedule.queue)
+        await check_may_send(self, schedule.queue)
 
 
 class _FederatedClient(AsyncFederatedClient):
@@ -61,12 +61,12 @@ class _FederatedClient(AsyncFederatedClient):
 
         async def check(member: BaseClient[Any]) -> None:
             _check_fit(schedule, await member.get_queue(schedule.queue))
-            await _check_access(member, schedule.queue)
+            await check_may_send(member, schedule.queue)
 
         await self._on_available((await self.get_queue(schedule.queue)).clusters, check)
 
 
-async def _check_access(client: BaseClient[Any], queue: str) -> None:
+async def check_may_send(client: BaseClient[Any], queue: str) -> None:
     """Raises: AccessDenied if the user may not send, or the queue's encryption key is missing."""
     try:
         user = await client.whoami()
@@ -106,9 +106,12 @@ class ScheduleSender:
         """Wait for the cluster. Raises: RaftqError if a queue cannot take its schedule."""
         await together(each.open() for each in self._senders)
 
-    async def run(self) -> None:
-        """Send until it is cancelled. Errors are only logged, because the handlers can still work."""
-        await together(each.run() for each in self._senders)
+    async def run(self, *, only_due: bool = False) -> None:
+        """Send until it is cancelled, or with `only_due` until the next ticks are in the future.
+
+        Errors are only logged, because the handlers can still work.
+        """
+        await together(each.run(only_due=only_due) for each in self._senders)
 
     async def close(self) -> None:
         """A send in flight is not awaited, so that an outage does not hold up a shutdown."""
@@ -143,7 +146,7 @@ class _TickSender:
         except RaftqError as error:
             raise type(error)(f"schedule {self._schedule.name!r}: {error}") from error
 
-    async def run(self) -> None:
+    async def run(self, *, only_due: bool) -> None:
         ticks, pause = None, 0.0
         while True:
             try:
@@ -161,7 +164,10 @@ class _TickSender:
                 await asyncio.sleep(pause := _RETRY_SECONDS.after(pause))
             else:
                 pause = 0.0
-                await asyncio.sleep(min(self._next(ticks) - self._now(), _CHECK_US) / SECOND_US)
+                wait_us = self._next(ticks) - self._now()
+                if only_due and wait_us > 0:
+                    return
+                await asyncio.sleep(min(wait_us, _CHECK_US) / SECOND_US)
 
     def _now(self) -> int:
         return self._clock.wall() + self._offset_us

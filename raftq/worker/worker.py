@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Unpack
 
-from raftq.client.api import ClientOptions
+from raftq.client.api import ClientOptions, QueueClient
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler
 from raftq.client.client import BaseClient
@@ -25,6 +25,7 @@ from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration, Size
 from raftq.platforms import require_posix
 from raftq.tasks import cancel_all
+from raftq.worker.burst import Burst
 from raftq.worker.dispatch import (
     DispatchOptions,
     JobDispatcher,
@@ -44,9 +45,9 @@ from raftq.worker.handlers import (
 )
 from raftq.worker.health import WorkerHealth
 from raftq.worker.hooks import Hook, Hooks, Middleware
-from raftq.worker.jobs import SupervisedHandler, runs_alone
+from raftq.worker.jobs import SupervisedHandler, WorkerFacts, runs_alone
 from raftq.worker.loading import check_handler, is_async
-from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals
+from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, suits_main_thread
 from raftq.worker.pool import ProcessPool
 from raftq.worker.process import pickled, setup_for
 from raftq.worker.recurring import ScheduleSender
@@ -105,6 +106,8 @@ class Worker:
         schedules: Recurring messages to send, each a `Schedule`. Any number of workers may have the
             same one, and its queue need not be one that they consume.
         admin_listen: `HOST:PORT` on which to serve `/health/live`, `/health/ready` and `/metrics`.
+        burst: Stop once nothing in the queues is ready or running, here or in another worker. Delayed
+            messages and retries stay for a later worker. Of `schedules`, it sends only the ticks that are due.
         **client_options: Options of `AsyncClient`, such as `timeout` and `encryption_keys`.
 
     Attributes:
@@ -139,6 +142,7 @@ class Worker:
         on_stop: Hook | None = None,
         schedules: Sequence[Schedule] = (),
         admin_listen: str | None = None,
+        burst: bool = False,
         **client_options: Unpack[ClientOptions],
     ) -> None:
         check_handler(handler)
@@ -186,6 +190,8 @@ class Worker:
             "visibility_timeout": visibility_timeout,
             "max_handling_time": max_handling_time,
         }
+        self._is_burst = burst
+        self._is_raftq_command = False
         self._has_run = False
         self._running: tuple[asyncio.AbstractEventLoop, JobDispatcher] | None = None
 
@@ -199,8 +205,15 @@ class Worker:
         require_posix("a raftq worker")
         run_loop(self._run(self._signals(_nothing), None))
 
-    def run_as_command(self, report: Callable[[], None], *, must_return: bool = False) -> None:
+    def run_as_command(
+        self,
+        report: Callable[[], None],
+        *,
+        must_return: bool = False,
+        is_raftq_command: bool = False,
+    ) -> None:
         """Internal: `run` for a process that ends with it. `report` prints the result."""
+        self._is_raftq_command = is_raftq_command
         signals = self._signals(report)
         keeps_thread = must_return or self._processes
         if keeps_thread or not gets_main_thread(self._handler, self._concurrency, self._hooks):
@@ -274,7 +287,13 @@ class Worker:
         if self._processes is None:
             runner = HandlerRunner(self._handler, self._concurrency, self._hooks, self._submit)
         else:
-            setup = setup_for(self._handler, self._concurrency, self._hooks, self._limits)
+            setup = setup_for(
+                self._handler,
+                self._concurrency,
+                self._hooks,
+                self._limits,
+                is_raftq_command=self._is_raftq_command,
+            )
             runner = ProcessPool(
                 setup,
                 self._processes,
@@ -319,7 +338,7 @@ class Worker:
         """Runs on the client's thread."""
         async with AsyncExitStack() as stack:
             stack.push_async_callback(runner.close, 0)
-            consumers = self._consumers(bridge, stack)
+            client, consumers = self._connect(bridge, stack)
             sender = None
             if self._schedules:
                 sender = ScheduleSender(
@@ -328,7 +347,8 @@ class Worker:
                 stack.push_async_callback(sender.close)
             dispatcher = JobDispatcher(
                 consumers, runner, self._policy, self.stats, self._deadline, sender,
-                health=self._health,
+                health=self._health, prepare=partial(self._open_handler, client),
+                burst=self._burst(client),
             )  # fmt: skip
             self._running = asyncio.get_running_loop(), dispatcher
             try:
@@ -337,7 +357,25 @@ class Worker:
             finally:
                 self._running = None
 
-    def _consumers(self, bridge: Bridge, stack: AsyncExitStack) -> Sequence[PolledConsumer]:
+    async def _open_handler(self, client: QueueClient[Any]) -> None:
+        if self._policy.supervised is None:
+            return
+        has_processes = self._processes is not None
+        has_main_thread = self._submit is not None
+        if has_processes:
+            has_main_thread = suits_main_thread(self._handler, self._concurrency, self._hooks)
+        facts = WorkerFacts(has_processes, has_main_thread, self._policy.max_handling_time)
+        await self._policy.supervised.open(client, facts)
+
+    def _burst(self, client: QueueClient[Any]) -> Burst | None:
+        if not self._is_burst:
+            return None
+        subscription = self._consumer_options["subscription"]
+        return Burst(self._queues, partial(client.describe_queue, subscription=subscription))
+
+    def _connect(
+        self, bridge: Bridge, stack: AsyncExitStack
+    ) -> tuple[QueueClient[Any], Sequence[PolledConsumer]]:
         """Create the client, which `stack` closes, and a consumer for each queue."""
         is_blocking = self._processes is None and not is_async(self._handler)
         wrap: WrapSettler = partial(BridgedSettler, bridge) if is_blocking else CrossLoopSettler
@@ -349,13 +387,15 @@ class Worker:
             client = _Client(url, kind, wrap, **options)
             stack.push_async_callback(client.close)
             self._watch(partial(client.look_up, self._queues[0]), stack)
-            return [client.consumer(queue, reconnect=True, **each) for queue in self._queues]
+            return client, [
+                client.consumer(queue, reconnect=True, **each) for queue in self._queues
+            ]
         kind = BlockingFederatedMessage if is_blocking else FederatedMessage
         federation = WorkerClient(url, kind, wrap, cluster_options=self._cluster_options, **options)
         stack.push_async_callback(federation.close)
         consumers = [federation.polled_consumer(queue, **each) for queue in self._queues]
         self._watch(consumers[0].current_info, stack)
-        return consumers
+        return federation, consumers
 
     def _watch(self, look_up: Callable[[], Awaitable[object]], stack: AsyncExitStack) -> None:
         if self._admin_listen is not None:

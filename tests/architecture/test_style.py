@@ -24,6 +24,7 @@ OUTSIDE = (
     "raftq/gateway/",
     "raftq/spark/",
     "raftq/worker/",
+    "raftq/jobs/",
     "raftq/contrib/",
     "raftq/embedded/thread.py",
     "raftq/embedded/process.py",

@@ -17,6 +17,7 @@ from opentelemetry.trace import SpanKind
 
 import raftq
 from raftq.embedded import Node
+from raftq.jobs import Jobs
 from raftq.limits import MAX_HEADERS_BYTES
 
 CLIENTS = [raftq.AsyncClient, raftq.Client, raftq.AsyncFederatedClient, raftq.FederatedClient]
@@ -290,3 +291,25 @@ def test_tracing_names_its_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(raftq.NotInstalled, match=r"\.\[otel\]"):
         raftq.enable_tracing()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_job_continues_the_trace_and_names_its_task(node, spans, is_async):
+    jobs = Jobs(node.url, queue_prefix=f"jobs-{next(_numbers)}.")
+
+    def plain_task():
+        return trace.get_current_span().get_span_context().span_id
+
+    async def async_task():
+        return plain_task()
+
+    task = jobs.task(name="traced", keep_result=True)(async_task if is_async else plain_task)
+    with current("request") as request:
+        job = asyncio.run(task.aenqueue()) if is_async else task.enqueue()
+    jobs.worker(burst=True).run()
+    [process], [send] = spans("process"), spans("send")
+    assert job.result(timeout=60) == process.context.span_id
+    assert process.parent.span_id == send.context.span_id
+    assert send.parent.span_id == request.get_span_context().span_id
+    assert process.attributes["messaging.raftq.task"] == "traced"
+    jobs.close()

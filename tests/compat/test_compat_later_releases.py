@@ -48,6 +48,7 @@ import raftq
 from raftq.embedded import Node
 from raftq.gateway.clients import Clients
 from raftq.gateway.settings import Settings
+from raftq.jobs import Jobs
 from raftq.limits import FEATURE_LEVEL
 
 pytestmark = pytest.mark.cluster
@@ -436,6 +437,30 @@ def test_a_rolling_upgrade_from_level_4_loses_nothing(tree_of, tmp_path):
         run_django(released, "work", nodes.url, "new-")
         check_healthy(nodes)
         check_refuses_the_data(nodes, "n3", released)
+
+
+def test_jobs_outlast_an_upgrade_and_results_wait_for_it(tree_of, tmp_path):
+    with Nodes(tmp_path, 1) as nodes:
+        nodes.start("n1", tree_of(FIFTH))
+        wait_for_level(nodes, 5)
+        jobs, seen = Jobs(nodes.url, timeout=WAIT_SECONDS), []
+        note = jobs.task(name="note")(lambda number: seen.append(number))  # noqa: PLW0108
+        double = jobs.task(name="double", queue="kept", keep_result=True)(lambda number: 2 * number)
+        note.enqueue(0)
+        jobs.worker("default", burst=True).run()
+        backlog = [note.enqueue(number) for number in (1, 2)]
+        for refused in (backlog[0].status, backlog[0].cancel, jobs.worker().run):
+            with pytest.raises(raftq.UnsupportedVersion):
+                refused()
+        with pytest.raises(raftq.UnsupportedVersion):
+            double.enqueue(1)
+        restart(nodes, "n1", CURRENT)
+        wait_for_level(nodes, FEATURE_LEVEL)
+        assert jobs.get(backlog[0].id).cancel()
+        job = double.enqueue(21)
+        jobs.worker(burst=True).run()
+        assert (seen, backlog[1].result(), job.result()) == ([0, 2], None, 42)
+        jobs.close()
 
 
 def test_a_rolling_upgrade_from_level_5_loses_nothing(tree_of, tmp_path):

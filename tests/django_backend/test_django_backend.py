@@ -27,8 +27,8 @@ import raftq
 from raftq.contrib.django import RaftqBackend
 from raftq.contrib.django.api import InvalidTask, base, signals, task_backends
 from raftq.contrib.django.declared import UnknownTask, find_task
-from raftq.contrib.django.messages import level_of
 from raftq.embedded import Node
+from raftq.jobs.core.calls import level_of
 from raftq.launcher.processes import Processes
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
@@ -313,6 +313,7 @@ def plain_receiver(**_):
         ({"schedules": {"s": HOURLY | {"key": "{missing}"}}}, "E003", "missing"),
         ({"enqueue_on_commit": "yes"}, "E001", "enqueue_on_commit"),
         ({"results_ttl": 0}, "E001", "results_ttl"),
+        ({"results": True, "federation": True}, "E001", "no log of results"),
         ({"results": "missing"}, "E004", "CACHES"),
         ({"results": "default"}, "W003", "local to a process"),
         ({"tasks": {ECHO: {"retries": 1}}}, "E001", "there is no option 'retries'"),
@@ -441,7 +442,7 @@ def test_enqueue_follows_a_queue_that_is_made_again(configured, client, prefix, 
         echo.enqueue()
         client.delete_queue(queue, force=True)
         client.create_queue(queue, priorities=10)
-        monkeypatch.setattr("raftq.contrib.django.queues._LEVELS_SECONDS", 0)
+        monkeypatch.setattr("raftq.jobs.core.queues.REFRESH_SECONDS", 0)
         echo.enqueue("last")
         echo.using(priority=100).enqueue("first")
     assert b"first" in client.receive(queue, max_messages=1)[0].body

@@ -52,7 +52,8 @@ def send(client, task, *args):
 
 
 def test_it_has_the_options_of_raftq_worker():
-    theirs = inspect.signature(raftq_worker).parameters.keys() - {"handler", "servers"}
+    own = {"handler", "app", "servers", "context"}
+    theirs = inspect.signature(raftq_worker).parameters.keys() - own
     ours = vars(Command().create_parser("manage.py", "raftq_worker").parse_args([]))
     assert {*theirs, "url", "timeout", "tls_ca", "token_file"} <= ours.keys()
 

@@ -33,6 +33,7 @@ from raftq.contrib.django.enqueueing import OutgoingTask
 from raftq.contrib.django.outbox import relay, sending
 from raftq.contrib.django.outbox.models import OutboxTask
 from raftq.contrib.django.outbox.rows import OutboxRows
+from raftq.contrib.django.queues import BackendQueues
 from raftq.worker.soft_limits import SoftLimit
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
@@ -104,7 +105,7 @@ def failing(owner, name, error):
 
 
 def outage():
-    return failing(raftq.Client, "send", raftq.Timeout("down"))
+    return failing(BackendQueues, "send", raftq.Timeout("down"))
 
 
 def relay_once():
@@ -226,7 +227,7 @@ def test_an_async_send_does_not_hold_up_synchronous_code(with_outbox, monkeypatc
         await enqueueing
 
     has_run = []
-    monkeypatch.setattr(raftq.Client, "send", send)
+    monkeypatch.setattr(BackendQueues, "send", send)
     with with_outbox():
         async_to_sync(view)()
     assert rows.get().error == "Timeout: down"
@@ -294,18 +295,18 @@ def test_a_refused_row_keeps_its_error_and_blocks_no_other(with_outbox, client, 
 
 
 def test_a_full_queue_blocks_no_other(with_outbox, stored, monkeypatch):
-    send = raftq.Client.send
+    send = BackendQueues.send
 
-    def send_to_mail_only(self, queue, body, **options):
+    def send_to_mail_only(self, queue, call, body, key, **options):
         if not queue.endswith("mail"):
             raise raftq.QueueFull("full")
-        return send(self, queue, body, **options)
+        return send(self, queue, call, body, key, **options)
 
     with with_outbox():
         with outage():
             pack.enqueue(1)
             pack.using(queue_name="mail").enqueue(2)
-        monkeypatch.setattr(raftq.Client, "send", send_to_mail_only)
+        monkeypatch.setattr(BackendQueues, "send", send_to_mail_only)
         relay_once()
     assert stored("mail") == [2]
     assert (rows.get().error, rows.get().refusals) == ("QueueFull: full", 1)
@@ -472,7 +473,7 @@ def test_without_an_outbox_a_task_behind_a_raising_callback_is_logged(configured
 def test_without_an_outbox_an_exit_during_the_send_is_logged(configured, caplog):
     with (
         configured(enqueue_on_commit=True),
-        failing(raftq.Client, "send", SystemExit(1)),
+        failing(BackendQueues, "send", SystemExit(1)),
         suppress(SystemExit),
         transaction.atomic(),
     ):

@@ -13,6 +13,7 @@ from django_in_process import receiving, working
 from waiting import until
 
 import raftq
+from raftq.client.client import BaseClient
 from raftq.client.producing.outgoing import SentBatch
 from raftq.contrib.django import cache_writer, declared, fates
 from raftq.contrib.django.api import base, signals
@@ -91,10 +92,10 @@ def seen(result):
 
 
 def without_the_queue(monkeypatch, error):
-    def fail(*_, **__):
+    async def fail(*_, **__):
         raise error
 
-    monkeypatch.setattr(raftq.Client, "message_status", fail)
+    monkeypatch.setattr(BaseClient, "message_status", fail)
 
 
 def test_middleware_has_the_last_word(echo, client, queue, monkeypatch):

@@ -21,6 +21,7 @@ from waiting import until
 import raftq
 from raftq.contrib.django import cache_writer, declared, transactions
 from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base, signals
+from raftq.contrib.django.queues import BackendQueues
 from raftq.worker import shutdown
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
@@ -123,12 +124,12 @@ def test_a_failed_send_does_not_drop_the_commits_other_tasks(
     configured, client, prefix, monkeypatch, caplog, is_outage
 ):
     error = raftq.Timeout("down") if is_outage else raftq.MessageTooLarge("refused")
-    send, results = raftq.Client.send, []
+    send, results = BackendQueues.send, []
 
-    def failing(self, queue, body, **options):
+    def failing(self, queue, call, body, key, **options):
         if b'"fails"' in body:
             raise error
-        return send(self, queue, body, **options)
+        return send(self, queue, call, body, key, **options)
 
     @transaction.atomic
     def view():
@@ -140,7 +141,7 @@ def test_a_failed_send_does_not_drop_the_commits_other_tasks(
                 transaction.set_rollback(True, using)
         mail.enqueue("elsewhere")
 
-    monkeypatch.setattr(raftq.Client, "send", failing)
+    monkeypatch.setattr(BackendQueues, "send", failing)
     with configured(enqueue_on_commit=True), pytest.raises(type(error)):
         view()
     assert orders(client, f"{prefix}default") == (["before"] if is_outage else ["before", "after"])
@@ -149,14 +150,14 @@ def test_a_failed_send_does_not_drop_the_commits_other_tasks(
 
 
 def test_a_failed_send_drops_no_other_task_in_a_test_case(configured, client, queue, monkeypatch):
-    send = raftq.Client.send
+    send = BackendQueues.send
 
-    def failing(self, queue, body, **options):
+    def failing(self, queue, call, body, key, **options):
         if b'"fails"' in body:
             raise raftq.MessageTooLarge("refused")
-        return send(self, queue, body, **options)
+        return send(self, queue, call, body, key, **options)
 
-    monkeypatch.setattr(raftq.Client, "send", failing)
+    monkeypatch.setattr(BackendQueues, "send", failing)
     with configured(enqueue_on_commit=True), transaction.atomic():
         with TestCase.captureOnCommitCallbacks() as callbacks:
             ship.enqueue("fails")

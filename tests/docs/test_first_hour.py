@@ -95,6 +95,16 @@ def test_the_readme(terminals):
         assert b"jobs" in page.read()
 
 
+@pytest.mark.parametrize("page", ["README.md", "docs/guide/tasks.md"])
+def test_the_first_task(terminals, tmp_path, raftq_cluster, page):
+    for name, code in zip(["tasks.py", "app.py"], blocks(page, "python"), strict=False):
+        assert code.startswith(f"# {name}")
+        (tmp_path / name).write_text(code.replace("raftq://127.0.0.1:7400", raftq_cluster.url))
+    terminals.start("worker", "raftq worker --app tasks:jobs")
+    terminals.start("app", "python app.py")
+    terminals.shows("app", "500 rows")
+
+
 def test_the_tutorial(terminals, tmp_path):
     page = "docs/guide/tutorial.md"
     start, send, worker, look, redrive, describe, kill = blocks(page, "sh")

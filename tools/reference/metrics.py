@@ -61,6 +61,12 @@ def _of_gateway() -> Iterable[Metric]:
     return metrics.registry.collect()
 
 
+def _of_worker() -> Iterable[Metric]:
+    health = WorkerHealth(["jobs"], 1, ShutdownDeadline(0))
+    health.queues["jobs"].of_task("export").add("succeeded", 0)
+    return WorkerCollector(health).collect()
+
+
 def _table(families: Iterable[Metric]) -> str:
     rows = []
     for family in families:
@@ -84,7 +90,7 @@ def render(current: str) -> str:
         "Nodes": [family for family in of_node if not family.name.startswith("process_")],
         "Gateways": _of_gateway(),
         "Nodes and gateways with TLS": CertificateCollector([certificate]).collect(),
-        "Workers": WorkerCollector(WorkerHealth(["jobs"], 1, ShutdownDeadline(0))).collect(),
+        "Workers": _of_worker(),
         "Mirrors": MirrorCollector("jobs", MirrorStats()).collect(),
         "Mirrors with --standby": StandbyCollector(
             StandbyProgress(int, {"jobs": QueueProgress()})

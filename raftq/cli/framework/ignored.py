@@ -125,9 +125,14 @@ def warnings(context: Any) -> Iterator[None]:
 
 
 def _is_given(context: Any, parameter: Any) -> bool:
-    source = context.get_parameter_source(parameter.name)
     is_set = context.params.get(parameter.name) not in (None, (), [])
-    return is_set and source is not None and source.name == "COMMANDLINE"
+    return is_set and is_on_command_line(context, parameter.name)
+
+
+def is_on_command_line(context: Any, name: str) -> bool:
+    """False if the parameter has its default, or a value from the environment."""
+    source = context.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
 
 
 def _repetitions(flag: str, option: Any, count: int, value: Any) -> Iterator[str]:

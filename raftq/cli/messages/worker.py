@@ -1,4 +1,4 @@
-"""`raftq worker`: call a Python function for each message."""
+"""`raftq worker`: run an application's tasks, or call a Python function for each message."""
 
 from collections.abc import Callable
 from dataclasses import asdict
@@ -13,6 +13,7 @@ from raftq.cli.framework.connect import (
     cluster_logins,
     note_default_cluster,
 )
+from raftq.cli.framework.ignored import is_on_command_line
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
@@ -25,23 +26,35 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import print_json, print_text
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
+from raftq.errors import InvalidArgument
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
 from raftq.worker.logs import log_to_stderr
 
 HandlerArgument = Annotated[
-    str,
+    str | None,
     typer.Argument(
         metavar="MODULE:FUNCTION",
         help="A sync or async function that takes a message. The current directory is searched first.",
     ),
 ]
-QueueOption = Annotated[
-    list[str],
+AppOption = Annotated[
+    str | None,
     typer.Option(
-        "--queue", "-q", help="The queue to consume. For several, repeat it or use commas."
+        metavar="MODULE:NAME", help="Run the tasks of this raftq.jobs.Jobs, in place of a function."
     ),
+]
+QueueOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--queue",
+        "-q",
+        help="The queue to consume. For several, repeat it or use commas. With --app, the default is those of all tasks.",
+    ),
+]
+BurstOption = Annotated[
+    bool, typer.Option("--burst", help="Exit once nothing in the queues is ready or running.")
 ]
 ProcessesOption = Annotated[
     int | None,
@@ -130,9 +143,12 @@ AdminOption = Annotated[
 
 
 def worker(
-    handler: HandlerArgument,
+    handler: HandlerArgument = None,
     *,
-    queue: QueueOption,
+    context: typer.Context,
+    app: AppOption = None,
+    queue: QueueOption = None,
+    burst: BurstOption = False,
     concurrency: ConcurrencyOption = 1,
     processes: ProcessesOption = None,
     max_tasks: MaxTasksOption = None,
@@ -153,7 +169,7 @@ def worker(
     servers: ServerOptions = DEFAULT_SERVERS,
     json: JsonOption = False,
 ) -> None:
-    """Call a Python function for each message of one or more queues.
+    """Run an application's tasks, or call a Python function for each message of one or more queues.
 
     A message is acknowledged when the function returns, and retried with back-off when it raises.
     Messages with the same key are handled one at a time. The worker reconnects without limit.
@@ -162,44 +178,82 @@ def worker(
     status is 1 if a handler was abandoned.
 
     ```
+    raftq worker --app tasks:jobs --concurrency 8
     raftq worker tasks:resize --queue pictures --concurrency 8
     raftq worker tasks:render --queue reports --queue invoices --processes 4 --max-handling-time 5m
     raftq worker shop.mail:send --queue mails --backoff 10s --shutdown-timeout 2m
     raftq worker tasks:run --queue jobs --schedule 'name=report queue=jobs cron="0 6 * * 1-5"'
     ```
     """
+    names = [name.strip() for names in queue or () for name in names.split(",")]
+    _check_work(handler, app, names)
     survive_hangup()
     buffer_output()
     function = partial(_usage, parse_function, is_needed_here=processes is None)
-    running = Worker(
-        function(handler),
-        [name.strip() for names in queue for name in names.split(",")],
-        processes=processes,
-        max_tasks=max_tasks,
-        max_memory=max_memory,
-        concurrency=concurrency,
-        subscription=subscription,
-        backoff=backoff,
-        max_backoff=max_backoff,
-        shutdown_timeout=shutdown_timeout,
-        max_handling_time=max_handling_time,
-        visibility_timeout=visibility_timeout,
-        prefetch=prefetch,
-        federation=federation,
-        cluster_options=cluster_logins() if federation else None,
+    # An application's worker must see whether `on_start` is async, and imports the application anyway.
+    start_hook = function if app is None else partial(function, is_needed_here=True)
+    create: Callable[..., Worker]
+    if app is None:
+        create = partial(Worker, function(handler), names, **client_options(servers))
+    else:
+        create = partial(_load_app(app, servers, context).worker, names or None)
+    running = create(
+        processes=processes, max_tasks=max_tasks, max_memory=max_memory, concurrency=concurrency,
+        subscription=subscription, backoff=backoff, max_backoff=max_backoff,
+        shutdown_timeout=shutdown_timeout, max_handling_time=max_handling_time,
+        visibility_timeout=visibility_timeout, prefetch=prefetch, burst=burst,
+        federation=federation, cluster_options=cluster_logins() if federation else None,
         middleware=[function(name) for name in middleware or ()],
-        on_start=None if on_start is None else function(on_start),
+        on_start=None if on_start is None else start_hook(on_start),
         on_stop=None if on_stop is None else function(on_stop),
         schedules=[each for text in schedule or () for each in _usage(parse_schedules, text)],
         admin_listen=admin_listen,
-        **client_options(servers),
-    )
+    )  # fmt: skip
     log_to_stderr()
-    note_default_cluster(servers)
+    if app is None:
+        note_default_cluster(servers)
     with advised():
-        running.run_as_command(partial(_print_stats, running.stats, as_json=json))
+        report = partial(_print_stats, running.stats, as_json=json)
+        running.run_as_command(report, is_raftq_command=True)
     if running.stats.abandoned:
         raise typer.Exit(1)
+
+
+def _check_work(handler: str | None, app: str | None, queues: list[str]) -> None:
+    """Raises: typer.BadParameter."""
+    if (handler is None) == (app is None):
+        raise typer.BadParameter("give either MODULE:FUNCTION and --queue, or --app MODULE:NAME")
+    if app is None and not queues:
+        raise typer.BadParameter(
+            "a function needs the option '--queue'; for the tasks of a raftq.jobs.Jobs, use --app"
+        )
+
+
+def _load_app(name: str, servers: ServerOptions, context: typer.Context) -> Any:
+    """Flags replace the application's own settings, and those replace the environment's.
+
+    The result also applies to what the tasks enqueue. Raises: InvalidArgument.
+    """
+    from raftq.jobs import Jobs  # noqa: PLC0415 - a plain worker starts sooner without it.
+    from raftq.jobs.core.settings import RESULTS_LOG  # noqa: PLC0415
+
+    jobs = _usage(parse_function, name, is_needed_here=True)
+    if not isinstance(jobs, Jobs):
+        raise InvalidArgument(f"--app names a raftq.jobs.Jobs, but {name} is {type(jobs).__name__}")
+    own, of_command = jobs.settings, client_options(servers)
+    changes: dict[str, Any] = {}
+    if own.url is None or is_on_command_line(context, "url"):
+        changes["url"] = servers.url
+        note_default_cluster(servers)
+    if "timeout" not in own.client or is_on_command_line(context, "timeout"):
+        changes["timeout"] = servers.timeout
+    # Another application's key must not encrypt the results, which this one's readers need.
+    ours = {"*", *map(own.queue, (*jobs.queue_names(), RESULTS_LOG))}
+    keys = {queue: key for queue, key in of_command["encryption_keys"].items() if queue in ours}
+    if keys and not own.client.get("encryption_keys"):
+        changes["encryption_keys"] = keys
+    jobs.configure(**changes)
+    return jobs
 
 
 def _usage(parse: Callable[..., Any], text: str, **options: Any) -> Any:

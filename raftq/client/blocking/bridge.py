@@ -132,22 +132,13 @@ class Bridge:
         An exception in the caller, such as Ctrl-C or `gevent.Timeout`, cancels the coroutine. If
         that comes too late, `undo` is called on the loop with the result that the caller missed.
         """
-        call, is_submitted = _Call(work), False
+        call = _Call(work)
         try:
-            if self.is_running and not self._thread.is_current:
-                with self._submitting:
-                    if not self._is_stopping:
-                        is_submitted = True
-                        self._loop.call_soon_threadsafe(call.start)
-
+            is_submitted = self._submit(call)
             if is_submitted:
                 call.result.wait()
         except BaseException:
-            with self._submitting:
-                if self.is_running:
-                    self.abandoned.add(call)
-                    self._loop.call_soon_threadsafe(call.abandon, undo)
-                    self._loop.call_soon_threadsafe(self.abandoned.discard, call)
+            self._abandon(call, undo)
             raise
         if not is_submitted:
             work.close()
@@ -156,6 +147,45 @@ class Bridge:
             return call.result.result()
         finally:
             del call  # An exception refers to this frame; a cycle would keep the client open.
+
+    async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result:
+        """As `run`, for a task of any other event loop. Cancelling the task cancels the coroutine."""
+        call = self._begin(work)
+        try:
+            return await call.result.get()
+        except asyncio.CancelledError:
+            self._abandon(call, None)
+            raise
+        finally:
+            del call  # As in `run`.
+
+    def start(self, work: Coroutine[Any, Any, Result]) -> Promise[Result]:
+        """Run a coroutine on the loop, and do not wait for it."""
+        return self._begin(work).result
+
+    def _begin(self, work: Coroutine[Any, Any, Result]) -> _Call[Result]:
+        call = _Call(work)
+        if not self._submit(call):
+            work.close()
+            raise self._refusal()
+        return call
+
+    def _submit(self, call: _Call[Result]) -> bool:
+        """Return whether the loop will start the call."""
+        if not self.is_running or self._thread.is_current:
+            return False
+        with self._submitting:
+            is_submitted = not self._is_stopping
+            if is_submitted:
+                self._loop.call_soon_threadsafe(call.start)
+        return is_submitted
+
+    def _abandon(self, call: _Call[Result], undo: Undo[Result] | None) -> None:
+        with self._submitting:
+            if self.is_running:
+                self.abandoned.add(call)
+                self._loop.call_soon_threadsafe(call.abandon, undo)
+                self._loop.call_soon_threadsafe(self.abandoned.discard, call)
 
     def _refusal(self) -> InvalidArgument:
         if self.is_running:

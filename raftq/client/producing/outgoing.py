@@ -90,10 +90,16 @@ class SentBatch(NamedTuple):
 
 
 def sent_batch(cluster: ClusterId, data: bytes, published: Published) -> SentBatch:
+    return stored_batch(cluster, data, published.partition, published.base_offset)
+
+
+def stored_batch(
+    cluster: ClusterId, data: bytes, partition: Partition, base_offset: Offset
+) -> SentBatch:
     count, queue, producer, epoch, sequence, base_time, max_time, checksum = read_identity(data)
     # This runs for every batch, so it avoids the Python-level call in the NamedTuple's constructor.
     fields = (
-        cluster, queue, published.partition, published.base_offset, checksum,
+        cluster, queue, partition, base_offset, checksum,
         count, producer, epoch, sequence, base_time, max_time,
     )  # fmt: skip
     return tuple.__new__(SentBatch, fields)

@@ -73,6 +73,15 @@ def receipt_of(published: Published, position: int, sent: SentBatch | None = Non
     return receipt
 
 
+def receipt_at(partition: int, offset: int, batch: SentBatch | None) -> Receipt:
+    """As much of a send's receipt as `message_status` and `cancel` need."""
+    fields: dict[str, Any] = dict.fromkeys(Receipt._fields)
+    fields.update(partition=partition, offset=offset)
+    receipt = Receipt(**fields)
+    receipt.sent_batch = batch
+    return receipt
+
+
 class PendingReceipt:
     """The future receipt of a submitted message. Await it, or rely on `Producer.flush`."""
 

@@ -1,20 +1,26 @@
 """A backend for `django.tasks`, and the app that provides `manage.py raftq_worker`.
 
+It adapts `raftq.jobs.core`, which has the format of a call, the queues and the rules of attempts.
+
 backend       what Django calls
 options       reads a backend's `OPTIONS`
-task_options  a task's key, dedup id, attempts, backoff and time limit
-checks        finds settings that are wrong, or that a queue does not follow
+task_options  the options in `@task(...)`
+checks        finds settings that are wrong
 enqueueing    validates a call, and sends it
 transactions  holds a task back until the commit
 outbox        the app that makes a task a row of the caller's transaction
-queues        the client of a process, which creates queues on first use
-messages      a task as a message, and its priority as a level
+queues        the client of a process
+messages      Django's times as those of a message
 declared      finds the task that a message names, and imports nothing else
 schedules     recurring tasks from the settings
 running       the worker's handler
 attempts      the signals and the result of one attempt
-results       results in a cache
-cache_writer  the thread that writes them
+time_limits   calls a task within its soft limit
+results       combines a task's record with its status in the queue
+records       what is stored of a task
+log_records   records in the log of results
+cache_records records in a cache
+cache_writer  the thread that writes those
 fates         asks the queue what has become of a task
 logs          makes failures reach the log and `ADMINS`
 shared_loop   the event loop of async tasks

@@ -1,26 +1,24 @@
 """One attempt at a task: its options, its signals and its stored result."""
 
-import hashlib
-import random
 import time
 from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any
 
 from django.utils import timezone
 
 from raftq.client.blocking.message import Settlement
 from raftq.client.message import BaseMessage
-from raftq.client.ports import SECOND_US
 from raftq.contrib.django.api import base, normalize_json, signals
 from raftq.contrib.django.backend import RaftqBackend
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.fates import position_of
-from raftq.contrib.django.messages import Call, from_seconds
-from raftq.contrib.django.results import record_of, task_error
-
-_UNKNOWN_DELAY_MAX: Final = 30.0
+from raftq.contrib.django.messages import from_seconds
+from raftq.contrib.django.records import record_of, task_error
+from raftq.jobs.core.attempts import unknown_task_delay
+from raftq.jobs.core.calls import Call, call_id, is_tick
+from raftq.worker.jobs import JobReport, is_last_attempt
 
 
 class Attempt:
@@ -36,11 +34,13 @@ class Attempt:
         backend: RaftqBackend,
         call: Call,
         message: BaseMessage,
+        job_report: JobReport,
         worker_id: str,
         time_limit: float | None = None,
     ) -> None:
         self._backend, self._call, self._message = backend, call, message
         self._began, self._time_limit = time.monotonic(), time_limit
+        self.job_report = job_report
         self._has_ended = False
         self.is_lost = False
         """The worker has given up on the handler, so no time limit applies to the report."""
@@ -68,7 +68,7 @@ class Attempt:
         call, message, now = self._call, self._message, timezone.now()
         return base.TaskResult(
             task=task,
-            id=call.id or _derived_id(message),
+            id=call_id(call, message),
             status=base.TaskResultStatus.RUNNING,
             enqueued_at=from_seconds(message.timestamp),
             started_at=now,
@@ -85,7 +85,7 @@ class Attempt:
     def _attributes(self) -> dict[str, Any]:
         call, message = self._call, self._message
         # The timestamp of a schedule's message is the time that it stands for.
-        due = message.timestamp if _is_tick(message) else call.run_after
+        due = message.timestamp if is_tick(message) else call.run_after
         return {
             "backend": self._backend.alias,
             "queue_name": message.queue.removeprefix(self._backend.settings.queue_prefix),
@@ -139,50 +139,11 @@ class Attempt:
         time_left = None
         if time_limit and not self.is_lost:
             time_left = self._began + time_limit - time.monotonic()
-        backend.results.update(record, self._call.shared_id(message.offset), time_left=time_left)
-
-
-def is_last_attempt(message: BaseMessage, delivery_limit: int | None) -> bool:
-    return 0 < (delivery_limit or 0) <= message.failures + 1
-
-
-def has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:
-    """A worker that dies cannot dead-letter its task, so the next one does.
-
-    Old nodes report each delivery as a failure. New ones do not count a message's first crash.
-    """
-    is_exact = message.failures < message.delivery_count - 1
-    return (
-        is_exact and message.source.suspicion > 0 and 0 < (delivery_limit or 0) <= message.failures
-    )
-
-
-def unknown_task_delay(call: Call, message: BaseMessage, timeout: float) -> float | None:
-    """Seconds until another worker may try a task that this one lacks; None once it is too late."""
-    # A tick can be sent long after the time that it stands for.
-    sent = (
-        message.source.log_time_us(message.offset) / SECOND_US
-        if _is_tick(message)
-        else message.timestamp
-    )
-    age = time.time() - max(sent, call.run_after or 0)
-    if not timeout or age >= timeout:
-        return None
-    # Not by the age: a task that has waited in a backlog should find a newer worker soon.
-    delay = min(message.delivery_count / 2, _UNKNOWN_DELAY_MAX)
-    return delay * random.uniform(0.5, 1)
+        records, shared_id = backend.results.records, self._call.shared_id(message.offset)
+        assert records is not None
+        records.update(record, shared_id, self.job_report, time_left=time_left)
 
 
 def _variant(task: Any, attributes: dict[str, Any]) -> Any:
     is_same = all(getattr(task, name) == value for name, value in attributes.items())
     return task if is_same else replace(task, **attributes)
-
-
-def _is_tick(message: BaseMessage) -> bool:
-    return "raftq-schedule" in message.headers
-
-
-def _derived_id(message: BaseMessage) -> str:
-    """A schedule's messages share one body. This id is the same for each attempt."""
-    place = message.queue, message.partition, message.offset, message.timestamp
-    return hashlib.sha256(repr(place).encode()).hexdigest()[:32]

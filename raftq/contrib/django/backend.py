@@ -20,18 +20,21 @@ from raftq.contrib.django.api import (
     signals,
     task_backends,
 )
+from raftq.contrib.django.cache_records import CacheRecords
 from raftq.contrib.django.checks import check_results, check_tasks
 from raftq.contrib.django.enqueueing import OutgoingTask, new_result
+from raftq.contrib.django.log_records import LogRecords
 from raftq.contrib.django.options import Options
 from raftq.contrib.django.outbox.checks import check_outbox
 from raftq.contrib.django.outbox.records import record_of_row
 from raftq.contrib.django.outbox.relay import RELAY_SEND_SECONDS, Relay
 from raftq.contrib.django.outbox.rows import OutboxRows
 from raftq.contrib.django.outbox.sending import SEND_SECONDS, Outbox
-from raftq.contrib.django.queues import TaskQueues, shared_queues
+from raftq.contrib.django.queues import BackendQueues, shared_queues
+from raftq.contrib.django.records import RecordStore
 from raftq.contrib.django.results import ResultStore
 from raftq.contrib.django.schedules import read_schedules
-from raftq.contrib.django.task_options import RaftqTask, check_templates
+from raftq.contrib.django.task_options import RaftqTask
 from raftq.errors import InvalidArgument, InvalidQueueName, RaftqError, Timeout
 from raftq.worker.soft_limits import reraising_soft_limit
 
@@ -59,12 +62,17 @@ class RaftqBackend(BaseTaskBackend):
             raise ImproperlyConfigured(f"TASKS[{self.alias!r}]['OPTIONS']: {error}") from None
 
     @property
-    def cluster(self) -> TaskQueues:
+    def cluster(self) -> BackendQueues:
         return shared_queues(self.alias, self.options)
 
     @cached_property
     def results(self) -> ResultStore:
-        return ResultStore(self.alias, self.settings, self._status_at)
+        records: RecordStore | None = None
+        if cache := self.settings.results_cache:
+            records = CacheRecords(cache, self.settings)
+        elif self.settings.results:
+            records = LogRecords(partial(shared_queues, self.alias, self.options))
+        return ResultStore(self.alias, self.settings, records, self._status_at)
 
     def _status_at(self, position: fates.Position) -> MessageStatus:
         try:
@@ -79,7 +87,7 @@ class RaftqBackend(BaseTaskBackend):
         return OutboxRows(self.alias, self.settings.outbox)
 
     @property
-    def _sending_cluster(self) -> TaskQueues:
+    def _sending_cluster(self) -> BackendQueues:
         """With an outbox, a caller does not wait out an outage, because the workers take over."""
         if self.settings.outbox is None:
             return self.cluster
@@ -99,7 +107,7 @@ class RaftqBackend(BaseTaskBackend):
             raise InvalidTask("A worker finds a task by its name, so define it with `def`.")
         try:
             self.settings.queue(task.queue_name)
-            check_templates(self.settings.of(task), task)
+            self.settings.declaration(task).check_templates()
         except (InvalidArgument, InvalidQueueName) as error:
             raise InvalidTask(f"{task.module_path}: {error}") from None
         declared.remember(task)
@@ -130,7 +138,7 @@ class RaftqBackend(BaseTaskBackend):
         cluster, start = self.cluster, time.monotonic()
 
         def send() -> None:
-            if time.monotonic() - start > cluster.client.timeout:
+            if time.monotonic() - start > cluster.thread.timeout:
                 raise Timeout(
                     "the task was not sent: earlier calls are still waiting for the cluster",
                     outcome="not_applied",
@@ -144,7 +152,9 @@ class RaftqBackend(BaseTaskBackend):
     def _prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutgoingTask:
         self.validate_task(task)
         result = new_result(self.alias, task, args, kwargs)
-        return OutgoingTask(result, self.settings.of(task), self._sending_cluster, self.results)
+        return OutgoingTask(
+            result, self.settings.declaration(task), self._sending_cluster, self.results
+        )
 
     def _defer(self, outgoing: OutgoingTask) -> bool:
         """Return whether a commit will send the task."""
@@ -167,10 +177,10 @@ class RaftqBackend(BaseTaskBackend):
         signals.task_enqueued.send_robust(type(self), task_result=result)
 
     def get_result(self, result_id: str) -> Any:
-        """Raises: TaskResultDoesNotExist, or the cache's error."""
+        """Raises: TaskResultDoesNotExist, or the error of the cache or the cluster."""
         if not self.settings.results:
             raise NotImplementedError(
-                f'results are not stored; name a cache in TASKS[{self.alias!r}]["OPTIONS"]["results"]'
+                f'results are not stored; set TASKS[{self.alias!r}]["OPTIONS"]["results"] to True, or to the name of a cache'
             )
         if self.settings.outbox is None:
             return self.results.get(result_id)
@@ -188,7 +198,7 @@ class RaftqBackend(BaseTaskBackend):
             options = Options.read(self.options)
             has_url = bool(options.url or os.environ.get("RAFTQ_URL"))
             if has_url:
-                TaskQueues(self.alias, options).client.close()
+                BackendQueues(self.alias, options).thread.close()
             ours = {options.queue(name) for name in (*self.queues, *options.queues)}
         except RaftqError as error:
             yield checks.Error(str(error), obj=where, id="raftq.E001")

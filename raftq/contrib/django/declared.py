@@ -16,13 +16,14 @@ from typing import Any
 from django.utils.module_loading import autodiscover_modules
 
 from raftq.contrib.django.api import base
+from raftq.jobs.core import calls
 
 _validated: dict[str, Any] = {}
 """By their functions' paths, which do not lead to a task such as `later = task(function)`."""
 
 
-class UnknownTask(LookupError):
-    """This process has no such task, but a newer one may."""
+class UnknownTask(calls.UnknownTask):
+    """Stored results name an error by its module, and a site with an older release imports that."""
 
 
 def remember(task: Any) -> None:

@@ -1,6 +1,5 @@
 """One call of `enqueue`: it is validated at once, and may be sent later."""
 
-import hashlib
 import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,27 +8,26 @@ from django.utils import timezone
 
 from raftq.client.options import read_options
 from raftq.client.ports import SECOND_US
-from raftq.client.producing.many import check_extras
 from raftq.contrib.django.api import InvalidTask, base
-from raftq.contrib.django.messages import Call, encode, to_seconds
-from raftq.contrib.django.queues import TaskQueues
+from raftq.contrib.django.messages import to_seconds
+from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import ResultStore
-from raftq.contrib.django.task_options import TaskOptions, render
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.jobs.core.calls import Call, encode
+from raftq.jobs.core.task_options import Declaration
 
 
 class OutgoingTask:
     """It keeps the arguments as they are now. Raises: InvalidTask, TypeError."""
 
     def __init__(
-        self, result: Any, options: TaskOptions, cluster: TaskQueues, results: ResultStore
+        self, result: Any, declaration: Declaration, cluster: BackendQueues, results: ResultStore
     ) -> None:
         self.result, self._cluster, self._results = result, cluster, results
         task, args, kwargs = result.task, result.args, result.kwargs
         try:
-            self.key = render(options.key, "key", task, args, kwargs)
-            check_extras([self.key], None)
-            dedup_id = render(options.dedup_id, "dedup_id", task, args, kwargs)
+            self.key = declaration.key(declaration.options.key, args, kwargs)
+            dedup_id = declaration.dedup_id(args, kwargs)
         except InvalidArgument as error:
             raise InvalidTask(f"{task.module_path}: {error}") from error
         self.call = Call(
@@ -39,8 +37,8 @@ class OutgoingTask:
             id=result.id,
             priority=int(task.priority),
             run_after=task.run_after and to_seconds(task.run_after),
-            dedup_id=_scoped(dedup_id, task) if dedup_id else None,
-            options=options.for_worker() or None,
+            dedup_id=dedup_id,
+            options=declaration.options.for_worker() or None,
         )
         self.body = encode(self.call)
         self._record = results.prepare(result, self.call)
@@ -80,9 +78,3 @@ def new_result(alias: str, task: Any, args: Sequence[Any], kwargs: Mapping[str, 
         errors=[],
         worker_ids=[],
     )
-
-
-def _scoped(dedup_id: bytes, task: Any) -> str:
-    """Two tasks that both use an order's number must not drop each other."""
-    scope = f"{task.queue_name} {task.module_path} ".encode()
-    return hashlib.sha256(scope + dedup_id).hexdigest()[:32]

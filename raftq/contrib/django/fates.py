@@ -1,17 +1,16 @@
 """Asks the queue what has become of a task, because no worker sees every way in which one can end."""
 
 import time
-from typing import Any, Final
+from typing import Final
 from weakref import WeakKeyDictionary
 
 import msgspec
 
-from raftq.client.blocking import Client
 from raftq.client.message import BaseMessage
 from raftq.client.producing.outgoing import SentBatch
-from raftq.client.producing.receipts import Receipt
+from raftq.client.producing.receipts import receipt_at
 from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
-from raftq.contrib.django.queues import TaskQueues
+from raftq.contrib.django.queues import BackendQueues
 from raftq.errors import RaftqError
 
 ASK_SECONDS: Final = 2.0
@@ -21,7 +20,7 @@ _OUTAGE_SECONDS: Final = 5.0
 """After a failed lookup, none is tried for this long. A page with many results would wait for each."""
 
 UNKNOWN: Final = MessageStatus("unknown")
-_failed_at: Final = WeakKeyDictionary[TaskQueues, float]()
+_failed_at: Final = WeakKeyDictionary[BackendQueues, float]()
 
 
 class TaskEnded(Exception):
@@ -46,14 +45,6 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
             and self.offset == other.offset
         )
 
-    def receipt(self) -> Receipt:
-        """As much of the send's receipt as `message_status` needs."""
-        fields: dict[str, Any] = dict.fromkeys(Receipt._fields)
-        fields.update(partition=self.partition, offset=self.offset)
-        receipt = Receipt(**fields)
-        receipt.sent_batch = self.batch
-        return receipt
-
 
 def position_of(message: BaseMessage) -> Position:
     target = message.source.target
@@ -66,21 +57,22 @@ def position_of(message: BaseMessage) -> Position:
     )
 
 
-def status_at(cluster: TaskQueues, position: Position) -> MessageStatus:
+def status_at(cluster: BackendQueues, position: Position) -> MessageStatus:
     """The status is "unknown" in an outage, on older nodes and in a federation."""
     failed_at = _failed_at.get(cluster)
     is_down = failed_at is not None and time.monotonic() - failed_at < _OUTAGE_SECONDS
-    if is_down or not isinstance(cluster.client, Client):
+    if is_down or cluster.queues.settings.is_federated:
         return UNKNOWN
+    request = cluster.thread.client.message_status(
+        position.queue,
+        [receipt_at(position.partition, position.offset, position.batch)],
+        subscription=position.subscription,
+        queue_id=position.queue_id,
+    )
     try:
-        [status] = cluster.client.message_status(
-            position.queue,
-            [position.receipt()],
-            subscription=position.subscription,
-            queue_id=position.queue_id,
-        )
+        statuses: list[MessageStatus] = cluster.thread.run(request)
     except RaftqError as error:
         if error.retriable:
             _failed_at[cluster] = time.monotonic()
         return UNKNOWN
-    return status
+    return statuses[0]

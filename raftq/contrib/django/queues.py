@@ -1,11 +1,6 @@
-"""The client that all threads of a process share for one backend. It creates queues on first use.
-
-Nothing here takes a lock: one could be held across a fork, and during an outage each caller would
-wait for the timeouts of all before it. Threads that race only repeat idempotent requests.
-"""
+"""The client that all threads of a process share for one backend."""
 
 import logging
-import math
 import os
 import time
 from collections.abc import Mapping
@@ -14,45 +9,40 @@ from typing import Any, Final
 
 from django.apps import apps
 
-from raftq.client.blocking import Client
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, tasks_of
-from raftq.contrib.django.messages import Call, level_of
 from raftq.contrib.django.options import Options
-from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
-from raftq.federation.blocking import FederatedClient
-from raftq.limits import DEFAULT_MESSAGE_BYTES
-from raftq.parsing import parse_duration, parse_size
+from raftq.errors import InvalidArgument, MessageTooLarge
+from raftq.jobs.core.calls import Call
+from raftq.jobs.core.client_thread import ClientThread
+from raftq.jobs.core.queues import Outgoing, TaskQueues, check_size, is_ordered_by_key
+from raftq.jobs.core.result_log import ResultLog
+from raftq.parsing import parse_duration
 from raftq.queue_options import OPTIONS
 
 log: Final = logging.getLogger("raftq.django")
 
-_INHERITED: Final = ("max_message_bytes", "encrypted", "clusters")
-"""What a dead-letter queue needs to take the messages of its source."""
-
-_LEVELS_SECONDS: Final = 10.0
-"""A queue may be created again with other priorities, and the client follows it without an error."""
+_KEYED_SECONDS: Final = 10.0
+"""How long the queues that have tasks with keys are remembered. A later import can add one."""
 
 
-class TaskQueues:
-    """Its methods take Django's queue names. It connects on first use, and again after a fork."""
+class BackendQueues:
+    """The blocking side of a backend's `TaskQueues`. It connects on first use, and again after a fork."""
 
     def __init__(self, alias: str, options: Options, *, timeout_max: float | None = None) -> None:
-        self._alias, self._options = alias, options
-        self._queues: dict[str, QueueSummary] = {}
-        self._keyed: set[str] | None = None
-        self._read_at: dict[str, float] = {}
-        arguments = dict(options.client)
+        self._alias = alias
+        self._options = options
+        self._keyed: set[str] = set()
+        self._keyed_until = 0.0
+        arguments = options.client_options
         if timeout_max is not None:
             timeout = parse_duration(arguments.get("timeout", timeout_max), "timeout")
             arguments["timeout"] = min(timeout, timeout_max)
-        self.client: Client | FederatedClient
-        if options.federation:
-            members: Any = options.cluster_options
-            self.client = FederatedClient(options.url, cluster_options=members, **arguments)
-        else:
-            self.client = Client(options.url, **arguments)
+        members: Any = (options.cluster_options or {}) if options.federation else None
+        self.thread = ClientThread(options.url, arguments, members)
+        self.queues = TaskQueues(self.thread.client, options, options.new_queue)
+        self.results = ResultLog(self.thread.client, self.queues)
 
     def send(
         self,
@@ -69,123 +59,70 @@ class TaskQueues:
 
         Raises: RaftqError.
         """
-        queue = self._options.queue(queue_name)
-
         dedup_id = call.dedup_id
-        if is_repeatable and dedup_id is None:
-            dedup_id = call.id
+        if is_repeatable:
+            self.check_deduplicates(queue_name)
+            dedup_id = dedup_id or call.id
+        may_get_own_key = key is None and self.needs_own_keys(queue_name)
+        outgoing = Outgoing(queue_name, call, body, key, may_get_own_key, dedup_id)
+        return self.thread.run(self.queues.send(outgoing))
 
-        def send() -> Receipt:
-            if is_repeatable:
-                self.check_deduplicates(queue_name)
-            # Duplicates need one key, because it selects the partition.
-            own = (call.dedup_id or call.id or "").encode()
-            return self.client.send(
-                queue,
-                body,
-                key=key or (own if self.needs_own_keys(queue_name) else None),
-                priority=level_of(call.priority, self.levels(queue_name)),
-                deliver_at=call.run_after,
-                dedup_id=dedup_id,
-            )
-
-        try:
-            receipt = send()
-        except (QueueNotFound, InvalidArgument) as error:  # It may be gone, or have been replaced.
-            self._queues.pop(queue_name, None)
-            if error.outcome != "not_applied":
-                raise
-            receipt = send()
-        self._refresh(queue_name)
-        return receipt
+    def summary(self, queue_name: str) -> QueueSummary:
+        """Create the queue if it is missing, and return it as it was last seen."""
+        return self.queues.known(queue_name) or self.thread.run(self.queues.summary(queue_name))
 
     def check_deduplicates(self, queue_name: str) -> None:
         """Raises: InvalidArgument if the queue would deliver a task that the outbox sends twice."""
-        queue = self.summary(queue_name)
-        if not queue.config.get("dedup_window_us"):
-            raise InvalidArgument(
-                f"the outbox needs a dedup_window on the queue {queue.name!r}; "
-                f"run `raftq queue update {queue.name} --dedup-window 2h`"
-            )
-        if getattr(queue, "prefer", None) == "availability":
-            raise InvalidArgument(
-                f"the outbox cannot use the queue {queue.name!r}, which prefers availability, "
-                'because another cluster would store a task again; use one with "prefer": "order"'
-            )
-
-    def _refresh(self, queue_name: str) -> None:
-        if time.monotonic() - self._read_at.get(queue_name, -math.inf) >= _LEVELS_SECONDS:
-            self._read_at[queue_name], self._keyed = time.monotonic(), None
-            with suppress(RaftqError):
-                self._queues[queue_name] = self.client.get_queue(self._options.queue(queue_name))
+        if _outbox_problem(self.summary(queue_name)):
+            self.queues.forget(queue_name)  # An operator may have changed it since.
+            if problem := _outbox_problem(self.summary(queue_name)):
+                raise InvalidArgument(problem)
 
     def _known(self, queue_name: str, option: str) -> Any:
         """The value that was last seen, or else that of the settings."""
-        queue = self._queues.get(queue_name)
+        queue = self.queues.known(queue_name)
         values = queue.config if queue else self._options.given_for(queue_name)
         return values.get(option, OPTIONS[option].default)
 
     def delivery_limit(self, queue_name: str) -> int:
         """0 means none. An outage does not make it raise."""
-        self._refresh(queue_name)
+        if self.queues.is_stale(queue_name):
+            self.thread.run(self.queues.refresh(queue_name))
         return self._known(queue_name, "delivery_limit") or 0
 
     def check_size(self, queue_name: str, body: bytes) -> None:
         """It asks the cluster only about a body that seems too large. Raises: RaftqError."""
-
-        def limit() -> int:
-            size = self._known(queue_name, "max_message_bytes") or DEFAULT_MESSAGE_BYTES
-            return parse_size(size, "max_message_bytes")
-
-        if len(body) > limit():
-            self._queues.pop(queue_name, None)
-            self.summary(queue_name)
-            if len(body) > limit():
-                raise MessageTooLarge(
-                    f"the task has {len(body)} bytes, and its queue's max_message_bytes is {limit()}"
-                )
+        with suppress(MessageTooLarge):
+            check_size(body, self._known(queue_name, "max_message_bytes"))
+            return
+        self.queues.forget(queue_name)
+        check_size(body, self.summary(queue_name).config.get("max_message_bytes"))
 
     def needs_own_keys(self, queue_name: str) -> bool:
         """Whether tasks without a key each get one, so that they do not wait for each other.
 
         A project that declares no key for a key-ordered queue uses it to run tasks one at a time.
         """
-        if self.summary(queue_name).config.get("ordering") != "key":
+        if not is_ordered_by_key(self.summary(queue_name)):
             return False
-        if (keyed := self._keyed) is None:
-            keyed = self._keyed = keyed_queues(self._alias, self._options)
-        return queue_name in keyed
+        if time.monotonic() >= self._keyed_until:
+            self._keyed = keyed_queues(self._alias, self._options)
+            self._keyed_until = time.monotonic() + _KEYED_SECONDS
+        return queue_name in self._keyed
 
-    def levels(self, queue_name: str) -> int:
-        """The queue's number of priorities."""
-        return self.summary(queue_name).config.get("priorities", 1)
 
-    def summary(self, queue_name: str) -> QueueSummary:
-        """Create the queue if it is missing, and return it as it was last seen."""
-        if (queue := self._queues.get(queue_name)) is None:
-            wanted = self._options.new_queue(queue_name)
-            queue = self._provide(self._options.queue(queue_name), wanted)
-            self._read_at[queue_name] = time.monotonic()
-            self._queues[queue_name] = queue
-            if wanted.get("encrypted") and not queue.config.get("encrypted"):
-                log.warning(
-                    "the queue %r was created without encryption; use a new one", queue.name
-                )
-            if queue.config.get("priorities", 1) == 1 != wanted["priorities"]:
-                log.warning(
-                    "the queue %r was created without priorities, so those of its tasks have no "
-                    'effect; use a new queue, or set "priorities": 1 in its options',
-                    queue.name,
-                )
-        return queue
-
-    def _provide(self, name: str, options: dict[str, Any]) -> QueueSummary:
-        """It looks first, because a user may be allowed to use a queue and not to create it."""
-        with suppress(QueueNotFound):
-            return self.client.get_queue(name)
-        if target := options.get("dead_letter_queue"):
-            self._provide(target, {each: options[each] for each in _INHERITED if each in options})
-        return self.client.create_queue(name, exist_ok=True, **options)
+def _outbox_problem(queue: QueueSummary) -> str | None:
+    if not queue.config.get("dedup_window_us"):
+        return (
+            f"the outbox needs a dedup_window on the queue {queue.name!r}; "
+            f"run `raftq queue update {queue.name} --dedup-window 2h`"
+        )
+    if getattr(queue, "prefer", None) == "availability":
+        return (
+            f"the outbox cannot use the queue {queue.name!r}, which prefers availability, "
+            'because another cluster would store a task again; use one with "prefer": "order"'
+        )
+    return None
 
 
 def keyed_queues(alias: str, options: Options) -> set[str]:
@@ -204,12 +141,12 @@ def keyed_queues(alias: str, options: Options) -> set[str]:
     return found
 
 
-_shared: dict[tuple[str, float | None], tuple[object, TaskQueues]] = {}
+_shared: dict[tuple[str, float | None], tuple[object, BackendQueues]] = {}
 
 
 def shared_queues(
     alias: str, given: Mapping[str, Any], *, timeout_max: float | None = None
-) -> TaskQueues:
+) -> BackendQueues:
     """Django makes a backend for each thread and request, so the client is kept here.
 
     It is replaced when a test changes the settings or `RAFTQ_URL`, and closes once it is unused.
@@ -220,8 +157,8 @@ def shared_queues(
     source = given, os.environ.get("RAFTQ_URL")
     name = alias, timeout_max
 
-    def create() -> TaskQueues:
-        return TaskQueues(alias, Options.read(given), timeout_max=timeout_max)
+    def create() -> BackendQueues:
+        return BackendQueues(alias, Options.read(given), timeout_max=timeout_max)
 
     known = _shared.get(name)
     if known is None:

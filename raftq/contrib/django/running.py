@@ -4,41 +4,57 @@ The handler is a plain function for async tasks too. Django runs each of those o
 its database calls on the handler's thread, whose connections `around_job` looks after.
 """
 
+import asyncio
 import inspect
 import os
 import socket
-import time
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 import django
 from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.apps import apps
 
+from raftq.client.api import QueueClient
 from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
+from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.contrib.django.api import base, task_backends
-from raftq.contrib.django.arguments import misfit_before_call, misfit_behind
-from raftq.contrib.django.attempts import (
-    Attempt,
-    has_no_attempt_left,
-    is_last_attempt,
-    unknown_task_delay,
-)
+from raftq.contrib.django.attempts import Attempt
 from raftq.contrib.django.declared import UnknownTask, import_tasks
 from raftq.contrib.django.fates import TaskEnded
+from raftq.contrib.django.log_records import store_ending
 from raftq.contrib.django.logs import prepare_logging
-from raftq.contrib.django.messages import Call, MalformedTask, decode
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
 from raftq.contrib.django.time_limits import call_within
+from raftq.env.threads import run_on_thread
+from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
+from raftq.jobs.core.attempts import (
+    call_or_reject,
+    job_options,
+    refuse_generator,
+    wait_for_newer_worker,
+)
+from raftq.jobs.core.calls import Call, MalformedTask, decode
+from raftq.jobs.core.queues import TaskQueues
+from raftq.jobs.core.result_log import ResultLog
 from raftq.worker.flags import parse_function
 from raftq.worker.hooks import check_hook
-from raftq.worker.jobs import JobOptions, Postponed, SupervisedHandler
-from raftq.worker.logs import escape, log
+from raftq.worker.jobs import (
+    JobEnding,
+    JobOptions,
+    JobReport,
+    Postponed,
+    SupervisedHandler,
+    WorkerFacts,
+)
+from raftq.worker.logs import log
+
+_REPORT_SECONDS: Final = 10.0
 
 
 @dataclass(slots=True)
@@ -46,6 +62,7 @@ class _Job:
     """A message on its way through the middleware and the task."""
 
     settlement: Settlement
+    report: JobReport
     has_passed_middleware: bool = False
     attempt: Attempt | None = None
     """It is None until the task starts."""
@@ -69,6 +86,7 @@ class TaskHandler(SupervisedHandler):
         self.backend = task_backends[alias]
         self._worker_id = f"{socket.gethostname()[:50]}-{os.getpid()}"
         self._jobs: dict[BaseMessage, _Job] = {}
+        self._results: ResultLog | None = None
         self.time_limits: dict[str, float] = {}
         """By queue, for tasks without their own. The wait for a cache stays within them."""
         import_tasks(self.backend.settings.imports)
@@ -77,11 +95,18 @@ class TaskHandler(SupervisedHandler):
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._alias, self._overrides), {"time_limits": self.time_limits}
 
+    async def open(self, client: QueueClient[Any], facts: WorkerFacts) -> None:
+        del facts  # The command has checked them, and has created the queues.
+        settings = self.backend.settings
+        if settings.results is True:
+            assert isinstance(client, BaseClient), "the settings refuse that with a federation"
+            self._results = ResultLog(client, TaskQueues(client, settings, settings.new_queue))
+
     @contextmanager
-    def around_job(self, message: BaseMessage) -> Iterator[None]:
+    def around_job(self, message: BaseMessage, report: JobReport) -> Iterator[None]:
         """Report the outcome only here: a middleware can still fail the job, as by a failed commit."""
         with database_connections(), watching_settlement(message) as settlement:
-            job = self._jobs[message] = _Job(settlement)
+            job = self._jobs[message] = _Job(settlement, report)
             try:
                 yield
             except Postponed:
@@ -92,7 +117,7 @@ class TaskHandler(SupervisedHandler):
                 if job.attempt is not None:
                     job.attempt.fail(error)
                 elif not job.has_passed_middleware:
-                    self._fail_unstarted(settlement, error)
+                    self._fail_unstarted(settlement, report, error)
                 raise
             else:
                 if job.attempt is not None and settlement.is_rejected:
@@ -102,43 +127,39 @@ class TaskHandler(SupervisedHandler):
             finally:
                 del self._jobs[message]
 
-    def _fail_unstarted(self, settlement: Settlement, error: BaseException) -> None:
+    def _fail_unstarted(
+        self, settlement: Settlement, report: JobReport, error: BaseException
+    ) -> None:
         message = settlement.message
         with suppress(MalformedTask, UnknownTask):
-            attempt = Attempt(self.backend, decode(message.body), message, self._worker_id)
+            attempt = Attempt(self.backend, decode(message.body), message, report, self._worker_id)
             attempt.settlement = settlement
             attempt.fail(error)
 
     def flush(self, seconds: float) -> None:
-        self.backend.results.flush(seconds)
+        if (records := self.backend.results.records) is not None:
+            records.flush(seconds)
 
     def __call__(self, message: BlockingMessage) -> None:
         job = self._jobs[message]
         job.has_passed_middleware = True
-        try:
-            call = decode(message.body)
-        except MalformedTask as error:
-            message.nack(reject=True, reason=f"MalformedTask: {error}")
-            raise
+        call = call_or_reject(message)
         time_limit = self.time_limits.get(message.queue)
         try:
-            attempt = Attempt(self.backend, call, message, self._worker_id, time_limit)
+            attempt = Attempt(self.backend, call, message, job.report, self._worker_id, time_limit)
         except UnknownTask as error:
             self._wait_for_newer_worker(call, message, str(error))
             raise
-        if problem := misfit_before_call(attempt.result.task, call):
+        declaration = self.backend.settings.declaration(attempt.result.task)
+        # Django does not check a call when it is enqueued, so a missing argument is most likely a bug.
+        if problem := misfit_before_call(declaration, call, may_lack_arguments=True):
             self._wait_for_newer_worker(call, message, problem)
         attempt.settlement = job.settlement
         job.attempt = attempt
         self._run(attempt, call, message)
 
     def _wait_for_newer_worker(self, call: Call, message: BlockingMessage, problem: str) -> None:
-        """Requeue the call and raise `Postponed`, unless it has waited long enough and must fail."""
-        delay = unknown_task_delay(call, message, self.backend.settings.unknown_task_timeout)
-        if delay is not None:
-            _warn_of_unknown(problem, time.monotonic() // 60)
-            message.nack(delay=delay, count=False, reason=f"UnknownTask: {problem}")
-            raise Postponed
+        wait_for_newer_worker(call, message, problem, self.backend.settings.unknown_task_timeout)
 
     def _run(self, attempt: Attempt, call: Call, message: BlockingMessage) -> None:
         result, process = attempt.result, os.getpid()
@@ -154,7 +175,8 @@ class TaskHandler(SupervisedHandler):
                 self._jobs[message].attempt = None  # An abandoned task sends no signal.
                 raise Postponed from error
             is_fork_exiting = os.getpid() != process
-            if not is_fork_exiting and (problem := misfit_behind(error, result.task, call)):
+            declaration = self.backend.settings.declaration(result.task)
+            if not is_fork_exiting and (problem := misfit_behind(error, declaration, call)):
                 self._wait_for_newer_worker(call, message, problem)
             raise
         attempt.return_value = value
@@ -164,38 +186,51 @@ class TaskHandler(SupervisedHandler):
             call = decode(message.body)
         except MalformedTask:
             return JobOptions()
-        options = self.backend.settings.of_call(call)
-        return JobOptions(
-            name=call.task,
-            time_limit=options.max_handling_time,
-            backoff=options.backoff,
-            is_last_attempt=is_last_attempt(message, options.delivery_limit),
-            is_lost=has_no_attempt_left(message, options.delivery_limit),
-        )
+        return job_options(call, message, self.backend.settings.of_call(call))
 
-    def job_lost(self, message: BaseMessage, error: Exception) -> None:
-        job = self._jobs.get(message) or _Job(Settlement(message))
+    def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
+        if ending.loss is None and ending.details is None:
+            return None
+        return self._store_ending(message, ending)
+
+    async def _store_ending(self, message: BaseMessage, ending: JobEnding) -> None:
+        """A receiver or a cache that hangs does not keep a lost job from being retried."""
+        report = JobReport(details=ending.details)
+        if ending.loss is not None:
+            work = partial(self._report_loss, message, report, ending.loss)
+            try:
+                async with asyncio.timeout(_REPORT_SECONDS):
+                    await run_on_thread(work, name="raftq-report")
+            except TimeoutError:
+                log.warning("still reporting the failure of %r; not waiting for that", message)
+        if self._results is not None and report.details is not None:
+            await store_ending(self._results, message, report.details)
+
+    def _report_loss(self, message: BaseMessage, report: JobReport, loss: Exception) -> None:
         try:
-            if job.attempt is not None:
-                job.attempt.is_lost = True
-                job.attempt.fail(error)
-            else:
-                self._fail_unstarted(job.settlement, error)
-        finally:
-            db.connections.close_all()
+            try:
+                raise loss  # Receivers of the signal expect it to be the current exception.
+            except Exception:
+                self._fail_lost(message, report, loss)
+            finally:
+                db.connections.close_all()
+        except BaseException:
+            log.exception("cannot report the failure of %r", message)
 
-
-@lru_cache(256)
-def _warn_of_unknown(problem: str, _minute: float) -> None:
-    log.warning("a task waits for another worker. UnknownTask: %s", escape(problem))
+    def _fail_lost(self, message: BaseMessage, report: JobReport, loss: Exception) -> None:
+        job = self._jobs.get(message) or _Job(Settlement(message), report)
+        if job.attempt is None:
+            self._fail_unstarted(job.settlement, report, loss)
+        else:
+            job.attempt.is_lost = True
+            job.attempt.job_report = report
+            job.attempt.fail(loss)
 
 
 def _completed(value: object) -> object:
-    """A call can return before the task's code has run, and that must not count as a success."""
     if inspect.isawaitable(value):  # A plain decorator around an async function.
         value = async_to_sync(_awaited)(value)
-    if inspect.isgenerator(value) or inspect.isasyncgen(value):
-        raise TypeError("a task cannot be a generator or return one: nothing would iterate over it")
+    refuse_generator(value)
     return value
 
 

@@ -1,23 +1,16 @@
 """Turns `OPTIONS["schedules"]` into schedules whose messages are tasks."""
 
 from inspect import signature
-from typing import Any, NamedTuple
+from typing import Any
 
 from raftq.client.options import read_queue_options
 from raftq.contrib.django.api import InvalidTask, normalize_json
 from raftq.contrib.django.declared import UnknownTask, find_task
-from raftq.contrib.django.messages import Call, encode
 from raftq.contrib.django.options import Options
-from raftq.contrib.django.task_options import render
 from raftq.errors import InvalidArgument
+from raftq.jobs.core.calls import Call, encode
+from raftq.jobs.core.startup import TaskSchedule
 from raftq.worker import Schedule
-
-
-class TaskSchedule(NamedTuple):
-    """The schedule's `priority` is still 0, because it depends on the levels of the task's queue."""
-
-    task: Any
-    schedule: Schedule
 
 
 def read_schedules(alias: str, options: Options) -> list[TaskSchedule]:
@@ -33,13 +26,13 @@ def read_schedules(alias: str, options: Options) -> list[TaskSchedule]:
                 *[None] * task.takes_context, *args, **kwargs
             )
             template = options.of(task).key if entry.key is None else entry.key
-            key = render(template, "key", task, args, kwargs)
+            key = options.declaration(task).key(template, args, kwargs)
         except (InvalidArgument, UnknownTask, InvalidTask, TypeError, ValueError) as error:
             raise InvalidArgument(f"schedule {name!r}: {error}") from None
         body = encode(Call(task=entry.task, args=args, kwargs=kwargs, priority=int(task.priority)))
         schedule = entry.schedule(name, queue=options.queue(task.queue_name), body=body, key=key)
         _check_window(schedule, options.new_queue(task.queue_name)["dedup_window"])
-        found.append(TaskSchedule(task, schedule))
+        found.append(TaskSchedule(task.queue_name, int(task.priority), schedule))
     return found
 
 

@@ -15,13 +15,13 @@ from typing import Any, Final
 from django import db
 
 from raftq.backoff import Backoff
-from raftq.contrib.django.messages import decode
 from raftq.contrib.django.outbox.records import record_of_row
 from raftq.contrib.django.outbox.rows import OutboxRows
 from raftq.contrib.django.outbox.sending import RELAY_AFTER_SECONDS, Outages
-from raftq.contrib.django.queues import TaskQueues
+from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import ResultStore
 from raftq.errors import QueueFull, RaftqError
+from raftq.jobs.core.calls import decode
 
 log: Final = logging.getLogger("raftq.django")
 
@@ -39,7 +39,7 @@ _BATCH_ROWS: Final = 50
 class Relay:
     """Relays the rows of one backend."""
 
-    def __init__(self, rows: OutboxRows, cluster: TaskQueues, results: ResultStore) -> None:
+    def __init__(self, rows: OutboxRows, cluster: BackendQueues, results: ResultStore) -> None:
         self._rows = rows
         self._cluster = cluster
         self._results = results
@@ -127,7 +127,7 @@ class Relay:
         key = None if row.key is None else bytes(row.key)
         call = decode(body)
         receipt = self._cluster.send(row.queue_name, call, body, key, is_repeatable=True)
-        if self._results.is_enabled:
+        if self._results.records is not None:
             self._results.add_sent(record_of_row(row), call, receipt)
 
     def _refuse(self, row: Any, error: Exception) -> None:

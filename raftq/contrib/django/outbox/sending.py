@@ -14,7 +14,7 @@ from raftq.backoff import Backoff
 from raftq.contrib.django import transactions
 from raftq.contrib.django.enqueueing import OutgoingTask
 from raftq.contrib.django.outbox.rows import OutboxRows
-from raftq.contrib.django.queues import TaskQueues
+from raftq.contrib.django.queues import BackendQueues
 from raftq.errors import RaftqError
 from raftq.worker.soft_limits import reraising_soft_limit
 
@@ -71,7 +71,7 @@ class Outages:
         self._by_queue.pop(queue_name, None)
 
 
-_outages: Final = WeakKeyDictionary[TaskQueues, Outages]()
+_outages: Final = WeakKeyDictionary[BackendQueues, Outages]()
 """Django makes a backend for each thread and request, so these are kept with the shared client."""
 
 
@@ -79,7 +79,7 @@ class Outbox:
     """The outbox as `enqueue` uses it. `announce` sends `task_enqueued` for a result."""
 
     def __init__(
-        self, rows: OutboxRows, cluster: TaskQueues, announce: Callable[[Any], object]
+        self, rows: OutboxRows, cluster: BackendQueues, announce: Callable[[Any], object]
     ) -> None:
         self._rows = rows
         self._announce = announce

@@ -4,7 +4,6 @@ import json
 import signal
 import sys
 import threading
-import time
 from argparse import ArgumentParser
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -16,22 +15,21 @@ from django import db
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
 
-from raftq.backoff import Backoff
-from raftq.client.ports import SECOND_US
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
-from raftq.contrib.django.checks import cache_problems, queue_problems
+from raftq.contrib.django.checks import cache_problems
 from raftq.contrib.django.declared import tasks_of
-from raftq.contrib.django.messages import level_of
-from raftq.contrib.django.queues import TaskQueues
+from raftq.contrib.django.queues import keyed_queues
 from raftq.contrib.django.reloading import WorkerReloader, follow_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler
 from raftq.contrib.django.schedules import read_schedules
-from raftq.contrib.django.time_limits import require_main_thread, tasks_on, time_limit_problems
+from raftq.contrib.django.time_limits import tasks_on
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument, RaftqError
+from raftq.jobs.core.startup import TaskSchedule, prepare_queue, prepare_results, time_limit_of
+from raftq.jobs.core.time_limits import require_main_thread, warn_of_time_limits
 from raftq.parsing import parse_duration
 from raftq.platforms import is_posix, require_posix
 from raftq.worker import Worker
@@ -56,6 +54,7 @@ _WORKER_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "max_handling_time": ("Fail a task that takes longer; with --processes, kill it.", _DURATION),
     "visibility_timeout": ("Time until an unreachable worker's tasks run elsewhere.", _DURATION),
     "admin_listen": ("Serve /health and /metrics here.", {"metavar": "HOST:PORT"}),
+    "burst": ("Exit once no task is ready or running.", {"action": "store_true"}),
     "prefetch": (
         "Most unacknowledged tasks per queue; 0 fetches only for free slots.",
         {"type": int},
@@ -152,37 +151,47 @@ def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = Fa
         middleware=[*map(hook, flags["middleware"] or ())],
         schedules=[*(each.schedule for each in recurring), *schedules],
         **arguments,
-        **options.client,
+        **options.client_options,
     )
-    has_processes = flags["processes"] is not None
     if not _runs_tasks_on_main_thread(flags, owns_process=owns_process):
-        require_main_thread(tasks_on(names, backend.alias, options), options)
+        require_main_thread(tasks_on(names, backend.alias, options))
     stack.enter_context(worker.serving_admin())  # Creating the queues waits through an outage.
-    cluster = backend.cluster
-    used = list(dict.fromkeys([*names, *(each.task.queue_name for each in recurring)]))
-    _create(cluster, used)
-    time_limit = parse_duration(flags["max_handling_time"] or 0, "max_handling_time")
-    for name in used:
-        queue = cluster.summary(name)
-        queues_limit = queue.config.get("max_handling_time_us", 0) / SECOND_US
-        handler.time_limits[queue.name] = time_limit or queues_limit
-        for problem in queue_problems(backend.alias, options, name, queue):
-            log.warning("the queue %r %s", queue.name, problem)
-    for name in names:
-        tasks = tasks_on([name], backend.alias, options)
-        default = handler.time_limits[options.queue(name)]
-        for problem in time_limit_problems(tasks, options, default, has_processes=has_processes):
-            log.warning("this worker %s", problem)
-    for problem in cache_problems(options.results):
+    handler.time_limits = _prepare_queues(backend, names, recurring, flags)
+    for problem in cache_problems(options.results_cache):
         log.warning("the cache %r %s", options.results, problem)
-    for task, schedule in recurring:
-        schedule.priority = level_of(int(task.priority), cluster.levels(task.queue_name))
-        schedule.has_key_per_tick = cluster.needs_own_keys(task.queue_name)
     if options.outbox is not None:
         for name in names:
-            cluster.check_deduplicates(name)
+            backend.cluster.check_deduplicates(name)
         stack.enter_context(backend.outbox_relay().running())
     return worker
+
+
+def _prepare_queues(
+    backend: RaftqBackend, names: list[str], recurring: list[TaskSchedule], flags: dict[str, Any]
+) -> dict[str, float]:
+    """Return the time limit of each queue's tasks that have none, by the queue's name in the cluster."""
+    options, cluster = backend.settings, backend.cluster
+    workers_limit = parse_duration(flags["max_handling_time"] or 0, "max_handling_time")
+    keyed = keyed_queues(backend.alias, options)
+    declared = [options.declaration(task) for task in tasks_of(backend.alias)]
+    time_limits = {}
+    for name in dict.fromkeys([*names, *(each.queue_name for each in recurring)]):
+        tasks = [task for task in declared if task.queue_name == name]
+        queue = cluster.thread.run(
+            prepare_queue(cluster.queues, name, tasks, has_keys=name in keyed)
+        )
+        time_limits[queue.name] = time_limit_of(queue, workers_limit)
+    for name in names:
+        warn_of_time_limits(
+            tasks_on([name], backend.alias, options),
+            time_limits[options.queue(name)],
+            can_stop=lambda _: flags["processes"] is not None,
+        )
+    for each in recurring:
+        each.fit_to(cluster.summary(each.queue_name), may_get_own_key=each.queue_name in keyed)
+    if options.results is True:
+        cluster.thread.run(prepare_results(cluster.results, options, names))
+    return time_limits
 
 
 def _runs_tasks_on_main_thread(flags: dict[str, Any], *, owns_process: bool) -> bool:
@@ -215,20 +224,6 @@ def _queue_names(backend: RaftqBackend, given: list[str] | str | None) -> list[s
     if backend.queues and (unknown := [name for name in names if name not in backend.queues]):
         raise InvalidArgument(f"QUEUES of TASKS[{backend.alias!r}] does not list {unknown}")
     return names
-
-
-def _create(cluster: TaskQueues, names: Iterable[str]) -> None:
-    """Like a worker, wait for the cluster without limit."""
-    for pause in Backoff(first=0.1, limit=2.0).pauses():
-        try:
-            for name in names:
-                cluster.levels(name)
-            return
-        except RaftqError as error:
-            if not error.retriable:
-                raise
-            log.warning("cannot reach the queues, and will try again: %s", error)
-            time.sleep(pause)
 
 
 @contextmanager

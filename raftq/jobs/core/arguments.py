@@ -1,6 +1,5 @@
-"""Recognizes a call with an argument that only a newer version of its task takes.
+"""Compares a call with its task's signature, to recognize one that was meant for another version.
 
-A call that merely lacks an argument is most likely a bug of its caller, so it fails without waiting.
 A decorator may add or remove arguments. So only the outermost signature is checked before the call,
 and the signature of a decorated function only after the call has failed without reaching it.
 """
@@ -11,17 +10,18 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from raftq.contrib.django.messages import Call
+from raftq.jobs.core.calls import Call
+from raftq.jobs.core.task_options import Declaration
 
 
-def misfit_before_call(task: Any, call: Call) -> str | None:
-    """Why the task would refuse one of the call's arguments, if that is certain."""
-    return _misfit(task.func, task, call)
+def misfit_before_call(task: Declaration, call: Call, *, may_lack_arguments: bool) -> str | None:
+    """Why the task would refuse the call's arguments, if that is certain."""
+    return _misfit(task.function, task, call, may_lack_arguments=may_lack_arguments)
 
 
-def misfit_behind(error: BaseException, task: Any, call: Call) -> str | None:
+def misfit_behind(error: BaseException, task: Declaration, call: Call) -> str | None:
     """Why a decorated task has refused one of the call's arguments, if that is what raised `error`."""
-    function = inspect.unwrap(task.func)
+    function = inspect.unwrap(task.function)
     code = getattr(function, "__code__", None)
     if not isinstance(error, TypeError) or code is None:
         return None
@@ -31,18 +31,21 @@ def misfit_behind(error: BaseException, task: Any, call: Call) -> str | None:
         return None
     if any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
         return None
-    return _misfit(function, task, call)
+    return _misfit(function, task, call, may_lack_arguments=True)
 
 
-def _misfit(function: Callable[..., Any], task: Any, call: Call) -> str | None:
+def _misfit(
+    function: Callable[..., Any], task: Declaration, call: Call, *, may_lack_arguments: bool
+) -> str | None:
     signature = _own_signature(function)
     if signature is None:
         return None
     context = [None] if task.takes_context else []
+    bind = signature.bind_partial if may_lack_arguments else signature.bind
     try:
-        signature.bind_partial(*context, *call.args, **call.kwargs)
+        bind(*context, *call.args, **call.kwargs)
     except TypeError as error:
-        return f"{task.module_path!r} does not take this call in this worker: {str(error)[:200]}"
+        return f"{task.name!r} does not take this call: {str(error)[:200]}"
     return None
 
 
@@ -51,4 +54,7 @@ def _own_signature(function: Callable[..., Any]) -> inspect.Signature | None:
     """None if a decorator has declared a signature, which need not be the one that it accepts."""
     if hasattr(function, "__signature__"):
         return None
-    return inspect.signature(function, follow_wrapped=False)
+    try:
+        return inspect.signature(function, follow_wrapped=False)
+    except ValueError:  # Some built-in functions have none.
+        return None

@@ -1,0 +1,96 @@
+"""Keeps the records of tasks in one of Django's caches. That of an `enqueue` has a key of its own."""
+
+import math
+import time
+from collections.abc import Callable
+from copy import copy
+from itertools import islice
+from typing import Any, Final
+
+from django.core.cache import caches
+from django.core.cache.backends.db import DatabaseCache
+from django.db import DatabaseError
+
+from raftq.backoff import Backoff
+from raftq.contrib.django import cache_writer
+from raftq.contrib.django.api import base
+from raftq.contrib.django.cache_writer import writer_of
+from raftq.contrib.django.options import Options
+from raftq.contrib.django.records import (
+    WAIT_SECONDS,
+    Record,
+    Stored,
+    decode_record,
+    encode_record,
+    merged,
+)
+from raftq.worker.jobs import JobReport
+
+_WRITES_MAX: Final = 30
+
+
+class CacheRecords:
+    """A `RecordStore`."""
+
+    def __init__(self, cache: str, options: Options) -> None:
+        self._cache = cache
+        self._options = options
+
+    def add_enqueued(self, record: Record, on_written: Callable[[], object]) -> None:
+        def write() -> None:
+            self._write(f"{record.id}:enqueued", record)
+            on_written()
+
+        writer = writer_of(self._cache)
+        writer.wait(writer.submit(write), WAIT_SECONDS)
+
+    def update(
+        self, record: Record, shared_id: str | None, report: JobReport, *, time_left: float | None
+    ) -> None:
+        del report  # A cache that is down must not hold up the worker, so the wait here is limited.
+
+        def write() -> None:
+            latest = merged(self._read(record.id), copy(record))  # The write may be repeated.
+            for name in filter(None, (record.id, shared_id)):
+                self._write(name, latest)
+
+        writer = writer_of(self._cache)
+        done = writer.submit(write)
+        if record.status != base.TaskResultStatus.RUNNING:
+            patience = cache_writer.PATIENCE_SECONDS
+            writer.wait(done, patience if time_left is None else min(time_left / 2, patience))
+        elif time_left is None:
+            writer.wait(done, WAIT_SECONDS)
+        else:
+            done.wait(min(time_left / 4, WAIT_SECONDS / 50))
+
+    def read(self, name: str) -> Stored:
+        return Stored(self._read(name), self._read(f"{name}:enqueued"))
+
+    def flush(self, seconds: float) -> None:
+        writer_of(self._cache).flush(seconds)
+
+    def _key(self, name: str) -> str:
+        return f"raftq:result:{self._options.queue_prefix}:{name}"
+
+    def _read(self, name: str) -> Record | None:
+        text = caches[self._cache].get(self._key(name))
+        return None if text is None else decode_record(text)
+
+    def _write(self, name: str, record: Record) -> None:
+        deferred = 0 if record.finished_at else max((record.run_after or 0) - time.time(), 0)
+        seconds = math.ceil(self._options.results_ttl + deferred)
+        _store(caches[self._cache], self._key(name), encode_record(record), seconds)
+
+
+def _store(cache: Any, key: str, text: str, seconds: int) -> None:
+    """A database cache silently drops a write that conflicts, which in SQLite any other does."""
+    hides_errors = isinstance(cache, DatabaseCache)
+    before = cache.get(key) if hides_errors else None
+    for pause in islice(Backoff(first=0.005, limit=0.2).pauses(), _WRITES_MAX):
+        cache.set(key, text, seconds)
+        # Any change ends it, so that it does not overwrite a later attempt's write.
+        if not hides_errors or text == before or cache.get(key) != before:
+            return
+        time.sleep(pause)
+    raise DatabaseError("the cache's table keeps refusing the write")

@@ -1,0 +1,114 @@
+"""Keeps the records of tasks in the log of results. Each report is appended, and a reader merges them.
+
+The end of an attempt goes to the worker, which stores it before it settles the task. The records of
+an `enqueue` and of a start only add detail, so they are given up after the client's timeout.
+"""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from raftq.client.message import BaseMessage
+from raftq.contrib.django.api import base
+from raftq.contrib.django.queues import BackendQueues
+from raftq.contrib.django.records import (
+    WAIT_SECONDS,
+    Record,
+    Stored,
+    decode_record,
+    encode_record,
+    merged,
+    task_error,
+)
+from raftq.errors import MessageTooLarge, RaftqError
+from raftq.jobs.core.calls import decode
+from raftq.jobs.core.result_log import ResultLog
+from raftq.worker.jobs import JobReport
+from raftq.worker.logs import describe
+
+log: Final = logging.getLogger("raftq.django")
+
+_TRACEBACK_LENGTH_MAX: Final = 4_000
+
+
+class LogRecords:
+    """A `RecordStore`. `cluster` returns the backend's client, and may raise `RaftqError`."""
+
+    def __init__(self, cluster: Callable[[], BackendQueues]) -> None:
+        self._cluster = cluster
+
+    def add_enqueued(self, record: Record, on_written: Callable[[], object]) -> None:
+        cluster = self._cluster()
+        work = _write_detail(cluster.results, record, [record.id], on_written)
+        cluster.thread.start(work).wait(WAIT_SECONDS)
+
+    def update(
+        self, record: Record, shared_id: str | None, report: JobReport, *, time_left: float | None
+    ) -> None:
+        del time_left  # Nothing waits here.
+        if record.status == base.TaskResultStatus.RUNNING:
+            cluster = self._cluster()
+            cluster.thread.start(_write_detail(cluster.results, record, _names(record, shared_id)))
+        else:
+            report.details = encode_record(record).encode()
+
+    def read(self, name: str) -> Stored:
+        cluster = self._cluster()
+        latest = enqueued = None
+        for text in cluster.thread.run(cluster.results.read(_key(name))):
+            with suppress(ValueError, RecursionError):  # Another program has written it.
+                record = decode_record(text)
+                if record.delivery_count:
+                    latest = merged(latest, record)
+                else:
+                    enqueued = record
+        return Stored(latest, enqueued)
+
+    def flush(self, seconds: float) -> None:
+        """The client sends what it has buffered when the process exits."""
+
+
+async def store_ending(results: ResultLog, message: BaseMessage, details: bytes) -> None:
+    """Store the `details` that `LogRecords.update` has reported, however long that takes."""
+    record = decode_record(details)
+    for name in _names(record, decode(message.body).shared_id(message.offset)):
+        await results.write_until_stored(record.queue_name, _key(name), details, _shorten)
+
+
+async def _write_detail(
+    results: ResultLog,
+    record: Record,
+    names: list[str],
+    on_written: Callable[[], object] | None = None,
+) -> None:
+    body = encode_record(record).encode()
+    try:
+        for name in names:
+            await results.write(record.queue_name, _key(name), body, _shorten)
+    except RaftqError as error:
+        log.warning("the status of the task %r is not stored: %r", record.id, describe(error))
+    else:
+        if on_written is not None:
+            on_written()
+
+
+def _names(record: Record, shared_id: str | None) -> list[str]:
+    return [record.id] if shared_id is None else [record.id, shared_id]
+
+
+def _key(name: str) -> str:
+    """`raftq.jobs` may use the same log."""
+    return f"django:{name}"
+
+
+def _shorten(text: bytes, error: MessageTooLarge) -> bytes:
+    record = decode_record(text)
+    note = task_error(
+        MessageTooLarge(f"the result lacks its arguments and its return value: {error}")
+    )
+    record.args, record.kwargs, record.return_value = [], {}, None
+    record.errors = [(path, trace[-_TRACEBACK_LENGTH_MAX:]) for path, trace in record.errors]
+    if record.status == base.TaskResultStatus.SUCCESSFUL:
+        record.errors.append((note.exception_class_path, note.traceback))
+    return encode_record(record).encode()

@@ -1,0 +1,150 @@
+"""A task's result as it is stored, and how the reports of several processes add up.
+
+Reports can arrive in any order. Only a success replaces a later delivery's state, and only a later
+success replaces a success.
+"""
+
+import json
+import time
+import traceback
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
+
+from raftq.contrib.django.api import base, normalize_json
+from raftq.contrib.django.fates import Position
+from raftq.contrib.django.messages import to_seconds
+from raftq.jobs.core.calls import Call
+from raftq.worker.jobs import JobReport
+
+WAIT_SECONDS: Final = 1.0
+"""The longest wait for the write of an enqueue or a start."""
+
+TIMES: Final = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
+_ERRORS_MAX: Final = 20
+
+
+class Record(msgspec.Struct, kw_only=True, weakref=True):
+    """A result as it is stored, in JSON. Times are seconds since 1970."""
+
+    id: str
+    task: str
+    queue_name: str
+    priority: int
+    run_after: float | None
+    args: list[Any]
+    kwargs: dict[str, Any]
+    status: str
+    enqueued_at: float | None = None
+    started_at: float | None = None
+    last_attempted_at: float | None = None
+    finished_at: float | None = None
+    errors: list[tuple[str, str]] = []
+    worker_ids: list[str] = []
+    return_value: Any = None
+    delivery_count: int = 0
+    original: str | None = None
+    position: Position | None = None
+    """It is None before the send, in a federation, and in the records of older releases."""
+    is_acked_early: bool = False
+    """Middleware has acknowledged the message; see rule 4 in `results.py`."""
+
+
+class Stored(NamedTuple):
+    """The workers' reports of one task, merged, and the record of its `enqueue`."""
+
+    latest: Record | None
+    enqueued: Record | None
+
+
+class RecordStore(Protocol):
+    """A cache, or the log of results. Only `read` raises its errors."""
+
+    def add_enqueued(self, record: Record, on_written: Callable[[], object]) -> None: ...
+
+    def update(
+        self, record: Record, shared_id: str | None, report: JobReport, *, time_left: float | None
+    ) -> None:
+        """Store the start or the end of an attempt. A wait comes out of the task's `time_left`."""
+
+    def read(self, name: str) -> Stored: ...
+
+    def flush(self, seconds: float) -> None:
+        """Wait for this process's pending writes."""
+
+
+def encode_record(record: Record) -> str:
+    return json.dumps(record, default=msgspec.structs.asdict)
+
+
+def decode_record(text: str | bytes) -> Record:
+    return msgspec.convert(json.loads(text), Record)
+
+
+def task_error(error: BaseException) -> Any:
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    trace = "".join(traceback.format_exception(error))
+    return base.TaskError(exception_class_path=path, traceback=trace)
+
+
+def record_of(result: Any, call: Call) -> Record:
+    """A copy. A value that JSON cannot hold is replaced by None and an error."""
+    task, errors, value = result.task, list(result.errors), None
+    if result.status == base.TaskResultStatus.SUCCESSFUL:
+        try:
+            value = json.loads(json.dumps(normalize_json(result.return_value)))
+        except Exception as error:
+            error.add_note("The task succeeded, but its return value cannot be stored.")
+            errors.append(task_error(error))
+    times: dict[str, Any] = {name: _seconds(getattr(result, name)) for name in TIMES}
+    return Record(
+        id=result.id,
+        task=task.module_path,
+        queue_name=task.queue_name,
+        priority=int(task.priority),
+        run_after=_seconds(task.run_after),
+        args=normalize_json(call.args),
+        kwargs=normalize_json(call.kwargs),
+        status=str(result.status),
+        errors=[(each.exception_class_path, each.traceback) for each in errors],
+        worker_ids=list(result.worker_ids),
+        return_value=value,
+        **times,
+    )
+
+
+def merged(stored: Record | None, new: Record) -> Record:
+    """Add the history, which a worker does not know."""
+    if stored is None:
+        return new
+    succeeded, running = base.TaskResultStatus.SUCCESSFUL, base.TaskResultStatus.RUNNING
+    before, now = ((each.delivery_count, each.status != running) for each in (stored, new))
+    # A dead letter that is sent again has another position, and counts its deliveries anew.
+    is_sent_again = stored.position is not None and stored.position != new.position
+    if new.status == succeeded:
+        is_newer = stored.status != succeeded or now > before or is_sent_again
+    elif is_sent_again:
+        began_later = (new.last_attempted_at or 0) > (stored.last_attempted_at or 0)
+        is_newer = stored.status != succeeded and began_later
+    else:
+        is_newer = stored.status != succeeded and now > before
+    if not is_newer:
+        return stored
+    known = stored.worker_ids
+    if new.delivery_count == stored.delivery_count and not is_sent_again:
+        new.last_attempted_at, new.worker_ids = stored.last_attempted_at, known
+        new.is_acked_early |= stored.is_acked_early
+        if new.is_acked_early and new.status == base.TaskResultStatus.READY:
+            # The worker that reports a killed handler process does not know of that one's ack.
+            new.status = str(base.TaskResultStatus.FAILED)
+            new.finished_at = time.time()
+    else:
+        new.worker_ids = [*known, *new.worker_ids[len(known) : -1], *new.worker_ids[-1:]]
+    new.started_at, new.errors = stored.started_at, [*stored.errors, *new.errors][-_ERRORS_MAX:]
+    return new
+
+
+def _seconds(moment: datetime | None) -> float | None:
+    return None if moment is None else to_seconds(moment)

@@ -1,0 +1,39 @@
+"""Tasks for any Python service. `docs/guide/tasks.md` is the guide.
+
+A *task* is a declared function, and a *job* is one call of it that has been enqueued.
+
+    app          the public `Jobs`: declares tasks, finds jobs and creates workers
+    task         the public `Task`: turns a call into a message
+    job          the public `Job`: the handle of one call
+    context      `current` and `Retry`, which a running task uses
+    definitions  checks what a task declares
+    ids          the id of a job
+    outcomes     the record of a job's end, and what `result` makes of it
+    cluster      sends and tracks jobs through a cluster
+    testing      records and runs them without one
+    handler      runs them in a worker
+    core         what the Django backend uses too
+"""
+
+from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout
+from raftq.jobs.app import Jobs
+from raftq.jobs.context import Context, Retry, current
+from raftq.jobs.job import Job
+from raftq.jobs.task import AsyncTask, Task
+from raftq.jobs.testing import Recorded, RecordedCall
+
+__all__ = [
+    "AsyncTask",
+    "Context",
+    "InvalidCall",
+    "Job",
+    "JobFailed",
+    "JobNotFound",
+    "Jobs",
+    "Recorded",
+    "RecordedCall",
+    "Retry",
+    "Task",
+    "Timeout",
+    "current",
+]

@@ -1,0 +1,374 @@
+"""The public `Jobs`: an application's tasks, its connection and its workers."""
+
+import asyncio
+import os
+import sys
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import tzinfo
+from importlib import import_module
+from typing import Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, overload
+
+from raftq.client.api import ClientOptions
+from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.transport.url import VARIABLE as URL_VARIABLE
+from raftq.errors import InvalidArgument, InvalidQueueName
+from raftq.jobs.cluster import ClusterBackend
+from raftq.jobs.core.settings import RESULTS_LOG, Settings
+from raftq.jobs.core.task_options import TaskOptions
+from raftq.jobs.core.time_limits import require_main_thread
+from raftq.jobs.definitions import (
+    Definition,
+    Registry,
+    check_function,
+    exception_classes,
+    task_name,
+)
+from raftq.jobs.handler import JobHandler, Reduction, WorkerPlan
+from raftq.jobs.job import Backend, Job
+from raftq.jobs.task import AsyncTask, Task
+from raftq.jobs.testing import Recorded, RecordingBackend
+from raftq.parsing import Duration
+from raftq.worker import Worker
+from raftq.worker.loading import is_async
+
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
+Template = str | bytes | Callable[..., str | bytes | int | None]
+Errors = type[BaseException] | tuple[type[BaseException], ...]
+
+_CONNECTION: Final = frozenset({"url", *ClientOptions.__annotations__})
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(
+        self, function: Callable[Arguments, Coroutine[Any, Any, Result]], /
+    ) -> AsyncTask[Arguments, Result]: ...
+    @overload
+    def __call__(self, function: Callable[Arguments, Result], /) -> Task[Arguments, Result]: ...
+
+
+class _Connection(NamedTuple):
+    """A backend, and the value of `RAFTQ_URL` when it was created."""
+
+    backend: ClusterBackend
+    url_variable: str | None
+
+
+class Jobs:
+    """An application's tasks: `jobs = Jobs("raftq://127.0.0.1:7400")`, and then `@jobs.task`.
+
+    Create it once, at the top level of a module. It connects on first use. Threads, event loops and
+    forked children may share it.
+
+    Args:
+        url: The cluster; None uses `RAFTQ_URL`.
+        queue_prefix: Goes before each queue's name. Give one to each application that shares a cluster.
+        queues: By a queue's name, options of `create_queue`. They apply when its first use creates it.
+        queue_options: Likewise for every queue.
+        results_ttl: Seconds for which a result is kept. It applies when the log of results is created.
+        results_options: More options for that log, such as `partitions` and `max_message_bytes`.
+        unknown_task_timeout: Seconds for which a job waits for a worker that knows its task.
+        **client_options: Options of `AsyncClient`, such as `timeout`, `token` and `encryption_keys`.
+
+    Raises:
+        InvalidArgument: An option is not valid.
+    """
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        queue_prefix: str = "",
+        queues: Mapping[str, Mapping[str, Any]] | None = None,
+        queue_options: Mapping[str, Any] | None = None,
+        results_ttl: Duration = "1d",
+        results_options: Mapping[str, Any] | None = None,
+        unknown_task_timeout: Duration = "1h",
+        **client_options: Unpack[ClientOptions],
+    ) -> None:
+        self._given: dict[str, Any] = {
+            "url": url,
+            "queue_prefix": queue_prefix,
+            "queues": queues or {},
+            "queue_options": queue_options or {},
+            "results_ttl": results_ttl,
+            "results_options": results_options or {},
+            "unknown_task_timeout": unknown_task_timeout,
+            **client_options,
+        }
+        self._settings = Settings.read(self._given)
+        self._settings.queue(RESULTS_LOG)  # It checks the prefix.
+        self._configured: dict[str, Any] = {}
+        """The arguments of `configure`, which handler processes repeat."""
+        self._tasks = Registry()
+        self._connection: _Connection | None = None
+        self._recording: RecordingBackend | None = None
+
+    @property
+    def settings(self) -> Settings:
+        """Internal."""
+        return self._settings
+
+    def configure(self, url: str | None = None, **client_options: Unpack[ClientOptions]) -> None:
+        """Change the connection, for an address that is not known at import, such as an embedded node's.
+
+        It applies to later calls and workers. What it is not given stays as it is.
+
+        Args:
+            url: The cluster.
+            **client_options: Options of `AsyncClient`.
+
+        Raises:
+            InvalidArgument: An option is not valid.
+        """
+        configured = self._configured | client_options
+        if url is not None:
+            configured["url"] = url
+        self._settings = Settings.read(self._given | configured)
+        self._configured = configured
+        self._connection = None  # It closes once no job and no call uses it.
+
+    @overload
+    def task(
+        self, function: Callable[Arguments, Coroutine[Any, Any, Result]], /
+    ) -> AsyncTask[Arguments, Result]: ...
+    @overload
+    def task(self, function: Callable[Arguments, Result], /) -> Task[Arguments, Result]: ...
+    @overload
+    def task(
+        self,
+        /,
+        *,
+        name: str | None = None,
+        queue: str = "default",
+        priority: int = 0,
+        key: Template | None = None,
+        dedup_id: Template | None = None,
+        delivery_limit: int | None = None,
+        backoff: Duration | None = None,
+        reject_on: Errors = (),
+        soft_time_limit: Duration | None = None,
+        max_handling_time: Duration | None = None,
+        keep_result: bool = False,
+        cron: str | None = None,
+        every: Duration | None = None,
+        timezone: str | tzinfo | None = None,
+    ) -> _Decorator: ...
+
+    def task(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        queue: str = "default",
+        priority: int = 0,
+        key: Template | None = None,
+        dedup_id: Template | None = None,
+        delivery_limit: int | None = None,
+        backoff: Duration | None = None,
+        reject_on: Errors = (),
+        soft_time_limit: Duration | None = None,
+        max_handling_time: Duration | None = None,
+        keep_result: bool = False,
+        cron: str | None = None,
+        every: Duration | None = None,
+        timezone: str | tzinfo | None = None,
+    ) -> Any:
+        """Declare a plain or async function as a task: `@jobs.task`, or `@jobs.task(queue="mail")`.
+
+        Args:
+            function: The decorated function. Its arguments must be plain JSON.
+            name: By default `module.function`. A task in the main module needs one.
+            queue: The name of its queue, without the prefix.
+            priority: -100 to 100. Higher ones run first; with ten levels, 1 to 20 share one.
+            key: Jobs with the same key run one at a time, in order. It is a format string over the
+                arguments, such as "order-{order_id}", or a function that takes them.
+            dedup_id: Given like `key`. Only the first call with an id runs within the queue's
+                `dedup_window`, and later ones return the same job.
+            delivery_limit: The number of attempts, up to the queue's. A new queue allows 30.
+            backoff: Seconds before the first retry, in place of the queue's 10. It doubles up to 5 minutes.
+            reject_on: These exceptions make the job dead at once.
+            soft_time_limit: After this many seconds an async task is cancelled, and a plain one gets
+                a `TimeoutError`, for which it needs the worker's main thread.
+            max_handling_time: After this many seconds the attempt fails. Only a worker with
+                processes can stop a plain task.
+            keep_result: Store the return value or the traceback, for `results_ttl`.
+            cron: Also run it without arguments at these times, as in a crontab.
+            every: In place of `cron`: seconds between runs.
+            timezone: The zone of `cron`. None means UTC.
+
+        Raises:
+            InvalidArgument: An option is not valid, or another task has the name.
+        """
+        options = {
+            "key": key, "dedup_id": dedup_id, "delivery_limit": delivery_limit, "backoff": backoff,
+            "soft_time_limit": soft_time_limit, "max_handling_time": max_handling_time,
+        }  # fmt: skip
+        timing = {"cron": cron, "every": every, "timezone": timezone}
+
+        def declare(function: Callable[..., Any]) -> Task[..., Any]:
+            full_name = task_name(function, name)
+            with _naming_task(full_name):
+                check_function(function)
+                definition = Definition(
+                    name=full_name, function=function, queue_name=queue, options=TaskOptions.read(options),
+                    is_async=is_async(function), priority=priority, reject_on=exception_classes(reject_on),
+                    keep_result=bool(keep_result),
+                    timing={option: value for option, value in timing.items() if value is not None},
+                )  # fmt: skip
+                return self._add(definition)
+
+        return declare if function is None else declare(function)
+
+    def _add(self, definition: Definition) -> Task[..., Any]:
+        definition.check(self._settings)
+        self._tasks.add(definition)
+        kind = AsyncTask if definition.is_async else Task
+        return kind(definition, self._tasks, self._backend)
+
+    def get(self, id: str) -> Job[Any]:  # noqa: A002 - it is the name of `Job.id`.
+        """Return the job with this id, from any process. It needs the permission `receive`.
+
+        Args:
+            id: A job's `id`, or any text.
+
+        Raises:
+            JobNotFound: No job has this id, or raftq has forgotten it.
+            RaftqError: The cluster is unavailable.
+        """
+        backend = self._backend()
+        return Job(backend.run(backend.find(id)), backend, self._tasks)
+
+    async def aget(self, id: str) -> Job[Any]:  # noqa: A002
+        """The async form of `get`.
+
+        Args:
+            id: As for `get`.
+        """
+        backend = self._backend()
+        return Job(await backend.run_async(backend.find(id)), backend, self._tasks)
+
+    def worker(self, queues: str | Sequence[str] | None = None, **worker_options: Any) -> Worker:
+        """Return a `Worker` for the tasks, and their schedules. Call its `run` or `serve`.
+
+        Args:
+            queues: The names to consume, without the prefix; by default those of all tasks.
+            **worker_options: Options of `Worker`, except `subscription` and `federation`.
+
+        Raises:
+            InvalidArgument: An option is not valid.
+        """
+        _check_worker_options(worker_options)
+        names = self._queue_names(queues)
+        if worker_options.get("concurrency", 1) != 1:
+            require_main_thread(task for name in names for task in self._tasks.on(name))
+        schedules = [each for task in self._tasks if (each := task.schedule(self._settings))]
+        has_processes = worker_options.get("processes") is not None
+        plan = WorkerPlan(names, schedules, self._reduction() if has_processes else None)
+        connection = {
+            name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()
+        }
+        settings = Settings.read(self._given | self._configured | connection)
+        more_schedules = worker_options.pop("schedules", ())
+        return Worker(
+            JobHandler(settings, self._tasks, plan),
+            [settings.queue(name) for name in names],
+            url=settings.url,
+            schedules=[*(each.schedule for each in schedules), *more_schedules],
+            **settings.client_options,
+            **worker_options,
+        )
+
+    def queue_names(self) -> list[str]:
+        """Internal: the queues of the tasks that are declared so far, without the prefix."""
+        return sorted({task.queue_name for task in self._tasks})
+
+    def _queue_names(self, given: str | Sequence[str] | None) -> list[str]:
+        if given is None:
+            return self.queue_names() or ["default"]
+        names = (
+            list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
+        )
+        if RESULTS_LOG in names:
+            raise InvalidArgument(
+                f"the queue {RESULTS_LOG!r} is the log of results, and has no jobs"
+            )
+        return list(dict.fromkeys(names))
+
+    def _reduction(self) -> Reduction:
+        """A handler process imports the tasks' modules, and finds this object as a global of one."""
+        modules = [getattr(task.function, "__module__", "") for task in self._tasks]
+        modules = [name for name in dict.fromkeys(modules) if name in sys.modules]
+        for module in [*modules, *list(sys.modules)]:
+            for name, value in list(getattr(sys.modules.get(module), "__dict__", {}).items()):
+                if value is self:
+                    return _load_handler, (module, name, modules, self._configured)
+        raise InvalidArgument(
+            "with processes, the `Jobs` object must be assigned at the top level of a module"
+        )
+
+    @contextmanager
+    def testing(self) -> Iterator[Recorded]:
+        """Record each `enqueue` of the block, in every thread, and run none until `drain`.
+
+        It needs no cluster. Schedules, time limits and a worker's middleware do not apply.
+        """
+        outer, recording = self._recording, RecordingBackend(self._settings, self._tasks)
+        self._recording = recording
+        try:
+            yield recording.recorded
+        finally:
+            self._recording = outer
+
+    def close(self) -> None:
+        """Disconnect now, and not only when the program ends. A later `enqueue` or `get` connects again."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.backend.close()
+
+    async def aclose(self) -> None:
+        """The async form of `close`."""
+        await asyncio.to_thread(self.close)
+
+    def _backend(self) -> Backend:
+        """The client is replaced when `RAFTQ_URL` changes, as it does between tests."""
+        if self._recording is not None:
+            return self._recording
+        url_variable = None if self._settings.url else os.environ.get(URL_VARIABLE)
+        connection = self._connection
+        if connection is None or connection.url_variable != url_variable:
+            backend = ClusterBackend(self._settings, self._tasks)
+            connection = self._connection = _Connection(backend, url_variable)
+        return connection.backend
+
+
+def _load_handler(
+    module: str, name: str, task_modules: list[str], configured: dict[str, Any]
+) -> JobHandler:
+    """Runs in a handler process."""
+    jobs: Jobs = getattr(import_module(module), name)
+    jobs.configure(**configured)
+    for each in task_modules:
+        import_module(each)
+    return JobHandler(jobs.settings, jobs._tasks, WorkerPlan())  # noqa: SLF001
+
+
+def _check_worker_options(options: Mapping[str, Any]) -> None:
+    if options.get("federation"):
+        raise InvalidArgument("the id of a job names no cluster, so `Jobs` cannot use a federation")
+    if options.get("subscription", DEFAULT_SUBSCRIPTION) != DEFAULT_SUBSCRIPTION:
+        raise InvalidArgument(
+            f"the status of a job is that in the subscription {DEFAULT_SUBSCRIPTION!r}, so its worker "
+            "cannot consume another"
+        )
+
+
+@contextmanager
+def _naming_task(name: str) -> Iterator[None]:
+    try:
+        yield
+    except (InvalidArgument, InvalidQueueName) as error:
+        raise type(error)(f"task {name!r}: {error}") from None

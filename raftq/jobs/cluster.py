@@ -1,0 +1,188 @@
+"""Sends, finds and follows jobs through a cluster."""
+
+import asyncio
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any, Final
+
+from raftq.backoff import Backoff
+from raftq.client.client import BaseClient
+from raftq.client.producing.receipts import Receipt
+from raftq.client.results import MessageStatus
+from raftq.client.stored import read_stored
+from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound, RaftqError, Timeout
+from raftq.jobs.core.calls import MalformedTask, decode
+from raftq.jobs.core.client_thread import ClientThread
+from raftq.jobs.core.queues import NOT_ORDERED_BY_KEY, Outgoing, TaskQueues, log, uses_keys
+from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.settings import Settings
+from raftq.jobs.definitions import Registry
+from raftq.jobs.ids import JobId, not_found
+from raftq.jobs.outcomes import UNFINISHED, UNKNOWN, Ending, Outcome, latest_outcome
+
+_POLL_SECONDS: Final = Backoff(first=0.005, limit=0.5)
+
+_LOOK_SECONDS_MIN: Final = 2.0
+"""However short the timeout of `result` is, one look at the job gets this long."""
+
+
+class ClusterJob:
+    """A `Tracker`. Without a `receipt`, the queue no longer has the message."""
+
+    def __init__(
+        self,
+        client: BaseClient[Any],
+        results: ResultLog,
+        job_id: JobId,
+        receipt: Receipt | None,
+        *,
+        task_name: str,
+        keeps_result: bool,
+    ) -> None:
+        self.id = str(job_id)
+        self.task_name = task_name
+        self.keeps_result = keeps_result
+        self._client = client
+        self._results = results
+        self._job_id = job_id
+        self._receipt = receipt
+
+    async def status(self) -> MessageStatus:
+        status = await self._queues_status()
+        if status.state == "unknown" and (outcome := await self._outcome()) is not None:
+            return outcome.status()
+        return status
+
+    async def cancel(self) -> bool:
+        if self._receipt is None:
+            return False
+        try:
+            return bool(await self._client.cancel(self._job_id.queue, self._receipt, ready=True))
+        except QueueNotFound:
+            return False
+
+    async def wait(self, seconds: float | None) -> Ending:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + (float("inf") if seconds is None else seconds)
+        pauses = _POLL_SECONDS.pauses()
+        while True:
+            look_seconds = (
+                None if seconds is None else max(deadline - loop.time(), _LOOK_SECONDS_MIN)
+            )
+            try:
+                async with asyncio.timeout(look_seconds):
+                    status = await self._queues_status()
+                    if status.state not in UNFINISHED:
+                        return await self._ending(status)
+                problem = f"it is {status.state}"
+            except (RaftqError, TimeoutError) as error:
+                if isinstance(error, RaftqError) and not error.retriable:
+                    raise
+                problem = "the cluster is unavailable"
+            seconds_left = deadline - loop.time()
+            if seconds_left <= 0:
+                raise Timeout(f"the job {self.id} has no result after {seconds:g} s: {problem}")
+            await asyncio.sleep(min(next(pauses), seconds_left))
+
+    async def _ending(self, status: MessageStatus) -> Ending:
+        """The record is read after the status, because a worker writes it before it settles."""
+        if status.state == "discarded":
+            return Ending(status, None)
+        try:
+            return Ending(status, await self._outcome())
+        except RaftqError:
+            if status.state != "dead":
+                raise
+            return Ending(status, None)  # The record would only add a traceback.
+
+    async def _queues_status(self) -> MessageStatus:
+        if self._receipt is None:
+            return UNKNOWN
+        try:
+            [status] = await self._client.message_status(self._job_id.queue, self._receipt)
+        except QueueNotFound:
+            return UNKNOWN
+        return status
+
+    async def _outcome(self) -> Outcome | None:
+        return await _read_outcome(self._results, self._job_id) if self.keeps_result else None
+
+
+class ClusterJobs:
+    """The jobs of one application, through one client."""
+
+    def __init__(self, client: BaseClient[Any], settings: Settings, tasks: Registry) -> None:
+        self._client = client
+        self._settings = settings
+        self._tasks = tasks
+        self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
+        self._results = ResultLog(client, self._queues)
+        self._checked_for_results: set[str] = set()
+
+    async def send(self, outgoing: Outgoing) -> ClusterJob:
+        call, queue_name = outgoing.call, outgoing.queue_name
+        keeps_result = self._tasks.keeps_result(call)
+        if keeps_result and queue_name not in self._checked_for_results:
+            # Refuse a job whose result no worker could store. A sender needs no right to the log.
+            with suppress(AccessDenied):
+                await self._results.provide([queue_name])
+            self._checked_for_results.add(queue_name)
+        queue = await self._queues.summary(queue_name)
+        if outgoing.key is not None and not uses_keys(queue):
+            _warn_of_unused_keys(queue.name)
+        receipt = await self._queues.send(outgoing)
+        assert call.id is not None
+        job_id = JobId.at(
+            call, call.id, queue=queue.name, partition=receipt.partition, offset=receipt.offset
+        )
+        return self._track(job_id, receipt, call.task, keeps_result=keeps_result)
+
+    async def find(self, text: str) -> ClusterJob:
+        job_id = JobId.parse(text)
+        if not job_id.queue.startswith(self._settings.queue_prefix):
+            raise not_found(job_id)
+        with suppress(QueueNotFound, InvalidQueueName, MalformedTask):
+            stored = await read_stored(
+                self._client, job_id.queue, partition=job_id.partition, offset=job_id.offset
+            )
+            if stored is not None:
+                call = decode(stored.message.body)
+                if JobId.of(call, stored.message) == job_id:
+                    keeps_result = self._tasks.keeps_result(call)
+                    return self._track(job_id, stored.receipt, call.task, keeps_result=keeps_result)
+        outcome = await _read_outcome(self._results, job_id)
+        if outcome is None:
+            raise not_found(job_id)
+        return self._track(job_id, None, outcome.task, keeps_result=True)
+
+    def _track(
+        self, job_id: JobId, receipt: Receipt | None, task_name: str, *, keeps_result: bool
+    ) -> ClusterJob:
+        return ClusterJob(
+            self._client,
+            self._results,
+            job_id,
+            receipt,
+            task_name=task_name,
+            keeps_result=keeps_result,
+        )
+
+
+class ClusterBackend(ClusterJobs):
+    """A `Backend` with a client of its own. Raises: InvalidArgument."""
+
+    def __init__(self, settings: Settings, tasks: Registry) -> None:
+        thread = ClientThread(settings.url, settings.client_options)
+        super().__init__(thread.client, settings, tasks)
+        self.run = thread.run
+        self.run_async = thread.run_async
+        self.close = thread.close
+
+
+async def _read_outcome(results: ResultLog, job_id: JobId) -> Outcome | None:
+    return latest_outcome(await results.read(job_id.token), str(job_id))
+
+
+@lru_cache(256)
+def _warn_of_unused_keys(queue: str) -> None:
+    log.warning("the queue %r %s", queue, NOT_ORDERED_BY_KEY)

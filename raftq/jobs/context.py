@@ -1,0 +1,80 @@
+"""What a running task can ask and tell its worker."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final
+
+from raftq.client.blocking.message import BlockingMessage
+from raftq.client.options import duration_us
+from raftq.client.ports import SECOND_US
+from raftq.errors import InvalidArgument
+from raftq.parsing import Duration
+from raftq.worker.logs import describe
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """The job that is running; see `current`.
+
+    Attributes:
+        id: The id of the job. It is the same in each attempt.
+        task: The name of its task.
+        attempt: 1 for the first. A requeue without a failure does not count, and a redrive starts again.
+        message: Its message; None in `Jobs.testing`.
+    """
+
+    id: str
+    task: str
+    attempt: int
+    message: BlockingMessage | None
+
+
+class Retry(Exception):
+    """A task raises it to run again later: `raise Retry("30s")`.
+
+    Args:
+        delay: Seconds until the next attempt. It replaces the backoff.
+        count: Whether this attempt counts against the `delivery_limit`.
+
+    Raises:
+        InvalidArgument: The delay is not a duration.
+    """
+
+    def __init__(self, delay: Duration, *, count: bool = True) -> None:
+        self.delay = duration_us(delay, "delay") / SECOND_US
+        self.count = count
+        super().__init__(self.delay)
+
+    def __str__(self) -> str:
+        cause = self.__cause__ or self.__context__
+        because = "" if cause is None else f", because of {describe(cause)}"
+        return f"after {self.delay:g} s{because}"
+
+
+_running: Final = ContextVar[Context]("raftq_job")
+
+
+def current() -> Context:
+    """Return the job that the calling task or middleware is running.
+
+    Raises:
+        InvalidArgument: No job is running here.
+    """
+    context = _running.get(None)
+    if context is None:
+        raise InvalidArgument(
+            "no job is running here: the task was called directly, or this is a thread that it has "
+            "started. In a test, enqueue it in `jobs.testing()` and call `drain()`"
+        )
+    return context
+
+
+@contextmanager
+def running(context: Context) -> Iterator[None]:
+    token = _running.set(context)
+    try:
+        yield
+    finally:
+        _running.reset(token)

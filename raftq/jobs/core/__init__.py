@@ -1,0 +1,13 @@
+"""What `raftq.jobs` and the Django backend share.
+
+calls          a call of a task as a message, and its priority as a level
+task_options   a task's key, dedup id, attempts, backoff and time limits
+arguments      compares a call with its task's signature
+settings       the names and options of an application's queues
+client_thread  the one client of a process, for blocking and async callers
+queues         sends calls, and creates queues on first use
+result_log     the log that stores results
+attempts       decides whether a call runs, waits or has had its last attempt
+time_limits    applies a soft limit, and checks which limits a worker can enforce
+startup        creates and checks a worker's queues
+"""

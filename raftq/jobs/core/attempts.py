@@ -1,0 +1,82 @@
+"""Decides whether a worker runs a call, leaves it to a newer worker, or gives it its last attempt."""
+
+import inspect
+import random
+import time
+from functools import lru_cache
+from typing import Final
+
+from raftq.client.blocking.message import BlockingMessage
+from raftq.client.message import BaseMessage
+from raftq.client.ports import SECOND_US
+from raftq.jobs.core.calls import Call, MalformedTask, decode, is_tick
+from raftq.jobs.core.task_options import TaskOptions
+from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
+from raftq.worker.logs import escape, log
+
+_UNKNOWN_DELAY_MAX: Final = 30.0
+
+
+def call_or_reject(message: BlockingMessage) -> Call:
+    """Raises: MalformedTask, after it has made the message a dead letter."""
+    try:
+        return decode(message.body)
+    except MalformedTask as error:
+        message.nack(reject=True, reason=f"MalformedTask: {error}")
+        raise
+
+
+def job_options(call: Call, message: BaseMessage, options: TaskOptions) -> JobOptions:
+    return JobOptions(
+        name=call.task,
+        time_limit=options.max_handling_time,
+        backoff=options.backoff,
+        is_last_attempt=is_last_attempt(message, options.delivery_limit),
+        is_lost=_has_no_attempt_left(message, options.delivery_limit),
+    )
+
+
+def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:
+    """A worker that dies cannot dead-letter its job, so the next one does.
+
+    Old nodes report each delivery as a failure. New ones do not count a message's first crash.
+    """
+    is_exact = message.failures < message.delivery_count - 1
+    return (
+        is_exact and message.source.suspicion > 0 and 0 < (delivery_limit or 0) <= message.failures
+    )
+
+
+def wait_for_newer_worker(
+    call: Call, message: BlockingMessage, problem: str, timeout: float
+) -> None:
+    """Requeue the call and raise `Postponed`, unless it has waited long enough and must fail."""
+    delay = unknown_task_delay(call, message, timeout)
+    if delay is not None:
+        _warn_of_unknown(problem, time.monotonic() // 60)
+        message.nack(delay=delay, count=False, reason=f"UnknownTask: {problem}")
+        raise Postponed
+
+
+def unknown_task_delay(call: Call, message: BaseMessage, timeout: float) -> float | None:
+    """Seconds until another worker may try a call that this one cannot run; None once it is too late."""
+    sent = message.timestamp
+    if is_tick(message):  # It can be sent long after the time that it stands for.
+        sent = message.source.log_time_us(message.offset) / SECOND_US
+    age = time.time() - max(sent, call.run_after or 0)
+    if not timeout or age >= timeout:
+        return None
+    # Not by the age: a call that has waited in a backlog should find a newer worker soon.
+    delay = min(message.delivery_count / 2, _UNKNOWN_DELAY_MAX)
+    return delay * random.uniform(0.5, 1)
+
+
+@lru_cache(256)
+def _warn_of_unknown(problem: str, _minute: float) -> None:
+    log.warning("a task waits for another worker. UnknownTask: %s", escape(problem))
+
+
+def refuse_generator(value: object) -> None:
+    """A call can return before the task's code has run, and that must not count as a success."""
+    if inspect.isgenerator(value) or inspect.isasyncgen(value):
+        raise TypeError("a task cannot be a generator or return one: nothing would iterate over it")

@@ -1,0 +1,48 @@
+"""The one client that a process has for an application's tasks.
+
+It lives on a thread of its own, so any thread and any event loop can use it, also after a fork.
+"""
+
+from collections.abc import Coroutine
+from functools import partial
+from typing import Any, TypeVar
+
+from raftq.client.blocking.client import BaseBlockingClient
+from raftq.client.blocking.message import BlockingMessage
+from raftq.client.client import BaseClient
+from raftq.env.threads import Promise
+from raftq.federation.client import BaseFederatedClient
+from raftq.federation.clusters.registry import ClusterOptions
+from raftq.federation.message import BlockingFederatedMessage
+
+Result = TypeVar("Result")
+
+
+class ClientThread(BaseBlockingClient[Any]):
+    """It connects on first use. `cluster_options` selects a federation. Raises: InvalidArgument."""
+
+    def __init__(
+        self,
+        url: str | None,
+        options: dict[str, Any],
+        cluster_options: ClusterOptions | None = None,
+    ) -> None:
+        if cluster_options is None:
+            super().__init__(partial(BaseClient, url, BlockingMessage, **options))
+        else:
+            options = {**options, "cluster_options": cluster_options}
+            super().__init__(partial(BaseFederatedClient, url, BlockingFederatedMessage, **options))
+
+    @property
+    def client(self) -> Any:
+        """The asynchronous client. Only the coroutines that this object runs may use it."""
+        return self._inner
+
+    def run(self, work: Coroutine[Any, Any, Result]) -> Result:
+        return self._bridge.run(work)
+
+    async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result:
+        return await self._bridge.run_async(work)
+
+    def start(self, work: Coroutine[Any, Any, Result]) -> Promise[Result]:
+        return self._bridge.start(work)

@@ -1,0 +1,175 @@
+"""Sends calls to an application's queues, and creates each queue on first use.
+
+Nothing here takes a lock: one could be held across a fork, and during an outage each caller would
+wait for the timeouts of all before it. Callers that race only repeat idempotent requests.
+"""
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftq.client.api import QueueClient
+from raftq.client.producing.receipts import Receipt
+from raftq.client.results import QueueSummary
+from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
+from raftq.jobs.core.calls import Call, level_of
+from raftq.jobs.core.settings import Settings
+from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.parsing import Size, parse_size
+from raftq.queue_options import KEY_OPTIONS
+
+log: Final = logging.getLogger("raftq.jobs")
+
+REFRESH_SECONDS: Final = 10.0
+"""A queue may be created again with other priorities, and the client follows it without an error."""
+
+NOT_ORDERED_BY_KEY: Final = (
+    "is not ordered by key, so two workers can run tasks with one key at once; use a new queue "
+    'with "ordering": "key"'
+)
+
+_REFRESH_WAIT_SECONDS: Final = 2.0
+"""The call is stored by then, so an outage of the metadata must not hold up its sender for long."""
+
+_INHERITED: Final = ("max_message_bytes", "encrypted", "clusters")
+"""What a dead-letter queue needs to take the messages of its source."""
+
+
+class Outgoing(NamedTuple):
+    """A call that is ready to be sent. `body` is its encoding."""
+
+    queue_name: str
+    call: Call
+    body: bytes
+    key: bytes | None
+    may_get_own_key: bool
+    """Without a key, it gets one of its own on a queue ordered by key, and so waits for no other call."""
+    dedup_id: str | None
+    delay: float | None = None
+    """Seconds by the cluster's clock, in place of the call's `run_after`."""
+    acks: str | None = None
+
+
+class TaskQueues:
+    """Its methods take the application's queue names. `new_queue` gives the options to create one with."""
+
+    def __init__(
+        self,
+        client: QueueClient[Any],
+        settings: Settings,
+        new_queue: Callable[[str], dict[str, Any]],
+    ) -> None:
+        self.settings = settings
+        self._client = client
+        self._new_queue = new_queue
+        self._queues: dict[str, QueueSummary] = {}
+        self._read_at: dict[str, float] = {}
+
+    async def send(self, outgoing: Outgoing) -> Receipt:
+        """Return once the cluster has stored the call. Raises: RaftqError."""
+        try:
+            receipt = await self._send(outgoing)
+        except (QueueNotFound, InvalidArgument) as error:  # It may be gone, or have been replaced.
+            self.forget(outgoing.queue_name)
+            if error.outcome != "not_applied":
+                raise
+            receipt = await self._send(outgoing)
+        if self.is_stale(outgoing.queue_name):
+            await self.refresh(outgoing.queue_name)
+        return receipt
+
+    async def _send(self, outgoing: Outgoing) -> Receipt:
+        queue = await self.summary(outgoing.queue_name)
+        call, key = outgoing.call, outgoing.key
+        if key is None and outgoing.may_get_own_key and is_ordered_by_key(queue):
+            # Duplicates need one key, because it selects the partition.
+            key = (call.dedup_id or call.id or "").encode()
+        return await self._client.send(
+            queue.name,
+            outgoing.body,
+            key=key,
+            priority=level_in(queue, call.priority),
+            delay=outgoing.delay,
+            deliver_at=call.run_after if outgoing.delay is None else None,
+            dedup_id=outgoing.dedup_id,
+            acks=outgoing.acks,
+        )
+
+    def known(self, queue_name: str) -> QueueSummary | None:
+        """The queue as it was last seen. Any thread may call this, `is_stale` and `forget`."""
+        return self._queues.get(queue_name)
+
+    def is_stale(self, queue_name: str) -> bool:
+        return time.monotonic() - self._read_at.get(queue_name, -math.inf) >= REFRESH_SECONDS
+
+    def forget(self, queue_name: str) -> None:
+        self._queues.pop(queue_name, None)
+
+    async def refresh(self, queue_name: str) -> None:
+        """An outage does not make it raise."""
+        self._read_at[queue_name] = time.monotonic()
+        with suppress(RaftqError, TimeoutError):
+            async with asyncio.timeout(_REFRESH_WAIT_SECONDS):
+                name = self.settings.queue(queue_name)
+                self._queues[queue_name] = await self._client.get_queue(name)
+
+    async def summary(self, queue_name: str) -> QueueSummary:
+        """Create the queue if it is missing, and return it as it was last seen. Raises: RaftqError."""
+        if (queue := self._queues.get(queue_name)) is not None:
+            return queue
+        wanted = self._new_queue(queue_name)
+        queue = await provide_queue(self._client, self.settings.queue(queue_name), wanted)
+        is_news = queue_name not in self._queues  # Another call may have seen it meanwhile.
+        self._read_at[queue_name] = time.monotonic()
+        self._queues[queue_name] = queue
+        if is_news:
+            _warn_of_fixed_options(queue, wanted)
+        return queue
+
+
+async def provide_queue(
+    client: QueueClient[Any], name: str, options: dict[str, Any]
+) -> QueueSummary:
+    """It looks first, because a user may be allowed to use a queue and not to create it."""
+    with suppress(QueueNotFound):
+        return await client.get_queue(name)
+    if target := options.get("dead_letter_queue"):
+        inherited: dict[str, Any] = {each: options[each] for each in _INHERITED if each in options}
+        await provide_queue(client, target, inherited)
+    return await client.create_queue(name, exist_ok=True, **options)
+
+
+def check_size(body: bytes, max_message_bytes: Size | None) -> None:
+    """Refuse, without a request, what a queue with this option would. Raises: MessageTooLarge."""
+    limit = parse_size(max_message_bytes or DEFAULT_MESSAGE_BYTES, "max_message_bytes")
+    if len(body) > limit:
+        raise MessageTooLarge(
+            f"the task has {len(body)} bytes, and its queue's max_message_bytes is {limit}"
+        )
+
+
+def level_in(queue: QueueSummary, priority: int) -> int:
+    return level_of(priority, queue.config.get("priorities", 1))
+
+
+def is_ordered_by_key(queue: QueueSummary) -> bool:
+    return queue.config.get("ordering") == "key"
+
+
+def uses_keys(queue: QueueSummary) -> bool:
+    return is_ordered_by_key(queue) or any(map(queue.config.get, KEY_OPTIONS))
+
+
+def _warn_of_fixed_options(queue: QueueSummary, wanted: dict[str, Any]) -> None:
+    if wanted.get("encrypted") and not queue.config.get("encrypted"):
+        log.warning("the queue %r was created without encryption; use a new one", queue.name)
+    if queue.config.get("priorities", 1) == 1 and wanted["priorities"] != 1:
+        log.warning(
+            "the queue %r was created without priorities, so those of its tasks have no "
+            'effect; use a new queue, or set "priorities": 1 in its options',
+            queue.name,
+        )

@@ -1,0 +1,118 @@
+"""The log that stores an application's results. A key is one job, and has a record of each write.
+
+Rules:
+1. A worker repeats a write until it succeeds, whatever the error, and only then settles the job.
+   Giving up would lose the result, and failing the job would repeat work that is done.
+2. Nothing of a job in an encrypted queue is written to a log that is not encrypted.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from raftq.backoff import Backoff
+from raftq.client import tracing
+from raftq.client.client import BaseClient
+from raftq.client.results import QueueSummary
+from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
+from raftq.jobs.core.queues import TaskQueues, log, provide_queue
+from raftq.jobs.core.settings import RESULTS_LOG
+from raftq.worker.logs import describe, escape
+from raftq.worker.recurring import check_may_send
+
+_RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
+_LOG_EVERY_SECONDS: Final = 60.0
+
+Shorten = Callable[[bytes, MessageTooLarge], bytes]
+"""Makes a small record of one that is too large."""
+
+
+class ResultLog:
+    """A `queue_name` is that of the job's queue."""
+
+    def __init__(self, client: BaseClient[Any], queues: TaskQueues) -> None:
+        self._client = client
+        self._queues = queues
+        self._log: QueueSummary | None = None
+        self._logged_at = -math.inf
+
+    @property
+    def name(self) -> str:
+        return self._queues.settings.queue(RESULTS_LOG)
+
+    async def provide(self, queue_names: Iterable[str]) -> QueueSummary:
+        """Create the log if it is missing. Raises: RaftqError if it cannot take these queues' results."""
+        queues = [await self._queues.summary(name) for name in queue_names]
+        encrypted = [queue.name for queue in queues if queue.config.get("encrypted")]
+        found = self._log
+        if found is None:
+            options = self._queues.settings.new_results_log(has_encrypted_queue=bool(encrypted))
+            found = await provide_queue(self._client, self.name, options)
+        self._log = None  # An operator may replace a log that is refused.
+        if not found.config.get("index_keys"):
+            raise InvalidArgument(
+                f"the queue {found.name!r} cannot store results, because it lacks index_keys; "
+                "delete it, or use another queue_prefix"
+            )
+        if encrypted and not found.config.get("encrypted"):
+            raise InvalidArgument(
+                f"the queue {encrypted[0]!r} is encrypted, but the log of results, {found.name!r}, "
+                "was created without encryption; delete that log, or use another queue_prefix"
+            )
+        self._log = found
+        return found
+
+    async def check_access(self) -> None:
+        """Raises: AccessDenied if this client cannot write."""
+        await check_may_send(self._client, self.name)
+
+    async def write(self, queue_name: str, key: str, record: bytes, shorten: Shorten) -> None:
+        """Return once a majority has stored the record. Raises: RaftqError."""
+        try:
+            await self._append(queue_name, key, record)
+        except MessageTooLarge as error:
+            await self._append(queue_name, key, shorten(record, error))
+
+    async def write_until_stored(
+        self, queue_name: str, key: str, record: bytes, shorten: Shorten
+    ) -> None:
+        """Apply rule 1."""
+        for pause in _RETRY_SECONDS.pauses():
+            try:
+                await self.write(queue_name, key, record, shorten)
+            except RaftqError as error:
+                self._log_failure(error)
+                await asyncio.sleep(pause)
+            else:
+                return
+
+    async def _append(self, queue_name: str, key: str, record: bytes) -> None:
+        name = (await self.provide([queue_name])).name
+        send = partial(self._client.send, name, record, key=_key_bytes(key), acks="quorum")
+        try:
+            await tracing.nested(send)  # Its span would belong to no trace.
+        except RaftqError:
+            self._log = None  # It may have been deleted.
+            raise
+
+    def _log_failure(self, error: RaftqError) -> None:
+        if time.monotonic() - self._logged_at >= _LOG_EVERY_SECONDS:
+            self._logged_at = time.monotonic()
+            report = log.warning if error.retriable else log.error
+            report("finished jobs wait until their results are stored: %s", escape(describe(error)))
+
+    async def read(self, key: str) -> list[bytes]:
+        """The key's records, oldest first. Raises: RaftqError."""
+        try:
+            history = await self._client.read_key(self.name, _key_bytes(key))
+        except QueueNotFound:  # No result has been stored yet.
+            return []
+        return [message.body for message in history.messages]
+
+
+def _key_bytes(key: str) -> bytes:
+    """A key comes from a message's JSON, which can hold lone surrogates."""
+    return key.encode(errors="backslashreplace")

@@ -1,0 +1,134 @@
+"""An application's connection, and the names and options of its queues."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, Final, Self
+
+import msgspec
+
+from raftq.client.api import ClientOptions
+from raftq.client.options import duration_us, read_queue_options
+from raftq.client.ports import SECOND_US
+from raftq.errors import InvalidArgument
+from raftq.queue_options import KEY_OPTIONS
+from raftq.wire.control import check_queue_name
+
+RESULTS_LOG: Final = "raftq-results"
+FEDERATED_QUEUE_OPTIONS: Final = ("clusters", "prefer")
+
+DEDUP_SECONDS_MIN: Final = 86_400
+"""Every queue gets a window, for the schedules that are added after it has been created."""
+
+_CLIENT_OPTIONS: Final = tuple(
+    name for name in ClientOptions.__annotations__ if name not in {"outside", "dead_letter_queue"}
+)
+"""A client's `dead_letter_queue` would take the calls of a queue that has yet to be created."""
+
+_PRIORITIES: Final = 10
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class Settings:
+    """`Jobs` documents these. A `queue_name` is the application's, without the prefix."""
+
+    url: str | None = None
+    queue_prefix: str = ""
+    queue_options: dict[str, Any] = field(default_factory=dict)
+    queues: dict[str, dict[str, Any]] = field(default_factory=dict)
+    unknown_task_timeout: float = 3_600.0
+    results_ttl: float = 86_400.0
+    results_options: dict[str, Any] = field(default_factory=dict)
+    client: dict[str, Any] = field(default_factory=dict)
+    """The options of the client, as they were given."""
+
+    @classmethod
+    def read(cls, given: Mapping[str, Any]) -> Self:
+        """Raises: InvalidArgument."""
+        own = [each.name for each in fields(cls) if each.name != "client"]
+        known = (*own, *_CLIENT_OPTIONS)
+        for name in given:
+            if name not in known:
+                raise InvalidArgument(
+                    f"there is no option {name!r}; choose from {', '.join(known)}"
+                )
+        values = {name: given[name] for name in own if name in given}
+        values["client"] = {name: given[name] for name in _CLIENT_OPTIONS if name in given}
+        for name in values.keys() & {"unknown_task_timeout", "results_ttl"}:
+            values[name] = duration_us(values[name], name) / SECOND_US
+        try:
+            settings = msgspec.convert(values, cls)
+        except msgspec.ValidationError as error:
+            raise InvalidArgument(str(error)) from None
+        settings.check()
+        return settings
+
+    @property
+    def is_federated(self) -> bool:
+        return False
+
+    def check(self) -> None:
+        """Raises: InvalidArgument."""
+        skipped = FEDERATED_QUEUE_OPTIONS if self.is_federated else ()
+        for given in (self.queue_options, *self.queues.values()):
+            read_queue_options({name: given[name] for name in given if name not in skipped})
+        read_queue_options(self.results_options)
+        if not self.results_ttl:
+            raise InvalidArgument("results_ttl is above 0 seconds")
+
+    def queue(self, queue_name: str) -> str:
+        """The cluster's name for one of the application's queues. Raises: InvalidQueueName."""
+        is_text = isinstance(queue_name, str) and queue_name
+        return check_queue_name(self.queue_prefix + queue_name if is_text else queue_name)
+
+    def given_for(self, queue_name: str) -> dict[str, Any]:
+        """The options that the settings give a queue."""
+        return self.queue_options | self.queues.get(queue_name, {})
+
+    def new_queue(self, queue_name: str) -> dict[str, Any]:
+        """The options to create a queue with. Raises: InvalidArgument."""
+        given = self.given_for(queue_name)
+        levels = 1 if has_own_order(given) else _PRIORITIES
+        defaults: dict[str, Any] = {"priorities": levels, "dedup_window": DEDUP_SECONDS_MIN}
+        if self.queue(queue_name) in self._keys:
+            defaults["encrypted"] = True
+        return defaults | given
+
+    def new_results_log(self, *, has_encrypted_queue: bool) -> dict[str, Any]:
+        """The options to create the log of results with. It is encrypted if any queue is."""
+        wants_encryption = any(
+            given.get("encrypted") for given in (self.queue_options, *self.queues.values())
+        )
+        return {
+            "index_keys": True,
+            "forget_keys": True,
+            "retain_seconds": self.results_ttl,
+            "encrypted": has_encrypted_queue or wants_encryption or bool(self._queues_with_keys),
+            **self.results_options,
+        }
+
+    @property
+    def client_options(self) -> dict[str, Any]:
+        """Unless the log of results has an encryption key of its own, it gets that of a queue."""
+        names = self._queues_with_keys
+        log = self.queue_prefix + RESULTS_LOG
+        if not names or log in names:
+            return dict(self.client)
+        return self.client | {"encryption_keys": {**self._keys, log: self._keys[names[0]]}}
+
+    @property
+    def _keys(self) -> Mapping[str, Any]:
+        """The client refuses keys of the wrong type."""
+        keys = self.client.get("encryption_keys")
+        return keys if isinstance(keys, Mapping) else {}
+
+    @property
+    def _queues_with_keys(self) -> list[str]:
+        names = (name for name in self._keys if isinstance(name, str) and name != "*")
+        return sorted(name for name in names if name.startswith(self.queue_prefix))
+
+
+def has_own_order(options: Mapping[str, Any]) -> bool:
+    """Whether these queue options decide the order of delivery, so that priorities and order by key cannot."""
+    is_sqs = options.get("semantics") == "sqs"
+    is_by_time = options.get("ordering") == "timestamp"
+    return is_sqs or is_by_time or any(map(options.get, KEY_OPTIONS))

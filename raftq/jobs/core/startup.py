@@ -1,0 +1,117 @@
+"""Creates a worker's queues, and warns where they cannot do what the application asks of them."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftq.backoff import Backoff
+from raftq.client.administration.existing import differences
+from raftq.client.options import read_queue_options
+from raftq.client.ports import SECOND_US
+from raftq.client.results import QueueSummary
+from raftq.errors import RaftqError
+from raftq.jobs.core.queues import (
+    NOT_ORDERED_BY_KEY,
+    TaskQueues,
+    is_ordered_by_key,
+    level_in,
+    uses_keys,
+)
+from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, Settings
+from raftq.jobs.core.task_options import Declaration
+from raftq.queue_options import OPTIONS
+from raftq.worker import Schedule
+from raftq.worker.logs import log
+
+Result = TypeVar("Result")
+
+_RETRY_SECONDS: Final = Backoff(first=0.1, limit=2.0)
+
+
+class TaskSchedule(NamedTuple):
+    """The schedule's own priority and keys depend on its queue, so `fit_to` sets them."""
+
+    queue_name: str
+    priority: int
+    schedule: Schedule
+
+    def fit_to(self, queue: QueueSummary, *, may_get_own_key: bool) -> None:
+        self.schedule.priority = level_in(queue, self.priority)
+        self.schedule.has_key_per_tick = may_get_own_key and is_ordered_by_key(queue)
+
+
+async def prepare_queue(
+    queues: TaskQueues, queue_name: str, tasks: Iterable[Declaration], *, has_keys: bool
+) -> QueueSummary:
+    """`tasks` are those that are declared for the queue. Raises: RaftqError."""
+    queue = await _through_outage(partial(queues.summary, queue_name))
+    problems = [
+        *_differences(queue, queues.settings.given_for(queue_name)),
+        *_task_problems(queue, tasks, has_keys=has_keys),
+    ]
+    for problem in problems:
+        log.warning("the queue %r %s", queue.name, problem)
+    return queue
+
+
+async def prepare_results(
+    results: ResultLog, settings: Settings, queue_names: Sequence[str]
+) -> None:
+    """Raises: RaftqError if the worker could not store the results of these queues."""
+    queue = await _through_outage(partial(results.provide, queue_names))
+    await _through_outage(results.check_access)
+    wanted = {
+        "retain_seconds": settings.results_ttl,
+        "forget_keys": True,
+        **settings.results_options,
+    }
+    for problem in _differences(queue, wanted):
+        log.warning("the log of results, %r, %s", queue.name, problem)
+
+
+def time_limit_of(queue: QueueSummary, workers_limit: float | None) -> float:
+    """The `max_handling_time` of the queue's tasks that have none of their own, or 0."""
+    return workers_limit or queue.config.get("max_handling_time_us", 0) / SECOND_US
+
+
+async def _through_outage(request: Callable[[], Awaitable[Result]]) -> Result:
+    """Like a worker, wait for the cluster without limit."""
+    pauses = _RETRY_SECONDS.pauses()
+    while True:
+        try:
+            return await request()
+        except RaftqError as error:
+            if not error.retriable:
+                raise
+            log.warning("cannot reach the queues, and will try again: %s", error)
+        await asyncio.sleep(next(pauses))
+
+
+def _differences(queue: QueueSummary, given: dict[str, Any]) -> Iterator[str]:
+    local = {name: value for name, value in given.items() if name not in FEDERATED_QUEUE_OPTIONS}
+    found = list(differences(queue, read_queue_options(local)))
+    for option in FEDERATED_QUEUE_OPTIONS:
+        wanted = given.get(option)
+        if wanted and sorted(present := getattr(queue, option)) != sorted(wanted):
+            found.append(f"{option} is {present!r}, not {wanted!r}")
+    if found:
+        yield (
+            f"differs from the settings: {'; '.join(found)}. They apply only to a new queue; "
+            f"change this one with `raftq queue update {queue.name}`"
+        )
+
+
+def _task_problems(
+    queue: QueueSummary, tasks: Iterable[Declaration], *, has_keys: bool
+) -> Iterator[str]:
+    if has_keys and not uses_keys(queue):
+        yield NOT_ORDERED_BY_KEY
+    limit = queue.config.get("delivery_limit", OPTIONS["delivery_limit"].default)
+    for task in tasks:
+        wanted = task.options.delivery_limit or 0
+        if 0 < limit < wanted:
+            yield f"has a delivery_limit of {limit}, so {task.name} cannot have its {wanted}"
+        if task.options.dedup_id and not queue.config.get("dedup_window_us"):
+            yield f"has no dedup_window, so it refuses {task.name}, which has a dedup_id"

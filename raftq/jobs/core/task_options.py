@@ -1,0 +1,152 @@
+"""The options of one task, and the keys and dedup ids that they give its calls."""
+
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from inspect import Parameter, Signature, signature
+from string import Formatter
+from typing import Any, Final, Self
+
+from raftq.client.options import check_names, duration_us, shown, text_bytes
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.many import check_extras
+from raftq.errors import InvalidArgument
+from raftq.jobs.core.calls import Call, scoped_dedup_id
+from raftq.limits import MAX_DELIVERY_LIMIT
+from raftq.queue_options import OPTIONS
+
+_TEMPLATES: Final = ("key", "dedup_id")
+_WORKER_OPTIONS: Final = ("delivery_limit", "backoff", "max_handling_time")
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskOptions:
+    """None leaves an option to the worker and the queue. `read` converts durations to seconds."""
+
+    key: Any = None
+    dedup_id: Any = None
+    delivery_limit: int | None = None
+    backoff: float | None = None
+    max_handling_time: float | None = None
+    soft_time_limit: float | None = None
+
+    @classmethod
+    def read(cls, given: Mapping[str, Any]) -> Self:
+        """Raises: InvalidArgument."""
+        check_names(given, TaskOptions)
+        values = {name: value for name, value in given.items() if value is not None}
+        for name, value in values.items():
+            if name in _TEMPLATES:
+                _fields(value, name)
+            elif name != "delivery_limit":
+                bounded_like = "max_handling_time" if name == "soft_time_limit" else name
+                high_us = OPTIONS[bounded_like].values.high
+                values[name] = duration_us(value, name, high_us=high_us) / SECOND_US
+            elif type(value) is not int or not 1 <= value <= MAX_DELIVERY_LIMIT:
+                raise InvalidArgument(f"{name} is 1 to {MAX_DELIVERY_LIMIT}, not {shown(value)}")
+        if values.get("max_handling_time") == 0:
+            raise InvalidArgument("max_handling_time is above 0 seconds, or None for the worker's")
+        if values.get("soft_time_limit") == 0:
+            raise InvalidArgument("soft_time_limit is above 0 seconds, or None for no limit")
+        if values.get("soft_time_limit", 0) >= values.get("max_handling_time", math.inf):
+            raise InvalidArgument(
+                "soft_time_limit is below max_handling_time, so that the task has time to clean up"
+            )
+        return cls(**values)
+
+    def for_worker(self) -> dict[str, Any]:
+        """What a call carries; see `sent_options`."""
+        values = {name: getattr(self, name) for name in _WORKER_OPTIONS}
+        return {name: value for name, value in values.items() if value is not None}
+
+
+def sent_options(call: Call) -> dict[str, Any]:
+    """The options that the sender of a call knew, for `TaskOptions.read`."""
+    return {name: (call.options or {}).get(name) for name in _WORKER_OPTIONS}
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Declaration:
+    """A task, whichever API has declared it. `queue_name` has no prefix."""
+
+    name: str
+    function: Callable[..., Any]
+    queue_name: str
+    options: TaskOptions
+    is_async: bool
+    takes_context: bool = False
+    """Its first argument is not part of the call."""
+
+    def check_templates(self) -> None:
+        """Raises: InvalidArgument if a template names an argument that the task does not take."""
+        for name in _TEMPLATES:
+            for field in _fields(getattr(self.options, name), name):
+                known = self._signature().parameters
+                takes_any = any(each.kind is Parameter.VAR_KEYWORD for each in known.values())
+                if field.isidentifier() and field not in known and not takes_any:
+                    raise InvalidArgument(
+                        f"{name} names {field!r}, which is no argument of the task"
+                    )
+
+    def key(self, template: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes | None:
+        """The key of one call. Raises: InvalidArgument."""
+        key = self._render(template, "key", args, kwargs)
+        check_extras([key], None)
+        return key
+
+    def dedup_id(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        """The dedup id of one call. Raises: InvalidArgument."""
+        value = self._render(self.options.dedup_id, "dedup_id", args, kwargs)
+        if value is None:
+            return None
+        return scoped_dedup_id(value, queue_name=self.queue_name, task_name=self.name)
+
+    def _render(
+        self, template: Any, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> bytes | None:
+        value = template
+        try:
+            if callable(template):
+                value = template(*args, **kwargs)
+            elif _fields(template, name):
+                bound = self._signature().bind_partial(*args, **kwargs)
+                bound.apply_defaults()
+                value = template.format(*bound.args, **{**bound.arguments, **kwargs})
+            elif isinstance(template, str):
+                value = template.format()
+        except (LookupError, AttributeError, TypeError, ValueError) as error:
+            raise InvalidArgument(f"{name} does not fit the arguments: {error!r}") from error
+        return key_bytes(value, name)
+
+    def _signature(self) -> Signature:
+        return _signature_of_calls(self.function, self.takes_context)
+
+
+def key_bytes(value: object, name: str) -> bytes | None:
+    """Text, bytes or a whole number as a key; None if it is empty. Raises: InvalidArgument."""
+    if value is None or isinstance(value, bytes):
+        return value or None
+    return text_bytes(str(value) if isinstance(value, int) else value, name) or None
+
+
+@lru_cache(1024)
+def _signature_of_calls(function: Callable[..., Any], takes_context: bool) -> Signature:
+    parameters = list(signature(function).parameters.values())
+    return Signature(parameters[1:] if takes_context else parameters)
+
+
+def _fields(template: object, name: str) -> list[str]:
+    """The arguments that a template names. Raises: InvalidArgument."""
+    if template is None or callable(template) or (template and isinstance(template, bytes)):
+        return []
+    if not template or not isinstance(template, str):
+        raise InvalidArgument(
+            f'{name} is text such as "order-{{order_id}}", or a function, not {shown(template)}'
+        )
+    try:
+        found = [field for _, field, _, _ in Formatter().parse(template) if field is not None]
+    except ValueError as error:
+        raise InvalidArgument(f"{name} {shown(template)} is not valid: {error}") from None
+    return [re.split(r"[.\[]", field)[0] for field in found]

@@ -1,0 +1,70 @@
+"""Applies a task's `soft_time_limit`, and checks at a worker's start which limits it can enforce."""
+
+import inspect
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import Final
+
+from raftq.errors import InvalidArgument
+from raftq.jobs.core.task_options import Declaration
+from raftq.worker.logs import log
+from raftq.worker.soft_limits import SoftLimit, can_interrupt_here
+
+_NEEDS_MAIN_THREAD: Final = (
+    "a plain task needs the main thread for that. Use --concurrency 1 with --processes, without "
+    "gevent or an async on_start, or make the task async"
+)
+
+
+def call_with_soft_limit(
+    call: Callable[[], object], seconds: float, *, name: str, is_async: bool
+) -> object:
+    """The caller awaits the result if it is awaitable."""
+    limit = SoftLimit(seconds, name)
+    if is_async:
+        value = call()
+    elif can_interrupt_here():
+        value = limit.call(call)
+    else:
+        # The worker did not know of the task at its start, or expected it on another queue.
+        _warn_of_ignored_limit(name)
+        value = call()
+    return limit.wait_for(value) if inspect.isawaitable(value) else value
+
+
+@lru_cache(256)
+def _warn_of_ignored_limit(name: str) -> None:
+    log.warning("%s runs without its soft_time_limit: %s", name, _NEEDS_MAIN_THREAD)
+
+
+def require_main_thread(tasks: Iterable[Declaration]) -> None:
+    """Check a worker whose tasks run on other threads. Raises: InvalidArgument."""
+    for task in tasks:
+        if task.options.soft_time_limit and not task.is_async:
+            raise InvalidArgument(f"{task.name} has a soft_time_limit: {_NEEDS_MAIN_THREAD}")
+
+
+def warn_of_time_limits(
+    tasks: Iterable[Declaration], default: float, *, can_stop: Callable[[Declaration], bool]
+) -> None:
+    """`default` is the `max_handling_time` of tasks without their own, or 0."""
+    unenforced = []
+    for task in tasks:
+        hard_limit = task.options.max_handling_time or default
+        soft_limit = task.options.soft_time_limit
+        if hard_limit and not can_stop(task):
+            unenforced.append(task.name)
+        if hard_limit and soft_limit and soft_limit >= hard_limit:
+            log.warning(
+                "this worker fails %s at its max_handling_time of %g s, so its soft_time_limit of "
+                "%g s leaves no time to clean up",
+                task.name,
+                hard_limit,
+                soft_limit,
+            )
+    if unenforced:
+        log.warning(
+            "this worker cannot enforce the max_handling_time of %s without --processes. A task "
+            "that exceeds it counts as failed and is retried, although it runs on",
+            ", ".join(unenforced),
+        )

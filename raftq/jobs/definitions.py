@@ -1,0 +1,203 @@
+"""What an application's tasks declare, and what follows from that for its calls and its queues."""
+
+import inspect
+from collections.abc import Callable, Hashable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from types import NoneType
+from typing import Any, Final
+
+from raftq.client.options import shown
+from raftq.errors import InvalidArgument, InvalidCall
+from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.calls import PRIORITY_MAX, Call, encode
+from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
+from raftq.jobs.core.startup import TaskSchedule
+from raftq.jobs.core.task_options import Declaration
+from raftq.worker import Schedule
+
+DELIVERY_LIMIT: Final = 30
+_BACKOFF_SECONDS: Final = 10.0
+"""These attempts take at least 62 minutes, even if `max_backoff` and jitter shorten every pause."""
+
+_NAME_LENGTH_MAX: Final = 200
+_KEEP_RESULT: Final = "keep_result"
+_MAIN_MODULES: Final = ("__main__", "__mp_main__")
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Definition(Declaration):
+    """A task of `Jobs`, which documents the fields. `timing` has the arguments of its `Schedule`, if any."""
+
+    priority: int
+    reject_on: tuple[type[BaseException], ...]
+    keep_result: bool
+    timing: dict[str, Any]
+
+    def check(self, settings: Settings) -> None:
+        """Raises: InvalidArgument, InvalidQueueName."""
+        settings.queue(self.queue_name)
+        if self.queue_name == RESULTS_LOG:
+            raise InvalidArgument(f"the queue {RESULTS_LOG!r} is the log of results; use another")
+        check_priority(self.priority)
+        self.check_templates()
+        self.schedule(settings)
+
+    @cached_property
+    def call_options(self) -> dict[str, Any] | None:
+        """What each call carries, so that the sender's promise of a result binds every worker."""
+        options = self.options.for_worker()
+        if self.keep_result:
+            options[_KEEP_RESULT] = True
+        return options or None
+
+    @property
+    def declares_value(self) -> bool:
+        """Whether its annotation says that it returns something."""
+        annotations = getattr(self.function, "__annotations__", {})
+        return annotations.get("return") not in (None, NoneType, "None")
+
+    def schedule(self, settings: Settings) -> TaskSchedule | None:
+        """Raises: InvalidArgument."""
+        if not self.timing:
+            return None
+        call = Call(task=self.name, priority=self.priority, options=self.call_options)
+        if problem := misfit_before_call(self, call, may_lack_arguments=False):
+            raise InvalidArgument(f"a schedule passes no arguments, but {problem}")
+        schedule = Schedule(
+            self.name,
+            queue=settings.queue(self.queue_name),
+            body=encode(call),
+            key=self.key(self.options.key, (), {}),
+            **self.timing,
+        )
+        return TaskSchedule(self.queue_name, self.priority, schedule)
+
+
+class Registry:
+    """The tasks of one `Jobs`, by name."""
+
+    def __init__(self) -> None:
+        self._tasks: dict[str, Definition] = {}
+
+    def __iter__(self) -> Iterator[Definition]:
+        return iter(list(self._tasks.values()))  # Another thread may be importing a module.
+
+    def get(self, name: str) -> Definition | None:
+        return self._tasks.get(name)
+
+    def add(self, task: Definition) -> None:
+        """Raises: InvalidArgument if the name is taken, because a worker would run the wrong function."""
+        known = self._tasks.get(task.name)
+        if known is not None and not _is_declared_again(known.function, task.function):
+            raise InvalidArgument("another task has this name; give one of them name=...")
+        self._tasks[task.name] = task
+
+    def on(self, queue_name: str) -> list[Definition]:
+        return [task for task in self if task.queue_name == queue_name]
+
+    def keeps_result(self, call: Call) -> bool:
+        task = self.get(call.task)
+        is_promised = bool((call.options or {}).get(_KEEP_RESULT))
+        return is_promised or (task is not None and task.keep_result)
+
+    def new_queue(self, settings: Settings, queue_name: str) -> dict[str, Any]:
+        """The options to create a queue with, so that it can do what its tasks declare."""
+        tasks = self.on(queue_name)
+        limits = [task.options.delivery_limit or 0 for task in tasks]
+        defaults: dict[str, Any] = {
+            "delivery_limit": max([DELIVERY_LIMIT, *limits]),
+            "backoff": _BACKOFF_SECONDS,
+        }
+        has_keys = any(task.options.key for task in tasks)
+        if has_keys and not has_own_order(settings.given_for(queue_name)):
+            defaults["ordering"] = "key"
+        return defaults | settings.new_queue(queue_name)
+
+
+def task_name(function: Callable[..., Any], given: str | None) -> str:
+    """Raises: InvalidArgument unless the name is the same in every process."""
+    if not callable(function) or not isinstance(function, Hashable):
+        raise InvalidArgument(
+            f"a task is a function, not {shown(function)}; pass options by keyword"
+        )
+    name = given
+    if name is None:
+        module = getattr(function, "__module__", None)
+        own_name = getattr(function, "__qualname__", "<lambda>")
+        if module is None or module in _MAIN_MODULES or own_name.endswith("<lambda>"):
+            raise InvalidArgument(
+                f"a worker could not find {function!r} by its name. Define it with `def` in a "
+                'module that is imported, or give it one: @jobs.task(name="...")'
+            )
+        name = f"{module}.{own_name}"
+    if not isinstance(name, str) or not 0 < len(name) <= _NAME_LENGTH_MAX or not name.isprintable():
+        raise InvalidArgument(
+            f"a task's name is 1 to {_NAME_LENGTH_MAX} printable characters, not {shown(name)}"
+        )
+    return name
+
+
+def check_function(function: Callable[..., Any]) -> None:
+    """Raises: InvalidArgument."""
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidArgument("a task cannot be a generator: remove its `yield`")
+
+
+def check_priority(priority: object) -> None:
+    """Raises: InvalidArgument."""
+    is_number = isinstance(priority, int) and not isinstance(priority, bool)
+    if not is_number or priority not in range(-PRIORITY_MAX, PRIORITY_MAX + 1):
+        raise InvalidArgument(
+            f"priority is -{PRIORITY_MAX} to {PRIORITY_MAX}, not {shown(priority)}"
+        )
+
+
+def exception_classes(given: object) -> tuple[type[BaseException], ...]:
+    """Read `reject_on`. Raises: InvalidArgument."""
+    classes = tuple(given) if isinstance(given, tuple | list | set) else (given,)
+    for each in classes:
+        if not (isinstance(each, type) and issubclass(each, BaseException)):
+            raise InvalidArgument(f"reject_on has classes of exceptions, not {shown(each)}")
+    return classes
+
+
+def check_call(task: Definition, call: Call) -> None:
+    """Raises: InvalidCall unless a worker could make the call, with arguments equal to these."""
+    if problem := misfit_before_call(task, call, may_lack_arguments=False):
+        raise InvalidCall(problem)
+    named = [*enumerate(call.args, 1), *call.kwargs.items()]
+    for name, value in named:
+        try:
+            _check_json(value)
+        except (TypeError, RecursionError) as error:
+            problem = str(error) if isinstance(error, TypeError) else "it is nested too deeply"
+            raise InvalidCall(
+                f"argument {name!r} of {task.name} is not plain JSON: {problem}. Pass text, numbers, "
+                "lists and dicts, such as an object's id"
+            ) from None
+
+
+def _check_json(value: object) -> None:
+    """`json` would turn a number that is a key into text without an error. Raises: TypeError."""
+    if isinstance(value, dict):
+        for key, item in value.items():
+            if not isinstance(key, str):
+                raise TypeError(f"it has a key of the type {type(key).__name__}")
+            _check_json(item)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            _check_json(item)
+    elif not isinstance(value, str | int | float | None):
+        raise TypeError(f"it has a value of the type {type(value).__name__}")
+
+
+def _is_declared_again(known: Callable[..., Any], new: Callable[..., Any]) -> bool:
+    """Whether its module was reloaded, or imported under a second name. Closures may differ in their cells."""
+    known_code = getattr(inspect.unwrap(known), "__code__", None)
+    new_code = getattr(inspect.unwrap(new), "__code__", None)
+    if known_code is None or new_code is None or known_code is new_code:
+        return False
+    is_same_file: bool = known_code.co_filename == new_code.co_filename
+    is_same_name: bool = known_code.co_qualname == new_code.co_qualname
+    return is_same_file and is_same_name and new_code.co_name != "<lambda>"

@@ -1,0 +1,253 @@
+"""Runs an application's jobs in a worker, and stores their outcomes.
+
+It is a plain handler for async tasks too. It returns their coroutines, which the worker runs on its
+one event loop.
+"""
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftq.client.api import QueueClient
+from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
+from raftq.client.client import BaseClient
+from raftq.client.message import BaseMessage
+from raftq.jobs.context import Context, Retry, running
+from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
+from raftq.jobs.core.attempts import (
+    call_or_reject,
+    job_options,
+    refuse_generator,
+    wait_for_newer_worker,
+)
+from raftq.jobs.core.calls import Call, MalformedTask, UnknownTask, decode
+from raftq.jobs.core.queues import TaskQueues
+from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.startup import TaskSchedule, prepare_queue, prepare_results, time_limit_of
+from raftq.jobs.core.task_options import TaskOptions, sent_options
+from raftq.jobs.core.time_limits import (
+    call_with_soft_limit,
+    require_main_thread,
+    warn_of_time_limits,
+)
+from raftq.jobs.definitions import Definition, Registry
+from raftq.jobs.ids import JobId
+from raftq.jobs.outcomes import Outcome, shorten, trace_of
+from raftq.worker.jobs import (
+    JobEnding,
+    JobOptions,
+    JobReport,
+    Postponed,
+    SupervisedHandler,
+    WorkerFacts,
+)
+from raftq.worker.logs import log
+
+_RETRY_SECONDS_MIN: Final = 0.001
+"""To a queue, a delay of 0 means its own backoff."""
+
+Reduction = tuple[Callable[..., "JobHandler"], tuple[Any, ...]]
+"""How another process gets the same handler, as `__reduce__` returns it."""
+
+
+class WorkerPlan(NamedTuple):
+    """What a worker consumes and sends. A handler process needs none."""
+
+    queue_names: Sequence[str] = ()
+    schedules: Sequence[TaskSchedule] = ()
+    reduction: Reduction | None = None
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """A job on its way through the middleware and the task."""
+
+    call: Call
+    task: Definition | None
+    value: object = None
+    """What the task has returned. It counts only once the middleware has ended too."""
+
+
+class JobHandler(SupervisedHandler):
+    """The `details` of its reports are the record of a success, or the traceback of a failure."""
+
+    def __init__(self, settings: Settings, tasks: Registry, plan: WorkerPlan) -> None:
+        self._settings = settings
+        self._tasks = tasks
+        self._plan = plan
+        self._attempts: dict[BaseMessage, _Attempt] = {}
+        self._results: ResultLog | None = None
+
+    def __reduce__(self) -> Reduction:
+        assert self._plan.reduction is not None, "only a worker with processes pickles its handler"
+        return self._plan.reduction
+
+    # --- In the worker's own process ---------------------------------------------------------
+
+    async def open(self, client: QueueClient[Any], facts: WorkerFacts) -> None:
+        assert isinstance(client, BaseClient), "`Jobs.worker` refuses a federation"
+        names = self._plan.queue_names
+        own_tasks = [task for name in names for task in self._tasks.on(name)]
+        if not facts.has_main_thread:
+            require_main_thread(own_tasks)
+        queues = TaskQueues(client, self._settings, partial(self._tasks.new_queue, self._settings))
+        for name in names:
+            tasks = self._tasks.on(name)
+            has_keys = any(task.options.key for task in tasks)
+            queue = await prepare_queue(queues, name, tasks, has_keys=has_keys)
+            warn_of_time_limits(
+                tasks,
+                time_limit_of(queue, facts.max_handling_time),
+                can_stop=lambda task: facts.has_processes or task.is_async,
+            )
+        for each in self._plan.schedules:
+            queue = queues.known(each.queue_name) or await prepare_queue(
+                queues, each.queue_name, (), has_keys=False
+            )
+            each.fit_to(queue, may_get_own_key=True)
+        self._results = ResultLog(client, queues)
+        if with_results := sorted({task.queue_name for task in own_tasks if task.keep_result}):
+            await prepare_results(self._results, self._settings, with_results)
+        if own_tasks:
+            log.info("running the tasks %s", ", ".join(sorted(task.name for task in own_tasks)))
+        else:
+            log.warning(
+                "no task is declared for these queues; import the modules that declare them"
+            )
+
+    def job_options(self, message: BaseMessage) -> JobOptions:
+        try:
+            call = decode(message.body)
+        except MalformedTask:
+            return JobOptions()
+        task = self._tasks.get(call.task)
+        options = TaskOptions.read(sent_options(call)) if task is None else task.options
+        return job_options(call, message, options)._replace(caps_queue_backoff=True)
+
+    def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
+        has_value = ending.failure is None and ending.details is not None
+        if not has_value and not ending.dead_reason:
+            return None
+        try:
+            call = decode(message.body)
+        except MalformedTask:
+            return None
+        if not self._tasks.keeps_result(call):
+            return None
+        record = ending.details or b""
+        if ending.failure is not None:
+            trace = record.decode(errors="replace")
+            record = (
+                _outcome(call, message).failed(ending.dead_reason, ending.failure, trace).encode()
+            )
+        assert self._results is not None
+        queue_name = message.queue.removeprefix(self._settings.queue_prefix)
+        token = JobId.of(call, message).token
+        return self._results.write_until_stored(queue_name, token, record, shorten)
+
+    # --- Where the tasks run -----------------------------------------------------------------
+
+    @contextmanager
+    def around_job(self, message: BaseMessage, report: JobReport) -> Iterator[None]:
+        """Report the outcome only here: a middleware can still fail the job, as by a failed commit."""
+        assert isinstance(message, BlockingMessage)
+        call = call_or_reject(message)
+        attempt = self._attempts[message] = _Attempt(call, self._tasks.get(call.task))
+        job_id = str(JobId.of(call, message))
+        context = Context(id=job_id, task=call.task, attempt=message.failures + 1, message=message)
+        with running(context), watching_settlement(message) as settlement:
+            try:
+                yield
+            except Postponed:
+                raise
+            except BaseException as error:
+                self._postpone_if_due(attempt, message, error, report)
+                self._report_failure(attempt, settlement, error, report)
+                raise
+            else:
+                self._report_success(attempt, settlement, report)
+            finally:
+                del self._attempts[message]
+
+    def __call__(self, message: BlockingMessage) -> Awaitable[None] | None:
+        attempt = self._attempts[message]
+        call, task = attempt.call, attempt.task
+        if task is None:
+            problem = (
+                f"{call.task[:200]!r} is not declared in this worker; deploy the code that has it"
+            )
+            self._wait_for_newer_worker(call, message, problem)
+            raise UnknownTask(problem)
+        # The sender has bound the arguments, so even a missing one shows another version of the task.
+        if misfit := misfit_before_call(task, call, may_lack_arguments=False):
+            self._wait_for_newer_worker(call, message, misfit)
+        value = _call_task(task, call)
+        if inspect.isawaitable(value):
+            return _await_value(attempt, value)
+        refuse_generator(value)
+        attempt.value = value
+        return None
+
+    def _wait_for_newer_worker(self, call: Call, message: BlockingMessage, problem: str) -> None:
+        wait_for_newer_worker(call, message, problem, self._settings.unknown_task_timeout)
+
+    def _postpone_if_due(
+        self, attempt: _Attempt, message: BlockingMessage, error: BaseException, report: JobReport
+    ) -> None:
+        """Raises: Postponed if the error is no failure."""
+        if isinstance(error, Retry) and not error.count:
+            report.retry_delay = error.delay
+            raise Postponed from error
+        if attempt.task is not None and (
+            problem := misfit_behind(error, attempt.task, attempt.call)
+        ):
+            self._wait_for_newer_worker(attempt.call, message, problem)
+
+    def _report_failure(
+        self, attempt: _Attempt, settlement: Settlement, error: BaseException, report: JobReport
+    ) -> None:
+        if isinstance(error, Retry):
+            report.retry_delay = max(error.delay, _RETRY_SECONDS_MIN)
+        elif attempt.task is not None and isinstance(error, attempt.task.reject_on):
+            report.is_rejected = True
+        if settlement.is_acked or settlement.is_rejected:
+            report.is_rejected = True  # The application has settled it, so no attempt follows.
+        if self._tasks.keeps_result(attempt.call):
+            report.details = trace_of(error).encode(errors="backslashreplace")
+
+    def _report_success(self, attempt: _Attempt, settlement: Settlement, report: JobReport) -> None:
+        if not self._tasks.keeps_result(attempt.call):
+            return
+        outcome = _outcome(attempt.call, settlement.message)
+        if settlement.is_rejected:
+            outcome = outcome.failed("rejected", "the application has rejected its message", "")
+        else:
+            outcome.value = attempt.value
+        report.details = outcome.encode()
+
+
+def _call_task(task: Definition, call: Call) -> object:
+    function = partial(task.function, *call.args, **call.kwargs)
+    seconds = task.options.soft_time_limit
+    if seconds is None:
+        return function()
+    return call_with_soft_limit(function, seconds, name=task.name, is_async=task.is_async)
+
+
+async def _await_value(attempt: _Attempt, work: Awaitable[object]) -> None:
+    value = await work
+    refuse_generator(value)
+    attempt.value = value
+
+
+def _outcome(call: Call, message: BaseMessage) -> Outcome:
+    return Outcome(
+        task=call.task,
+        id=str(JobId.of(call, message)),
+        queue_id=message.source.target.queue_id,
+        delivery_count=message.delivery_count,
+    )

@@ -1,0 +1,129 @@
+"""The public `Job`, and what it needs of a cluster or of the testing mode."""
+
+from collections.abc import Coroutine
+from typing import Any, Generic, Protocol, TypeVar
+
+from raftq.client.options import duration_us
+from raftq.client.ports import SECOND_US
+from raftq.client.results import MessageStatus
+from raftq.jobs.core.queues import Outgoing
+from raftq.jobs.definitions import Registry
+from raftq.jobs.outcomes import Ending, result_of
+from raftq.parsing import Duration
+
+Result = TypeVar("Result")
+Result_co = TypeVar("Result_co", covariant=True)
+
+
+class Tracker(Protocol):
+    """Follows one job."""
+
+    id: str
+    task_name: str
+    keeps_result: bool
+
+    async def status(self) -> MessageStatus: ...
+    async def cancel(self) -> bool: ...
+
+    async def wait(self, seconds: float | None) -> Ending:
+        """Raises: Timeout."""
+        ...
+
+
+class Backend(Protocol):
+    """Where jobs go. Its own coroutines, and those of its trackers, need `run` or `run_async`."""
+
+    def run(self, work: Coroutine[Any, Any, Result]) -> Result: ...
+    async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result: ...
+    async def send(self, outgoing: Outgoing) -> Tracker: ...
+
+    async def find(self, job_id: str) -> Tracker:
+        """Raises: JobNotFound."""
+        ...
+
+
+class Job(Generic[Result_co]):
+    """One enqueued call of a task. `Task.enqueue` and `Jobs.get` return it.
+
+    Each method has an async twin, which works on any event loop.
+
+    Attributes:
+        id: Text for `Jobs.get`, also in another process. It is safe in a URL's path.
+        task: The name of its task.
+    """
+
+    def __init__(self, tracker: Tracker, backend: Backend, tasks: Registry) -> None:
+        self.id = tracker.id
+        self.task = tracker.task_name
+        self._tracker = tracker
+        self._backend = backend
+        self._tasks = tasks
+
+    def __repr__(self) -> str:
+        return f"<Job {self.id!r} of {self.task!r}>"
+
+    def status(self) -> MessageStatus:
+        """Return what has become of the job. Its `state` is "acked" after a success.
+
+        Raises:
+            RaftqError: The cluster is unavailable.
+        """
+        return self._backend.run(self._tracker.status())
+
+    async def astatus(self) -> MessageStatus:
+        """The async form of `status`."""
+        return await self._backend.run_async(self._tracker.status())
+
+    def result(self, timeout: Duration | None = None) -> Result_co:
+        """Wait for the job to end, through its retries and through outages, and return its value.
+
+        The value has passed through JSON. Without `keep_result`, it is None.
+
+        Args:
+            timeout: The most seconds to wait. None has no limit, and 0 looks once.
+
+        Raises:
+            JobFailed: The job is dead or was discarded, or JSON cannot hold its value.
+            JobNotFound: raftq no longer has the outcome, or the task is annotated to return a value
+                and lacks `keep_result`.
+            Timeout: The job has not ended in time. It goes on.
+        """
+        seconds = _seconds(timeout)
+        return self._value(self._backend.run(self._tracker.wait(seconds)))
+
+    async def aresult(self, timeout: Duration | None = None) -> Result_co:  # noqa: ASYNC109
+        """The async form of `result`.
+
+        Args:
+            timeout: As for `result`.
+        """
+        seconds = _seconds(timeout)
+        return self._value(await self._backend.run_async(self._tracker.wait(seconds)))
+
+    def cancel(self) -> bool:
+        """Cancel the job if it is waiting, also for a retry, and return whether it is cancelled.
+
+        A job that a worker holds is not cancelled, even if it is only prefetched.
+
+        Raises:
+            UnsupportedVersion: The cluster is below feature level 6.
+        """
+        return self._backend.run(self._tracker.cancel())
+
+    async def acancel(self) -> bool:
+        """The async form of `cancel`."""
+        return await self._backend.run_async(self._tracker.cancel())
+
+    def _value(self, ending: Ending) -> Result_co:
+        task = self._tasks.get(self.task)
+        value: Result_co = result_of(
+            self.id,
+            ending,
+            keeps_result=self._tracker.keeps_result,
+            declares_value=task is not None and task.declares_value,
+        )
+        return value
+
+
+def _seconds(timeout: Duration | None) -> float | None:
+    return None if timeout is None else duration_us(timeout, "timeout") / SECOND_US

@@ -1,0 +1,162 @@
+"""The record of how a job has ended, and what `Job.result` makes of it.
+
+Rules:
+1. The queue decides a job's fate, and a record only adds detail. A worker can store a success and
+   then crash, and no worker sees a cancellation or an expiry.
+2. A record decides only once the queue has forgotten the job.
+3. The record of the latest delivery counts, not the latest one written. A worker that has lost its
+   message can finish long after the one that took it over.
+"""
+
+import json
+import traceback
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raftq.client.results import MessageStatus
+from raftq.errors import JobFailed, JobNotFound, RaftqError
+from raftq.jobs.ids import not_found
+from raftq.worker.logs import describe, escape
+
+UNKNOWN: Final = MessageStatus("unknown")
+UNFINISHED: Final = frozenset({"delayed", "ready", "in_flight"})
+
+_UNSTORABLE: Final = "unstorable_result"
+_TEXT_LENGTH_MAX: Final = 16_000
+
+
+class Outcome(msgspec.Struct, kw_only=True):
+    """A record, in JSON. `task` comes first, so that lists of messages show it."""
+
+    task: str
+    id: str
+    queue_id: int = 0
+    delivery_count: int = 0
+    state: str = "acked"
+    """The state that the worker then gives the message: "acked" or "dead"."""
+    value: Any = None
+    reason: str = ""
+    """As in `JobFailed`. It is empty if the record has the return value."""
+    error: str = ""
+    traceback: str = ""
+
+    def encode(self) -> bytes:
+        """A value that JSON cannot hold becomes an error. Unlike msgspec, `json` keeps NaN and huge integers."""
+        try:
+            return json.dumps(msgspec.structs.asdict(self), separators=(",", ":")).encode()
+        except Exception as error:
+            return self._without_value(error).encode()
+
+    def failed(self, reason: str, error: str, trace: str) -> "Outcome":
+        return msgspec.structs.replace(
+            self,
+            state="dead",
+            reason=reason,
+            error=error[:_TEXT_LENGTH_MAX],
+            traceback=trace[-_TEXT_LENGTH_MAX:],
+        )
+
+    def _without_value(self, error: BaseException) -> "Outcome":
+        return msgspec.structs.replace(self, value=None, reason=_UNSTORABLE, error=describe(error))
+
+    def shortened(self, error: RaftqError) -> "Outcome":
+        """For a record that is too large for the log."""
+        if self.state == "acked":
+            return self._without_value(error)
+        return msgspec.structs.replace(self, error=self.error[:200], traceback="")
+
+    def status(self) -> MessageStatus:
+        if self.state == "acked":
+            return MessageStatus("acked")
+        return MessageStatus(self.state, self.reason, self.error)
+
+
+class Ending(NamedTuple):
+    """What is known of a job that is no longer waiting or running."""
+
+    status: MessageStatus
+    outcome: Outcome | None
+
+
+def trace_of(error: BaseException) -> str:
+    return "".join(traceback.format_exception(error))[-_TEXT_LENGTH_MAX:]
+
+
+def decode_outcome(record: bytes) -> Outcome:
+    """Raises: ValueError, RecursionError."""
+    return msgspec.convert(json.loads(record), Outcome)
+
+
+def shorten(record: bytes, error: RaftqError) -> bytes:
+    return decode_outcome(record).shortened(error).encode()
+
+
+def latest_outcome(records: Iterable[bytes], job_id: str) -> Outcome | None:
+    """Apply rule 3 to a key's records, oldest first."""
+    latest = None
+    for record in records:
+        with suppress(ValueError, RecursionError):  # Another program has written it.
+            outcome = decode_outcome(record)
+            if outcome.id == job_id and (latest is None or _replaces(outcome, latest)):
+                latest = outcome
+    return latest
+
+
+def _replaces(later: Outcome, earlier: Outcome) -> bool:
+    """A copy of the queue, or a new one with its name, counts its deliveries anew."""
+    return later.queue_id != earlier.queue_id or later.delivery_count >= earlier.delivery_count
+
+
+def result_of(job_id: str, ending: Ending, *, keeps_result: bool, declares_value: bool) -> Any:
+    """Apply rules 1 and 2. Raises: JobFailed, JobNotFound."""
+    status, outcome = ending
+    if status.state == "unknown":
+        if outcome is None:
+            raise not_found(job_id)
+        status = outcome.status()
+    if status.state != "acked":
+        raise _failure(job_id, status, outcome)
+    if outcome is not None and outcome.reason:
+        what = "has succeeded, but its return value cannot be stored"
+        if outcome.state == "dead":
+            what = "has failed, and was acknowledged by middleware"
+        raise _job_failed(job_id, what, outcome.reason, outcome.error, outcome.traceback)
+    if outcome is not None:
+        return outcome.value
+    if keeps_result:
+        raise JobNotFound(
+            f"the job {job_id} was acknowledged, but raftq does not have its result: that is older "
+            "than results_ttl, or something other than a worker's success has acknowledged the job"
+        )
+    if declares_value:  # None would contradict the task's annotation.
+        raise JobNotFound(
+            f"the job {job_id} has succeeded, but its task keeps no result; "
+            "declare it with @jobs.task(keep_result=True)"
+        )
+    return None
+
+
+def _failure(job_id: str, status: MessageStatus, outcome: Outcome | None) -> JobFailed:
+    error, trace = status.error, ""
+    if (
+        outcome is not None
+        and outcome.state == "dead"
+        and outcome.delivery_count >= status.delivery_count
+    ):
+        error, trace = outcome.error, outcome.traceback
+    what = (
+        "was cancelled" if status.reason == "cancelled" else f"is {status.state} ({status.reason})"
+    )
+    return _job_failed(job_id, what, status.reason, error, trace)
+
+
+def _job_failed(job_id: str, what: str, reason: str, error: str, trace: str) -> JobFailed:
+    failure = JobFailed(escape(f"the job {job_id} {what}: {error}".removesuffix(": ")))
+    failure.job_id = job_id
+    failure.reason = reason
+    failure.error = error
+    failure.traceback = trace
+    return failure

@@ -1,0 +1,161 @@
+"""The public `Task`, which turns a call into a message."""
+
+import secrets
+import time
+from collections.abc import Callable, Coroutine
+from copy import copy
+from functools import update_wrapper
+from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
+
+from raftq.client.options import Moment, duration_us, moment_us
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.many import check_extras
+from raftq.errors import InvalidArgument, InvalidCall
+from raftq.jobs.core.calls import Call, encode
+from raftq.jobs.core.queues import Outgoing
+from raftq.jobs.core.task_options import key_bytes
+from raftq.jobs.definitions import Definition, Registry, check_call, check_priority
+from raftq.jobs.job import Backend, Job
+from raftq.parsing import Duration
+
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
+
+
+class _Overrides(NamedTuple):
+    """The arguments of `using`. Times are in seconds."""
+
+    delay: float | None = None
+    deliver_at: float | None = None
+    priority: int | None = None
+    key: bytes | None = None
+
+
+class Task(Generic[Arguments, Result]):
+    """A function that `Jobs.task` has declared. Calling it runs it here, as before.
+
+    Attributes:
+        name: The name by which workers find it.
+    """
+
+    def __init__(
+        self, definition: Definition, tasks: Registry, backend: Callable[[], Backend]
+    ) -> None:
+        # Its `__dict__` is left out: the attributes of a wrapped task would replace these.
+        update_wrapper(self, definition.function, updated=())
+        self.name = definition.name
+        self._definition = definition
+        self._tasks = tasks
+        self._backend = backend
+        self._overrides = _Overrides()
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name!r}>"
+
+    def __call__(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        result: Result = self._definition.function(*args, **kwargs)
+        return result
+
+    def enqueue(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Job[Result]:
+        """Have a worker make this call. It returns once a majority of the nodes has stored the job.
+
+        Args:
+            *args: The task's positional arguments.
+            **kwargs: Its keyword arguments.
+
+        Raises:
+            InvalidCall: The arguments do not fit the signature, or are not plain JSON.
+            MessageTooLarge: They exceed the queue's `max_message_bytes`.
+            RaftqError: The cluster is unavailable. `outcome` says whether the job may be stored.
+        """
+        outgoing = self._outgoing(args, kwargs)
+        backend = self._backend()
+        return Job(backend.run(backend.send(outgoing)), backend, self._tasks)
+
+    async def aenqueue(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Job[Result]:
+        """The async form of `enqueue`. It works on any event loop.
+
+        Args:
+            *args: The task's positional arguments.
+            **kwargs: Its keyword arguments.
+        """
+        outgoing = self._outgoing(args, kwargs)
+        backend = self._backend()
+        return Job(await backend.run_async(backend.send(outgoing)), backend, self._tasks)
+
+    def using(
+        self,
+        *,
+        delay: Duration | None = None,
+        deliver_at: Moment | None = None,
+        priority: int | None = None,
+        key: str | bytes | int | None = None,
+    ) -> Self:
+        """Return a copy of the task whose jobs have other options: `task.using(delay="5m").enqueue()`.
+
+        Args:
+            delay: Seconds from the `enqueue` until the job may run.
+            deliver_at: In place of `delay`: an aware `datetime`, or seconds since 1970.
+            priority: Replaces the task's.
+            key: Replaces the task's. It is used as it is, and not as a template.
+
+        Raises:
+            InvalidArgument: An option is not valid.
+        """
+        if delay is not None and deliver_at is not None:
+            raise InvalidArgument("give either delay or deliver_at, not both")
+        overrides = self._overrides
+        if delay is not None:
+            seconds = duration_us(delay, "delay") / SECOND_US
+            overrides = overrides._replace(delay=seconds, deliver_at=None)
+        if deliver_at is not None:
+            seconds = moment_us(deliver_at, "deliver_at") / SECOND_US
+            overrides = overrides._replace(delay=None, deliver_at=seconds)
+        if priority is not None:
+            check_priority(priority)
+            overrides = overrides._replace(priority=priority)
+        if key is not None:
+            overrides = overrides._replace(key=key_bytes(key, "key"))
+            check_extras([overrides.key], None)
+        variant = copy(self)
+        variant._overrides = overrides  # noqa: SLF001
+        return variant
+
+    def _outgoing(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outgoing:
+        task, overrides = self._definition, self._overrides
+        check_call(task, Call(task=task.name, args=list(args), kwargs=kwargs))
+        delay = overrides.delay or None
+        call = Call(
+            task=task.name,
+            args=list(args),
+            kwargs=kwargs,
+            id=secrets.token_hex(16),
+            priority=int(task.priority if overrides.priority is None else overrides.priority),
+            run_after=overrides.deliver_at if delay is None else time.time() + delay,
+            dedup_id=task.dedup_id(args, kwargs),
+            options=task.call_options,
+        )
+        try:
+            body = encode(call)
+        except (ValueError, RecursionError) as error:
+            raise InvalidCall(f"the arguments of {task.name} are not plain JSON: {error}") from None
+        return Outgoing(
+            queue_name=task.queue_name,
+            call=call,
+            body=body,
+            key=overrides.key or task.key(task.options.key, args, kwargs),
+            may_get_own_key=True,
+            dedup_id=call.dedup_id,
+            delay=delay,
+            acks="quorum",  # No other mode learns the offset, which the job's id needs.
+        )
+
+
+class AsyncTask(Task[Arguments, Result]):
+    """The `Task` of an `async def`. Calling it returns a coroutine; `Result` is what that returns."""
+
+    def __call__(  # type: ignore[override]
+        self, /, *args: Arguments.args, **kwargs: Arguments.kwargs
+    ) -> Coroutine[Any, Any, Result]:
+        work: Coroutine[Any, Any, Result] = self._definition.function(*args, **kwargs)
+        return work

@@ -1,0 +1,255 @@
+"""The testing mode: it records calls, and runs them on demand, without a cluster."""
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import copy_context
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+from raftq.client.results import MessageStatus
+from raftq.errors import InvalidArgument, Timeout
+from raftq.jobs.context import Context, Retry, running
+from raftq.jobs.core.attempts import refuse_generator
+from raftq.jobs.core.calls import decode
+from raftq.jobs.core.queues import Outgoing, check_size
+from raftq.jobs.core.settings import Settings
+from raftq.jobs.definitions import Definition, Registry
+from raftq.jobs.ids import JobId, not_found
+from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, decode_outcome, trace_of
+from raftq.worker.logs import describe
+
+Result = TypeVar("Result")
+
+_ROUNDS_MAX: Final = 2_000
+"""More than a job's most attempts. Without a bound, a task that enqueues itself would hang a test."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordedCall:
+    """One `enqueue` in `Jobs.testing`.
+
+    Attributes:
+        task: The name of the task.
+        args: The positional arguments, as a worker would get them.
+        kwargs: Likewise, the keyword arguments.
+        id: The id of the job.
+        queue: The name of its queue, without the prefix.
+        priority: Its priority.
+        key: Its key, or None.
+        delay: The `delay` of `using`, in seconds, or None.
+        deliver_at: When it is due, in seconds since 1970; None if at once.
+    """
+
+    task: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+    id: str
+    queue: str
+    priority: int
+    key: bytes | None
+    delay: float | None
+    deliver_at: float | None
+
+
+class _RecordedJob:
+    """A `Tracker`."""
+
+    def __init__(
+        self, job_id: JobId, outgoing: Outgoing, task: Definition, attempts_max: int
+    ) -> None:
+        self.id = str(job_id)
+        self.task_name = task.name
+        self.keeps_result = task.keep_result
+        self.priority = outgoing.call.priority
+        self.now = MessageStatus("ready")
+        if outgoing.call.run_after is not None:
+            self.now = MessageStatus("delayed", until=outgoing.call.run_after)
+        self._body = outgoing.body
+        self._task = task
+        self._attempts_max = attempts_max
+        self._failures = 0
+        self._outcome: Outcome | None = None
+
+    async def status(self) -> MessageStatus:
+        return self.now
+
+    async def cancel(self) -> bool:
+        if self.now.state in {"ready", "delayed"}:
+            self.now = MessageStatus("discarded", "cancelled")
+        return self.now.reason == "cancelled"
+
+    async def wait(self, seconds: float | None) -> Ending:
+        del seconds  # Nothing would run the job meanwhile.
+        if self.now.state in UNFINISHED:
+            raise Timeout(
+                f"the job {self.id} has not run: in `jobs.testing()`, call `drain()` first"
+            )
+        return Ending(self.now, self._outcome if self.keeps_result else None)
+
+    @contextmanager
+    def attempt(self) -> Iterator[None]:
+        """Wrap `call` and `succeed`. It passes on the error of a job that is dead."""
+        deliveries = self.now.delivery_count + 1
+        self.now = MessageStatus("in_flight", delivery_count=deliveries)
+        context = Context(id=self.id, task=self.task_name, attempt=self._failures + 1, message=None)
+        try:
+            with running(context):
+                yield
+        except BaseException as error:
+            if isinstance(error, Retry):
+                self._failures += error.count
+                if not self._attempts_max or self._failures < self._attempts_max:
+                    self.now = MessageStatus("delayed", "", describe(error), deliveries)
+                    return
+            self.now = MessageStatus("dead", "rejected", describe(error), deliveries)
+            self._outcome = self._new_outcome().failed("rejected", describe(error), trace_of(error))
+            raise
+
+    def call(self) -> object:
+        call = decode(self._body)  # Each attempt gets arguments of its own.
+        return self._task.function(*call.args, **call.kwargs)
+
+    def succeed(self, value: object) -> None:
+        refuse_generator(value)
+        if self.keeps_result:
+            outcome = self._new_outcome()
+            outcome.value = value
+            self._outcome = decode_outcome(outcome.encode())
+        self.now = MessageStatus("acked")
+
+    def _new_outcome(self) -> Outcome:
+        return Outcome(task=self.task_name, id=self.id, delivery_count=self.now.delivery_count)
+
+
+class Recorded:
+    """What `Jobs.testing` yields.
+
+    Attributes:
+        calls: Each `enqueue` so far, in order, except those that a `dedup_id` has dropped.
+    """
+
+    def __init__(self) -> None:
+        self.calls: list[RecordedCall] = []
+        self._jobs: dict[str, _RecordedJob] = {}
+
+    def drain(self, *, delayed: bool = True) -> int:
+        """Run the waiting jobs on this thread, and those that they enqueue. Returns the number of attempts.
+
+        Higher priorities run first. A job that raises `Retry` runs again. Any other exception makes
+        its job dead, and leaves this call, so that the test fails; call it again for the rest.
+
+        Args:
+            delayed: Also run jobs that have a delay or have raised `Retry`, without waiting.
+
+        Raises:
+            InvalidArgument: The jobs keep enqueueing more, or retry without end.
+        """
+        attempts = 0
+        for job in self._due(delayed=delayed):
+            attempts += 1
+            with job.attempt():
+                value = job.call()
+                job.succeed(_run_to_end(value) if inspect.isawaitable(value) else value)
+        return attempts
+
+    async def adrain(self, *, delayed: bool = True) -> int:
+        """As `drain`, but async tasks run on the caller's event loop, and can use what that has opened.
+
+        Args:
+            delayed: As for `drain`.
+        """
+        attempts = 0
+        for job in self._due(delayed=delayed):
+            attempts += 1
+            with job.attempt():
+                value = job.call()
+                job.succeed(await value if inspect.isawaitable(value) else value)
+        return attempts
+
+    def _due(self, *, delayed: bool) -> Iterator[_RecordedJob]:
+        states = {"ready", "delayed"} if delayed else {"ready"}
+        for _ in range(_ROUNDS_MAX):
+            due = [job for job in list(self._jobs.values()) if job.now.state in states]
+            if not due:
+                return
+            due.sort(key=lambda job: (job.now.state == "delayed", -job.priority))
+            # An earlier job of the round may cancel a later one.
+            yield from (job for job in due if job.now.state in states)
+        raise InvalidArgument(
+            f"jobs are still being enqueued or retried after {_ROUNDS_MAX} rounds; "
+            "if a task repeats itself with a delay, use drain(delayed=False)"
+        )
+
+
+class RecordingBackend:
+    """A `Backend` whose coroutines never wait."""
+
+    def __init__(self, settings: Settings, tasks: Registry) -> None:
+        self.recorded = Recorded()
+        self._jobs = self.recorded._jobs  # noqa: SLF001 - the public class hides them from users.
+        self._settings = settings
+        self._tasks = tasks
+        self._originals: dict[str, _RecordedJob] = {}
+        """By dedup id."""
+
+    def run(self, work: Coroutine[Any, Any, Result]) -> Result:
+        try:
+            work.send(None)
+        except StopIteration as end:
+            result: Result = end.value
+            return result
+        raise AssertionError("a coroutine of the testing mode has waited")
+
+    async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result:
+        return await work
+
+    async def send(self, outgoing: Outgoing) -> _RecordedJob:
+        call = decode(outgoing.body)
+        task = self._tasks.get(call.task)
+        assert task is not None
+        assert call.id is not None
+        options = self._tasks.new_queue(self._settings, outgoing.queue_name)
+        check_size(outgoing.body, options.get("max_message_bytes"))
+        if call.dedup_id in self._originals:
+            return self._originals[call.dedup_id]
+        job_id = JobId(self._settings.queue(outgoing.queue_name), 0, len(self._jobs), call.id)
+        limits = filter(None, (task.options.delivery_limit, options["delivery_limit"]))
+        job = self._jobs[str(job_id)] = _RecordedJob(job_id, outgoing, task, min(limits, default=0))
+        if call.dedup_id is not None:
+            self._originals[call.dedup_id] = job
+        self.recorded.calls.append(
+            RecordedCall(
+                task=call.task,
+                args=call.args,
+                kwargs=call.kwargs,
+                id=job.id,
+                queue=outgoing.queue_name,
+                priority=call.priority,
+                key=outgoing.key,
+                delay=outgoing.delay,
+                deliver_at=call.run_after,
+            )
+        )
+        return job
+
+    async def find(self, job_id: str) -> _RecordedJob:
+        job = self._jobs.get(str(JobId.parse(job_id)))
+        if job is None:
+            raise not_found(job_id)
+        return job
+
+
+def _run_to_end(work: Awaitable[object]) -> object:
+    """Run an async task on a new event loop. That needs another thread if the caller's has one."""
+
+    async def main() -> object:
+        return await work
+
+    if asyncio._get_running_loop() is None:  # noqa: SLF001 - the documented form that does not raise.
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            return runner.run(main())
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(copy_context().run, asyncio.run, main()).result()

@@ -1,0 +1,72 @@
+"""Decides when a worker with `burst` has run out of work.
+
+It asks the cluster, because a message that is on its way to the worker is in no buffer yet. So the
+worker also waits for the jobs of other workers, which may fail or enqueue more.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from raftq.client.results import QueueDescription
+from raftq.errors import RaftqError
+from raftq.federation.queues import FederatedDescription
+
+_CHECK_SECONDS: Final = 0.1
+
+_EMPTY_CHECKS: Final = 2
+"""One is too few: between two descriptions, a job of the second queue can enqueue to the first and end."""
+
+_BLOCKED_CHECKS: Final = 20
+"""Ready messages that no worker has taken for this long are behind a delayed one with their key."""
+
+
+class Burst:
+    """`describe` returns a queue's counts for the worker's subscription."""
+
+    def __init__(
+        self, queues: Sequence[str], describe: Callable[[str], Awaitable[QueueDescription]]
+    ) -> None:
+        self._queues = queues
+        self._describe = describe
+
+    async def wait(self, is_busy: Callable[[], bool]) -> None:
+        """Return once nothing is ready or running. It waits through an outage. Raises: RaftqError."""
+        quiet_checks = 0
+        previous: list[QueueDescription] = []
+        while True:
+            await asyncio.sleep(_CHECK_SECONDS)
+            queues = None if is_busy() else await self._describe_all()
+            if queues is None or is_busy() or any(map(_has_work, queues)):
+                quiet_checks = 0
+                continue
+            if [each.counts for each in queues] != [each.counts for each in previous]:
+                quiet_checks = 0
+            previous = queues
+            quiet_checks += 1
+            may_be_blocked = any(map(_deliverable, queues))
+            if quiet_checks >= (_BLOCKED_CHECKS if may_be_blocked else _EMPTY_CHECKS):
+                return
+
+    async def _describe_all(self) -> list[QueueDescription] | None:
+        """None if a queue is unavailable."""
+        try:
+            return [await self._describe(name) for name in self._queues]
+        except RaftqError as error:
+            if not error.retriable:
+                raise
+            return None
+
+
+def _has_work(queue: QueueDescription) -> bool:
+    """Whether waiting is certain to be of use."""
+    if queue.in_flight or (isinstance(queue, FederatedDescription) and queue.unavailable):
+        return True
+    options = queue.options
+    has_rate = options.get("delivery_rate") or options.get("delivery_rate_per_key")
+    may_be_blocked = options.get("ordering") == "key" and queue.delayed and not has_rate
+    return _deliverable(queue) and not may_be_blocked
+
+
+def _deliverable(queue: QueueDescription) -> bool:
+    return bool(queue.ready) and not queue.config.get("paused")

@@ -1,0 +1,100 @@
+"""`"results": True` keeps results in the cluster."""
+
+import threading
+
+import django_in_process as here
+import pytest
+from django.core import checks
+from django_in_process import called, calls, working
+from waiting import until
+
+import raftq
+from raftq.contrib.django import declared
+from raftq.contrib.django.api import TaskResultDoesNotExist, base
+from raftq.contrib.django.records import task_error
+
+cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
+
+gate = threading.Event()
+
+
+def work_function(context, word):
+    if word == "flaky" and context.attempt == 1:
+        raise OSError
+    if word == "gated":
+        calls.put("started")
+        gate.wait(60)
+    return "x" * 2_000_000 if word == "large" else word
+
+
+@pytest.fixture
+def work(monkeypatch):
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    gate.clear()
+    yield base.task(takes_context=True)(work_function)
+    gate.set()
+
+
+def seen(result):
+    fresh = result.task.get_result(result.id)
+    value = fresh.return_value if fresh.status == "SUCCESSFUL" else None
+    return fresh.status, value, *(error.exception_class for error in fresh.errors)
+
+
+def test_a_result_follows_its_task(configured, work, client, prefix):
+    tasks = {work.module_path: {"dedup_id": "{word}"}}
+    with configured(results=True, results_ttl="2h", tasks=tasks):
+        assert checks.run_checks() == []
+        results = [work.enqueue(word) for word in ("flaky", "large", "flaky")]
+        assert seen(results[0]) == ("READY", None)
+        with working("--backoff=0"):
+            until(lambda: client.describe_queue(f"{prefix}default").settled == 2)
+            gated = work.enqueue("gated")
+            called()
+            until(lambda: seen(gated) == ("RUNNING", None))
+            gate.set()
+        assert seen(gated) == ("SUCCESSFUL", "gated")
+        assert seen(results[0]) == ("SUCCESSFUL", "flaky", OSError)
+        until(lambda: seen(results[2]) == seen(results[0]))
+        assert seen(results[1]) == ("SUCCESSFUL", None, raftq.MessageTooLarge)
+        with pytest.raises(TaskResultDoesNotExist):
+            work.get_result("0" * 32)
+    assert client.get_queue(f"{prefix}raftq-results").options["retain_seconds"] == 7_200
+
+
+def test_a_task_waits_for_its_result_to_be_stored(configured, work, client, prefix, caplog):
+    log = f"{prefix}raftq-results"
+    with configured(results=True):
+        result = work.enqueue("plain")
+        until(lambda: log in [each.name for each in client.list_queues()])
+        client.update_queue(log, max_message_bytes=10)
+        with working():
+            until(lambda: "wait until their results are stored" in caplog.text)
+            assert client.describe_queue(f"{prefix}default").in_flight == 1
+            client.update_queue(log, max_message_bytes="1MiB")
+            until(lambda: client.describe_queue(f"{prefix}default").settled)
+        assert seen(result)[0] == "SUCCESSFUL"
+
+
+def test_a_task_that_cannot_be_stopped_has_failed(configured, work, client, prefix):
+    tasks = {work.module_path: {"max_handling_time": "100ms", "delivery_limit": 1}}
+    with configured(results=True, tasks=tasks):
+        result = work.enqueue("gated")
+        with working():
+            called()
+            until(lambda: client.describe_queue(f"{prefix}default").dead)
+            gate.set()
+        assert seen(result) == ("FAILED", None, TimeoutError)
+
+
+def test_a_burst_ends_by_itself(configured, work):
+    with configured(results=True):
+        result = work.enqueue("plain")
+        with working("--burst") as worker:
+            until(lambda: worker._deadline.is_started)
+        assert seen(result) == ("SUCCESSFUL", "plain")
+
+
+def test_stored_errors_name_classes_that_release_0_5_0_has():
+    path = task_error(declared.UnknownTask()).exception_class_path
+    assert path == "raftq.contrib.django.declared.UnknownTask"

@@ -1,0 +1,131 @@
+"""`raftq worker --app` as a real process."""
+
+import asyncio
+import importlib
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import jobs_app
+import jobs_world as world
+import pytest
+from typer.testing import CliRunner
+
+import raftq
+from raftq.cli.main import app as command_line
+from raftq.jobs import JobFailed
+from raftq.launcher.processes import Processes
+
+cluster, prefix = world.cluster, world.prefix
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+def app(prefix, monkeypatch):
+    monkeypatch.setenv("JOBS_PREFIX", prefix)
+    yield importlib.reload(jobs_app)
+    jobs_app.jobs.close()
+
+
+def work(*flags, status=0, **env):
+    command = [
+        sys.executable,
+        "-m",
+        "raftq",
+        "worker",
+        "--app",
+        "jobs_app:jobs",
+        "--burst",
+        "--json",
+    ]
+    done = subprocess.run(
+        [*command, *flags],
+        cwd=Path(__file__).parent,
+        env=os.environ | env,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=200,
+        check=False,
+    )
+    assert done.returncode == status, done.stderr
+    return done
+
+
+def test_handler_processes_use_the_flags_and_report_every_end(app, cluster):
+    app.jobs.configure(cluster.url)
+    parent, crash, sleep = app.parent.enqueue(1), app.crashes.enqueue(), app.sleeps.enqueue()
+    done = work("--processes=1", "--url", cluster.url, JOBS_URL="raftq://127.0.0.1:1")
+    assert json.loads(done.stdout) == {"succeeded": 2, "failed": 3, "abandoned": 0}
+    assert app.jobs.get(parent.result()).result() == 2
+    with pytest.raises(JobFailed, match="killed by SIGKILL"):
+        crash.result()
+    with pytest.raises(JobFailed, match="soft_time_limit") as failed:
+        sleep.result()
+    assert "in sleeps" in failed.value.traceback
+    assert "WARNING raftq.worker: the handler asks for a retry of jobs_app.child" in done.stderr
+
+
+def test_the_applications_url_outranks_the_variable(app, cluster):
+    app.jobs.configure(cluster.url)
+    sleep, other = app.sleeps.enqueue(), app.parent.enqueue(1)
+    work("--queue=unruly", JOBS_URL=cluster.url, RAFTQ_URL="raftq://127.0.0.1:1")
+    assert (sleep.status().reason, other.status().state) == ("rejected", "ready")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ([], "give either"),
+        (["jobs_app:jobs"], "use --app"),
+        (["json:loads", "--app", "jobs_app:jobs"], "give either"),
+        (["--app", "json:loads"], "is function"),
+    ],
+)
+def test_a_wrong_command_says_what_to_do(arguments, text, monkeypatch):
+    monkeypatch.setattr("raftq.cli.messages.worker.buffer_output", lambda: None)
+    monkeypatch.setattr("raftq.cli.messages.worker.survive_hangup", lambda: None)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    result = CliRunner().invoke(command_line, ["worker", *arguments], env={"COLUMNS": "200"})
+    assert result.exit_code != 0
+    assert text in f"{result.output} {result.exception}"
+
+
+def test_each_user_needs_only_its_own_rights_over_tls(app, prefix, tmp_path):
+    nodes = Processes(1, data=tmp_path, tls=True, admin_password="the admin's password")
+
+    def url_of(user):
+        return f"raftqs://{user}:password-of-{user}@{nodes.addresses['n1'].clients}"
+
+    async def prepare():
+        await nodes.start()
+        async with nodes.client() as admin:
+            await admin.create_queue(f"{prefix}children", priorities=10)
+            await admin.create_queue(f"{prefix}raftq-results", index_keys=True)
+            for user, right in ("site", "send"), ("worker", "receive"):
+                await admin.create_user(user, password=f"password-of-{user}")
+                await admin.grant(user, [right], queues=f"{prefix}children")
+
+    async def grant(user, right):
+        async with nodes.client() as admin:
+            await admin.grant(user, [right], queues=f"{prefix}raftq-results")
+
+    try:
+        asyncio.run(prepare())
+        app.jobs.configure(url_of("site"), tls_ca=nodes.tls_ca)
+        job = app.child.enqueue(1)
+        flags = "--queue=children", "--url", url_of("worker"), "--tls-ca", str(nodes.tls_ca)
+        asyncio.run(grant("worker", "receive"))
+        assert "may not send" in " ".join(work(*flags, status=1).stderr.split())
+        asyncio.run(grant("worker", "send"))
+        work(*flags)
+        assert job.status().state == "acked"
+        with pytest.raises(raftq.AccessDenied):
+            job.result()
+        asyncio.run(grant("site", "receive"))
+        assert job.result() == 2
+    finally:
+        nodes.kill_all()
