@@ -72,6 +72,10 @@ class DepartureStatus(msgspec.Struct, frozen=True):
 class ClusterClient(PartitionClient):
     """A client of one cluster, with the operations that federations and mirrors use."""
 
+    async def has(self, rule: levels.Rule) -> bool:
+        """Whether the rule applies at this cluster's feature level."""
+        return rule.at((await self.status()).get("feature_level") or 1)
+
     async def current_queue(self, name: str) -> QueueInfo:
         """Look a queue up on the metadata leader. Raises: QueueNotFound."""
         return queue_info((await self.call(ops.METADATA(queue=name, fresh=True)))["queues"][0])
@@ -308,10 +312,6 @@ class MemberClient(ClusterClient):
         return await self._router.call(
             request, seconds, group=request["group"], no_retry=(QueueFull, StorageFull)
         )
-
-    async def has(self, rule: levels.Rule) -> bool:
-        """Whether the rule applies at this cluster's feature level."""
-        return rule.at((await self.status()).get("feature_level") or 1)
 
     def destination(self, queue: int = 0, revision: int = 0) -> Destination:
         """This cluster, as a source records it."""

@@ -67,6 +67,7 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.parsing import Duration
+from raftq.queue_options import OPTIONS
 from raftq.wire import operations as ops
 from raftq.wire.control import LETTERS_MAX, check_cursor, check_queue_name, check_subscription
 from raftq.wire.cursors import RESERVED_PREFIXES
@@ -725,7 +726,9 @@ class Administration:
             # This client has checked the names, so the node is older.
             if not (unknown := older_nodes.lacked_option(error)):
                 raise
-            requirement = f"the option {unknown} needs feature level {levels.FAIR_QUEUES.level}"
+            option = OPTIONS.get(unknown)
+            rule = (option and option.needs) or levels.FAIR_QUEUES
+            requirement = f"the option {unknown} needs feature level {rule.level}"
             raise older_nodes.too_old(requirement) from error
 
     async def _call_until_done(self, request: ops.Call[ops.Reply]) -> ops.Reply:

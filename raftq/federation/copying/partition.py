@@ -146,8 +146,7 @@ class RepublishingCopy:
         if self._removed.first_from(self.position) < stop:
             return False
         if self._target_takes_gaps is None:
-            status = await self._target.status()
-            self._target_takes_gaps = levels.SEQUENCE_GAPS.at(status.get("feature_level") or 1)
+            self._target_takes_gaps = await self._target.has(levels.SEQUENCE_GAPS)
         return self._target_takes_gaps
 
     async def _skip_to(self, offset: int) -> None:

@@ -1,17 +1,19 @@
 """Keeps the configuration of a mirror's target equal to that of its source."""
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, Final
 
+from raftq import levels
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.federation.member import ClusterClient
+from raftq.federation.member import ClusterClient, log
 from raftq.queue_options import OPTIONS, exported_options
 
 _NOT_MIRRORED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "never")
 _FIXED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "at creation")
 _PARTITIONING: Final = ("partitions", "min_partitions", "max_partitions", "partition_size")
-_NEEDING_INDEX: Final = ("keep_last", "forget_keys")
-"""A target that its user has created without `index_keys` would refuse these, and the mirror would stop."""
+_REMOVING: Final = ("keep_last", "forget_keys")
+"""A target without `index_keys`, or below their feature level, would refuse these, and the mirror would stop."""
 _DEFAULTS: Final = {
     name: each.default
     for name, each in OPTIONS.items()
@@ -26,6 +28,35 @@ def target_options(config: Mapping[str, Any]) -> dict[str, Any]:
     if options.get("ordering") == "timestamp":  # Every copy would arrive too late.
         del options["ordering"], options["reorder_window"]
     return options
+
+
+async def create(target: ClusterClient, name: str, config: Mapping[str, Any]) -> None:
+    """Create the target of a source with this `config`."""
+    options = await _within_level(target, name, target_options(config))
+    await target.create_queue(name, **options)
+
+
+async def _within_level(
+    target: ClusterClient, name: str, options: dict[str, Any]
+) -> dict[str, Any]:
+    """`follow` adds what this leaves out, once the target is upgraded."""
+    if options.keys().isdisjoint(_REMOVING) or await target.has(levels.REMOVAL):
+        return options
+    _warn_of_level(name)
+    return _without_removal(options)
+
+
+def _without_removal(options: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name not in _REMOVING}
+
+
+@lru_cache(256)
+def _warn_of_level(queue: str) -> None:
+    log.warning(
+        "the copy %r gets keep_last and forget_keys only once its cluster has feature level %d",
+        queue,
+        levels.REMOVAL.level,
+    )
 
 
 def _changeable(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -61,7 +92,8 @@ async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, A
         n: wanted.get(n) for n in wanted | present if wanted.get(n) != present.get(n)
     }
     if not queue.config.get("index_keys"):
-        changes = {name: value for name, value in changes.items() if name not in _NEEDING_INDEX}
+        changes = _without_removal(changes)
+    changes = await _within_level(target, queue.name, changes)
     partitioning = _partitioning(config)
     is_as_large = len(queue.groups) == partitioning["max_partitions"]
     if is_as_large and partitioning != _partitioning(queue.config):

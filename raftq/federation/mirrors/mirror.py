@@ -23,7 +23,7 @@ from raftq.federation.copying.partition import RepublishingCopy
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.member import ClusterClient, log
 from raftq.federation.mirrors.first_pass import FirstPass
-from raftq.federation.mirrors.following import follow, grow, target_options
+from raftq.federation.mirrors.following import create, follow, grow
 from raftq.federation.mirrors.holds import (
     Hold,
     HoldStatus,
@@ -382,7 +382,7 @@ class Mirror:
             await target.get_queue(name)
         except QueueNotFound:
             await self._check_versions(queue)
-            await target.create_queue(name, **target_options(queue.config))
+            await create(target, name, queue.config)
         other = await target.current_queue(name)
         if other.is_encrypted != queue.is_encrypted:
             raise InvalidArgument(f"only one side of {name!r} is encrypted; use a new target queue")

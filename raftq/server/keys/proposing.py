@@ -10,8 +10,8 @@ Rules:
    message that a failed command has left would stay for ever.
 4. An entry has few commands unless a writer is busy, because its apply delays the sends behind it. With a busy
    writer it has more, or removal would be limited by the time of a commit, and fall ever further behind.
-5. Unless `keep_last` has to hurry, it rests after each entry for as long as that took. Without the rest, a send
-   would wait for the sync of one such entry, and for the applies of two.
+5. Unless a writer is busy or `keep_last` is behind, it rests after each entry for as long as that took, up to
+   10 ms. Without the rest, a send would wait for the sync of one such entry, and for the applies of two.
 """
 
 import asyncio
