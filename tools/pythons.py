@@ -41,6 +41,7 @@ TESTS = (
     "tests/client",
     "tests/embedded",
     "tests/worker",
+    "tests/jobs",
     "tests/security/test_tls.py",
     "tests/django_backend/test_django_backend.py",  # Django 6 needs Python 3.12.
     "tests/django_backend/test_django_command.py",

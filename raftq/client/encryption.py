@@ -35,7 +35,7 @@ from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolEr
 from raftq.wire import operations as ops
 
 KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
-"""A client does not read it. Commands have no such flag, because other users can read arguments."""
+"""A client does not read it, but `Jobs` does. Commands have no such flag, because other users can read arguments."""
 KEY_BYTES: Final = 32
 FORMAT: Final = 1
 OVERHEAD_BYTES: Final = 45
@@ -144,6 +144,12 @@ class Keyring:
     def has(self, queue: str) -> bool:
         """Whether a key was given under this queue's name."""
         return queue in self._sealing
+
+    def borrow(self, queue: str, lenders: Iterable[str]) -> None:
+        """Encrypt a queue that has no key with the one that all `lenders` use, if there is such a key."""
+        numbers = {self._sealing[name] for name in lenders}
+        if len(numbers) == 1 and not self.has(queue) and not self.has("*"):
+            self._sealing[queue] = numbers.pop()
 
     def sealer(self, queue: str, *, is_encrypted: bool) -> Seal | None:
         """Return the function that encrypts bodies for a queue, or None if it is not encrypted.

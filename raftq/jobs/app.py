@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from raftq.client.api import ClientOptions
+from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.url import VARIABLE as URL_VARIABLE
 from raftq.errors import InvalidArgument, InvalidQueueName
@@ -50,10 +51,10 @@ class _Decorator(Protocol):
 
 
 class _Connection(NamedTuple):
-    """A backend, and the value of `RAFTQ_URL` when it was created."""
+    """A backend, and the values of the variables when it was created."""
 
     backend: ClusterBackend
-    url_variable: str | None
+    variables: list[str | None]
 
 
 class Jobs:
@@ -70,7 +71,8 @@ class Jobs:
         results_ttl: Seconds for which a result is kept. It applies when the log of results is created.
         results_options: More options for that log, such as `partitions` and `max_message_bytes`.
         unknown_task_timeout: Seconds for which a job waits for a worker that knows its task.
-        **client_options: Options of `AsyncClient`, such as `timeout`, `token` and `encryption_keys`.
+        **client_options: Options of `AsyncClient`, such as `timeout` and `token`. Without
+            `encryption_keys`, it reads `RAFTQ_ENCRYPTION_KEYS`.
 
     Raises:
         InvalidArgument: An option is not valid.
@@ -126,7 +128,10 @@ class Jobs:
         configured = self._configured | client_options
         if url is not None:
             configured["url"] = url
-        self._settings = Settings.read(self._given | configured)
+        settings = Settings.read(self._given | configured)
+        for task in self._tasks:
+            settings.check_key_name(task.queue_name)
+        self._settings = settings
         self._configured = configured
         self._connection = None  # It closes once no job and no call uses it.
 
@@ -256,7 +261,8 @@ class Jobs:
 
         Args:
             queues: The names to consume, without the prefix; by default those of all tasks.
-            **worker_options: Options of `Worker`, except `subscription` and `federation`.
+            **worker_options: Options of `Worker`, except `subscription` and `federation`. A client's
+                options apply only to the worker's own; `configure` also reaches what tasks enqueue.
 
         Raises:
             InvalidArgument: An option is not valid.
@@ -271,24 +277,20 @@ class Jobs:
         connection = {
             name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()
         }
-        settings = Settings.read(self._given | self._configured | connection)
+        settings = self._settings_with(connection)
         more_schedules = worker_options.pop("schedules", ())
         return Worker(
             JobHandler(settings, self._tasks, plan),
             [settings.queue(name) for name in names],
             url=settings.url,
             schedules=[*(each.schedule for each in schedules), *more_schedules],
-            **settings.client_options,
+            **settings.client,
             **worker_options,
         )
 
-    def queue_names(self) -> list[str]:
-        """Internal: the queues of the tasks that are declared so far, without the prefix."""
-        return sorted({task.queue_name for task in self._tasks})
-
     def _queue_names(self, given: str | Sequence[str] | None) -> list[str]:
         if given is None:
-            return self.queue_names() or ["default"]
+            return sorted({task.queue_name for task in self._tasks}) or ["default"]
         names = (
             list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
         )
@@ -324,7 +326,10 @@ class Jobs:
             self._recording = outer
 
     def close(self) -> None:
-        """Disconnect now, and not only when the program ends. A later `enqueue` or `get` connects again."""
+        """Disconnect now, and not only when the program ends. Earlier `Job` objects stop working.
+
+        A later `enqueue` or `get` connects again.
+        """
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.backend.close()
@@ -334,15 +339,22 @@ class Jobs:
         await asyncio.to_thread(self.close)
 
     def _backend(self) -> Backend:
-        """The client is replaced when `RAFTQ_URL` changes, as it does between tests."""
+        """The client is replaced when a variable changes, as `RAFTQ_URL` does between tests."""
         if self._recording is not None:
             return self._recording
-        url_variable = None if self._settings.url else os.environ.get(URL_VARIABLE)
+        variables = [os.environ.get(name) for name in (URL_VARIABLE, KEYS_VARIABLE)]
         connection = self._connection
-        if connection is None or connection.url_variable != url_variable:
-            backend = ClusterBackend(self._settings, self._tasks)
-            connection = self._connection = _Connection(backend, url_variable)
+        if connection is None or connection.variables != variables:
+            backend = ClusterBackend(self._settings_with({}), self._tasks)
+            connection = self._connection = _Connection(backend, variables)
         return connection.backend
+
+    def _settings_with(self, client_options: dict[str, Any]) -> Settings:
+        """Senders read the same keys as workers do. Otherwise one could create a queue without encryption."""
+        given = self._given | self._configured | client_options
+        if given.get("encryption_keys") is None:
+            given["encryption_keys"] = read_keys(os.environ.get(KEYS_VARIABLE, ""))
+        return Settings.read(given)
 
 
 def _load_handler(

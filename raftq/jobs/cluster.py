@@ -1,6 +1,7 @@
 """Sends, finds and follows jobs through a cluster."""
 
 import asyncio
+import logging
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -13,7 +14,7 @@ from raftq.client.stored import read_stored
 from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound, RaftqError, Timeout
 from raftq.jobs.core.calls import MalformedTask, decode
 from raftq.jobs.core.client_thread import ClientThread
-from raftq.jobs.core.queues import NOT_ORDERED_BY_KEY, Outgoing, TaskQueues, log, uses_keys
+from raftq.jobs.core.queues import NOT_ORDERED_BY_KEY, Outgoing, TaskQueues, uses_keys
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Registry
@@ -129,7 +130,7 @@ class ClusterJobs:
             self._checked_for_results.add(queue_name)
         queue = await self._queues.summary(queue_name)
         if outgoing.key is not None and not uses_keys(queue):
-            _warn_of_unused_keys(queue.name)
+            _warn_of_unused_keys(self._settings.log, queue.name)
         receipt = await self._queues.send(outgoing)
         assert call.id is not None
         job_id = JobId.at(
@@ -141,6 +142,16 @@ class ClusterJobs:
         job_id = JobId.parse(text)
         if not job_id.queue.startswith(self._settings.queue_prefix):
             raise not_found(job_id)
+        try:
+            return await self._find(job_id)
+        except AccessDenied as error:
+            # A guessed id can name another application's queue. A reader without tasks cannot tell.
+            own = {self._settings.queue(task.queue_name) for task in self._tasks}
+            if own and job_id.queue not in own:
+                raise not_found(job_id) from error
+            raise
+
+    async def _find(self, job_id: JobId) -> ClusterJob:
         with suppress(QueueNotFound, InvalidQueueName, MalformedTask):
             stored = await read_stored(
                 self._client, job_id.queue, partition=job_id.partition, offset=job_id.offset
@@ -172,7 +183,7 @@ class ClusterBackend(ClusterJobs):
     """A `Backend` with a client of its own. Raises: InvalidArgument."""
 
     def __init__(self, settings: Settings, tasks: Registry) -> None:
-        thread = ClientThread(settings.url, settings.client_options)
+        thread = ClientThread(settings.url, settings.client)
         super().__init__(thread.client, settings, tasks)
         self.run = thread.run
         self.run_async = thread.run_async
@@ -184,5 +195,5 @@ async def _read_outcome(results: ResultLog, job_id: JobId) -> Outcome | None:
 
 
 @lru_cache(256)
-def _warn_of_unused_keys(queue: str) -> None:
+def _warn_of_unused_keys(log: logging.Logger, queue: str) -> None:
     log.warning("the queue %r %s", queue, NOT_ORDERED_BY_KEY)

@@ -15,6 +15,7 @@ from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
 from raftq.jobs.core.startup import TaskSchedule
 from raftq.jobs.core.task_options import Declaration
 from raftq.worker import Schedule
+from raftq.worker.loading import signature_of
 
 DELIVERY_LIMIT: Final = 30
 _BACKOFF_SECONDS: Final = 10.0
@@ -36,7 +37,7 @@ class Definition(Declaration):
 
     def check(self, settings: Settings) -> None:
         """Raises: InvalidArgument, InvalidQueueName."""
-        settings.queue(self.queue_name)
+        settings.check_key_name(self.queue_name)
         if self.queue_name == RESULTS_LOG:
             raise InvalidArgument(f"the queue {RESULTS_LOG!r} is the log of results; use another")
         check_priority(self.priority)
@@ -51,11 +52,14 @@ class Definition(Declaration):
             options[_KEEP_RESULT] = True
         return options or None
 
-    @property
+    @cached_property
     def declares_value(self) -> bool:
         """Whether its annotation says that it returns something."""
-        annotations = getattr(self.function, "__annotations__", {})
-        return annotations.get("return") not in (None, NoneType, "None")
+        try:
+            signature = signature_of(self.function, follow_wrapped=True)
+        except ValueError:  # Some built-in functions have none.
+            return False
+        return signature.return_annotation not in (signature.empty, None, NoneType, "None")
 
     def schedule(self, settings: Settings) -> TaskSchedule | None:
         """Raises: InvalidArgument."""
@@ -71,7 +75,7 @@ class Definition(Declaration):
             key=self.key(self.options.key, (), {}),
             **self.timing,
         )
-        return TaskSchedule(self.queue_name, self.priority, schedule)
+        return TaskSchedule(self.name, self.queue_name, self.priority, schedule)
 
 
 class Registry:
@@ -95,6 +99,17 @@ class Registry:
 
     def on(self, queue_name: str) -> list[Definition]:
         return [task for task in self if task.queue_name == queue_name]
+
+    def why_unknown(self, name: str) -> str:
+        """A module that is imported under two names gives its tasks two names."""
+        function_name = name.rpartition(".")[2]
+        similar = [task.name for task in self if task.name.rpartition(".")[2] == function_name]
+        advice = "deploy the code that has it"
+        if similar:
+            advice += (
+                f", or if it is {similar[0]!r}, import its module under the same name everywhere"
+            )
+        return f"{name[:_NAME_LENGTH_MAX]!r} is not declared in this worker; {advice}"
 
     def keeps_result(self, call: Call) -> bool:
         task = self.get(call.task)

@@ -27,16 +27,15 @@ from raftq.jobs.core.calls import Call, MalformedTask, UnknownTask, decode
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
-from raftq.jobs.core.startup import TaskSchedule, prepare_queue, prepare_results, time_limit_of
+from raftq.jobs.core.startup import TaskSchedule, Workload, prepare_queues, prepare_results
 from raftq.jobs.core.task_options import TaskOptions, sent_options
 from raftq.jobs.core.time_limits import (
     call_with_soft_limit,
     require_main_thread,
-    warn_of_time_limits,
 )
 from raftq.jobs.definitions import Definition, Registry
 from raftq.jobs.ids import JobId
-from raftq.jobs.outcomes import Outcome, shorten, trace_of
+from raftq.jobs.outcomes import Outcome, trace_of
 from raftq.worker.jobs import (
     JobEnding,
     JobOptions,
@@ -90,43 +89,43 @@ class JobHandler(SupervisedHandler):
 
     async def open(self, client: QueueClient[Any], facts: WorkerFacts) -> None:
         assert isinstance(client, BaseClient), "`Jobs.worker` refuses a federation"
-        names = self._plan.queue_names
-        own_tasks = [task for name in names for task in self._tasks.on(name)]
+        settings = self._settings
+        work = Workload(self._plan.queue_names, list(self._tasks), self._plan.schedules)
+        own_tasks = work.tasks_on(*work.queue_names)
         if not facts.has_main_thread:
             require_main_thread(own_tasks)
-        queues = TaskQueues(client, self._settings, partial(self._tasks.new_queue, self._settings))
-        for name in names:
-            tasks = self._tasks.on(name)
-            has_keys = any(task.options.key for task in tasks)
-            queue = await prepare_queue(queues, name, tasks, has_keys=has_keys)
-            warn_of_time_limits(
-                tasks,
-                time_limit_of(queue, facts.max_handling_time),
-                can_stop=lambda task: facts.has_processes or task.is_async,
-            )
-        for each in self._plan.schedules:
-            queue = queues.known(each.queue_name) or await prepare_queue(
-                queues, each.queue_name, (), has_keys=False
-            )
-            each.fit_to(queue, may_get_own_key=True)
+        queues = TaskQueues(client, settings, partial(self._tasks.new_queue, settings))
+        await prepare_queues(
+            queues,
+            work,
+            keyed={task.queue_name for task in self._tasks if task.options.key},
+            may_get_own_key=lambda _: True,
+            max_handling_time=facts.max_handling_time,
+            can_stop=lambda task: facts.has_processes or task.is_async,
+        )
         self._results = ResultLog(client, queues)
-        if with_results := sorted({task.queue_name for task in own_tasks if task.keep_result}):
-            await prepare_results(self._results, self._settings, with_results)
-        if own_tasks:
-            log.info("running the tasks %s", ", ".join(sorted(task.name for task in own_tasks)))
-        else:
-            log.warning(
-                "no task is declared for these queues; import the modules that declare them"
-            )
+        with_results = [
+            name
+            for name in work.queue_names
+            if any(task.keep_result for task in self._tasks.on(name))
+        ]
+        if with_results:
+            await prepare_results(self._results, settings, with_results)
+        for name in work.queue_names:
+            if names := sorted(task.name for task in self._tasks.on(name)):
+                log.info("the queue %r has the tasks %s", name, ", ".join(names))
+            else:
+                log.warning(
+                    "no task is declared for the queue %r; check its name, and import the tasks' modules",
+                    name,
+                )
 
     def job_options(self, message: BaseMessage) -> JobOptions:
-        try:
-            call = decode(message.body)
-        except MalformedTask:
-            return JobOptions()
+        return job_options(message, self._options_of)._replace(caps_queue_backoff=True)
+
+    def _options_of(self, call: Call) -> TaskOptions:
         task = self._tasks.get(call.task)
-        options = TaskOptions.read(sent_options(call)) if task is None else task.options
-        return job_options(call, message, options)._replace(caps_queue_backoff=True)
+        return TaskOptions.read(sent_options(call)) if task is None else task.options
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
         has_value = ending.failure is None and ending.details is not None
@@ -138,16 +137,18 @@ class JobHandler(SupervisedHandler):
             return None
         if not self._tasks.keeps_result(call):
             return None
-        record = ending.details or b""
-        if ending.failure is not None:
-            trace = record.decode(errors="replace")
-            record = (
-                _outcome(call, message).failed(ending.dead_reason, ending.failure, trace).encode()
-            )
+        outcome = _outcome(call, message)
+        details = ending.details or b""
+        if ending.failure is None:
+            record = details
+        else:
+            trace = details.decode(errors="replace")
+            outcome = outcome.failed(ending.dead_reason, ending.failure, trace)
+            record = outcome.encode()
         assert self._results is not None
         queue_name = message.queue.removeprefix(self._settings.queue_prefix)
         token = JobId.of(call, message).token
-        return self._results.write_until_stored(queue_name, token, record, shorten)
+        return self._results.write_until_stored(queue_name, token, record, outcome.encode_short)
 
     # --- Where the tasks run -----------------------------------------------------------------
 
@@ -177,9 +178,7 @@ class JobHandler(SupervisedHandler):
         attempt = self._attempts[message]
         call, task = attempt.call, attempt.task
         if task is None:
-            problem = (
-                f"{call.task[:200]!r} is not declared in this worker; deploy the code that has it"
-            )
+            problem = self._tasks.why_unknown(call.task)
             self._wait_for_newer_worker(call, message, problem)
             raise UnknownTask(problem)
         # The sender has bound the arguments, so even a missing one shows another version of the task.

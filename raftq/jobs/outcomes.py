@@ -62,11 +62,11 @@ class Outcome(msgspec.Struct, kw_only=True):
     def _without_value(self, error: BaseException) -> "Outcome":
         return msgspec.structs.replace(self, value=None, reason=_UNSTORABLE, error=describe(error))
 
-    def shortened(self, error: RaftqError) -> "Outcome":
+    def encode_short(self, error: RaftqError) -> bytes:
         """For a record that is too large for the log."""
         if self.state == "acked":
-            return self._without_value(error)
-        return msgspec.structs.replace(self, error=self.error[:200], traceback="")
+            return self._without_value(error).encode()
+        return msgspec.structs.replace(self, error=self.error[:200], traceback="").encode()
 
     def status(self) -> MessageStatus:
         if self.state == "acked":
@@ -88,10 +88,6 @@ def trace_of(error: BaseException) -> str:
 def decode_outcome(record: bytes) -> Outcome:
     """Raises: ValueError, RecursionError."""
     return msgspec.convert(json.loads(record), Outcome)
-
-
-def shorten(record: bytes, error: RaftqError) -> bytes:
-    return decode_outcome(record).shortened(error).encode()
 
 
 def latest_outcome(records: Iterable[bytes], job_id: str) -> Outcome | None:

@@ -2,8 +2,7 @@
 
 import secrets
 import time
-from collections.abc import Callable, Coroutine
-from copy import copy
+from collections.abc import Callable
 from functools import update_wrapper
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
 
@@ -51,6 +50,10 @@ class Task(Generic[Arguments, Result]):
 
     def __repr__(self) -> str:
         return f"<Task {self.name!r}>"
+
+    def __reduce__(self) -> str:
+        """Pickle it by its name, as a function."""
+        return getattr(self._definition.function, "__qualname__", self.name)
 
     def __call__(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         result: Result = self._definition.function(*args, **kwargs)
@@ -117,7 +120,7 @@ class Task(Generic[Arguments, Result]):
         if key is not None:
             overrides = overrides._replace(key=key_bytes(key, "key"))
             check_extras([overrides.key], None)
-        variant = copy(self)
+        variant = type(self)(self._definition, self._tasks, self._backend)
         variant._overrides = overrides  # noqa: SLF001
         return variant
 
@@ -154,8 +157,9 @@ class Task(Generic[Arguments, Result]):
 class AsyncTask(Task[Arguments, Result]):
     """The `Task` of an `async def`. Calling it returns a coroutine; `Result` is what that returns."""
 
-    def __call__(  # type: ignore[override]
+    # Frameworks look at this method to decide whether to await a call.
+    async def __call__(  # type: ignore[override]
         self, /, *args: Arguments.args, **kwargs: Arguments.kwargs
-    ) -> Coroutine[Any, Any, Result]:
-        work: Coroutine[Any, Any, Result] = self._definition.function(*args, **kwargs)
-        return work
+    ) -> Result:
+        result: Result = await self._definition.function(*args, **kwargs)
+        return result

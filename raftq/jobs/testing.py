@@ -64,6 +64,7 @@ class _RecordedJob:
         self.task_name = task.name
         self.keeps_result = task.keep_result
         self.priority = outgoing.call.priority
+        self.order_key = outgoing.queue_name, outgoing.key or self.id
         self.now = MessageStatus("ready")
         if outgoing.call.run_after is not None:
             self.now = MessageStatus("delayed", until=outgoing.call.run_after)
@@ -138,7 +139,7 @@ class Recorded:
     def drain(self, *, delayed: bool = True) -> int:
         """Run the waiting jobs on this thread, and those that they enqueue. Returns the number of attempts.
 
-        Higher priorities run first. A job that raises `Retry` runs again. Any other exception makes
+        Higher priorities run first, and jobs with one key in order. A job that raises `Retry` runs again. Any other exception makes
         its job dead, and leaves this call, so that the test fails; call it again for the rest.
 
         Args:
@@ -172,16 +173,28 @@ class Recorded:
     def _due(self, *, delayed: bool) -> Iterator[_RecordedJob]:
         states = {"ready", "delayed"} if delayed else {"ready"}
         for _ in range(_ROUNDS_MAX):
-            due = [job for job in list(self._jobs.values()) if job.now.state in states]
+            due = [lane for lane in self._lanes() if lane[0].now.state in states]
             if not due:
                 return
-            due.sort(key=lambda job: (job.now.state == "delayed", -job.priority))
-            # An earlier job of the round may cancel a later one.
-            yield from (job for job in due if job.now.state in states)
+            due.sort(key=lambda lane: (lane[0].now.state == "delayed", -lane[0].priority))
+            for lane in due:
+                for job in lane:
+                    if job.now.state in states:  # An earlier job may have cancelled it.
+                        yield job
+                    if job.now.state in UNFINISHED:
+                        break
         raise InvalidArgument(
             f"jobs are still being enqueued or retried after {_ROUNDS_MAX} rounds; "
             "if a task repeats itself with a delay, use drain(delayed=False)"
         )
+
+    def _lanes(self) -> list[list[_RecordedJob]]:
+        """The unfinished jobs, grouped so that each must wait for those before it in its group."""
+        by_key: dict[object, list[_RecordedJob]] = {}
+        for job in list(self._jobs.values()):
+            if job.now.state in UNFINISHED:
+                by_key.setdefault(job.order_key, []).append(job)
+        return list(by_key.values())
 
 
 class RecordingBackend:

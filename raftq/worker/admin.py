@@ -71,15 +71,21 @@ class WorkerCollector(Collector):
         stuck = GaugeMetricFamily(
             "raftq_worker_jobs_stuck", "Overdue handlers that cannot be stopped.", labels=["queue"]
         )
+        storing = GaugeMetricFamily(
+            "raftq_worker_jobs_storing",
+            "Finished jobs whose results are not stored yet.",
+            labels=["queue"],
+        )
         by_queue: dict[tuple[str, ...], EndedJobs] = {}
         by_task: dict[tuple[str, ...], EndedJobs] = {}
         for queue, jobs in health.queues.items():
             running.add_metric([queue], jobs.running)
             stuck.add_metric([queue], jobs.stuck)
+            storing.add_metric([queue], jobs.storing)
             by_queue[queue,] = jobs
             for task, of_task in list(jobs.by_task.items()):  # The client's thread adds to it.
                 by_task[queue, task] = of_task
-        yield from (running, stuck)
+        yield from (running, stuck, storing)
         yield from _ended_metrics("job", "handler calls", ["queue"], by_queue)
         yield from _ended_metrics("task", "attempts at tasks", ["queue", "task"], by_task)
 

@@ -30,7 +30,7 @@ from raftq.worker.jobs import (
     options_of,
     runs_alone,
 )
-from raftq.worker.logs import escape, log
+from raftq.worker.logs import describe, escape, log
 from raftq.worker.recurring import ScheduleSender
 from raftq.worker.shutdown import ShutdownDeadline
 
@@ -74,7 +74,7 @@ class _Overdue(str):
 
 @dataclass(slots=True)
 class WorkerStats:
-    """Handler calls that returned, that raised, and that were still running at shutdown."""
+    """Handler calls that returned, that raised, and that were unfinished at shutdown, if only for their result."""
 
     succeeded: int = 0
     failed: int = 0
@@ -286,7 +286,8 @@ class JobDispatcher:
         if self._schedules is not None:
             await self._schedules.run(only_due=self._burst is not None)
         if self._burst is not None:
-            await self._burst.wait(lambda: bool(self._running))
+            # While a process is being replaced, ready messages wait although nothing blocks them.
+            await self._burst.wait(lambda: bool(self._running) or self._runner.free <= 0)
             log.info("nothing is ready or running")
             self.stop()
 
@@ -417,13 +418,32 @@ class JobDispatcher:
         # A handler that could not be stopped may still write to its report.
         report = job.report if loss is None else JobReport()
         if (handler := self._policy.supervised) is not None:
-            dead_reason = _dead_reason(consumer, job, report) if reason else ""
+            has_failed = reason not in {None, NOT_STARTED}
+            dead_reason = _dead_reason(consumer, job, report) if has_failed else ""
             ending = JobEnding(reason, dead_reason, report.details, loss)
             if (work := handler.job_ended(job.message, ending)) is not None:
                 if reason is None:
                     self._free_slot_early(job)
-                await work
+                problem = await self._store(consumer, job, work)
+                reason = problem or reason
         await self._settle(consumer, job, report, reason)
+
+    async def _store(self, consumer: PolledConsumer, job: Job, work: Awaitable[None]) -> str | None:
+        """Await the work of `job_ended`. If that fails, return why: the job then fails, and not the worker."""
+        jobs = self._health.queues[consumer.info.name]
+        jobs.storing += 1
+        try:
+            await work
+        except asyncio.CancelledError:
+            self._stats.abandoned += 1
+            log.warning("abandoned the result of %s; the message will be redelivered", job.label)
+            raise
+        except Exception as error:
+            log.exception("cannot store the result of %s", job.label)
+            return describe(error)
+        finally:
+            jobs.storing -= 1
+        return None
 
     def _free_slot_early(self, job: Job) -> None:
         """Let the next job start, so that several results share a write.
@@ -464,18 +484,19 @@ class JobDispatcher:
 
     def _delay(self, consumer: PolledConsumer, job: Job) -> float:
         """The seconds until the next attempt. With 0, the queue applies its own backoff."""
-        first = job.options.backoff
-        limit = max(self._policy.max_backoff, first or 0)
-        if first is None:
-            first = self._policy.backoff
-        if first is None:
-            of_queue = consumer.info.config.get("backoff_us", 0) / SECOND_US
-            if of_queue and not job.options.caps_queue_backoff:
-                return 0.0
-            first = of_queue or DEFAULT_BACKOFF
-            limit = max(limit, of_queue)
-        pause = Backoff(first=first, limit=limit).pause(job.message.failures)
-        return pause * self._policy.uniform(0.5, 1)
+        policy, own = self._policy, job.options.backoff
+        of_queue = consumer.info.config.get("backoff_us", 0) / SECOND_US
+        if own is not None:
+            backoff = Backoff(first=own, limit=max(policy.max_backoff, own))
+        elif policy.backoff is not None:
+            backoff = Backoff(first=policy.backoff, limit=policy.max_backoff)
+        elif not of_queue:
+            backoff = Backoff(first=DEFAULT_BACKOFF, limit=policy.max_backoff)
+        elif job.options.caps_queue_backoff:
+            backoff = Backoff(first=of_queue, limit=max(policy.max_backoff, of_queue))
+        else:
+            return 0.0
+        return backoff.pause(job.message.failures) * policy.uniform(0.5, 1)
 
 
 def _dead_reason(consumer: PolledConsumer, job: Job, report: JobReport) -> str:

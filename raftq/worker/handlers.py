@@ -215,7 +215,8 @@ class HandlerRunner:
         result = self._handler(job.message)
         if inspect.isawaitable(result):  # A lambda or decorator around an async function.
             work = self._await_returned(result, job)
-            if failure := asyncio.run_coroutine_threadsafe(work, self._loop).result():
+            failure = asyncio.run_coroutine_threadsafe(work, self._loop).result()
+            if failure is not None:  # An exception with `__len__` can be false.
                 raise failure
 
     async def _await_returned(self, result: Awaitable[object], job: Job) -> BaseException | None:
@@ -236,7 +237,8 @@ class HandlerRunner:
                 # Middleware is entered within the time limit and left outside it, so that it sees
                 # the `TimeoutError` and not a cancellation.
                 async with AsyncExitStack() as stack:
-                    if failure := await self._finish(self._enter_and_call(stack, job), job):
+                    failure = await self._finish(self._enter_and_call(stack, job), job)
+                    if failure is not None:
                         raise failure
         except BaseException as error:
             task = asyncio.current_task(self._loop)

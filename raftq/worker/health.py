@@ -43,6 +43,8 @@ class QueueJobs(EndedJobs):
         self.running = 0
         self.stuck = 0
         """Running handlers that have exceeded their time limit and cannot be stopped."""
+        self.storing = 0
+        """Jobs that have ended, and wait until their results are stored."""
         self.by_task = defaultdict[str, EndedJobs](EndedJobs)
 
     def of_task(self, name: str) -> EndedJobs:

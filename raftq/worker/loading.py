@@ -27,12 +27,23 @@ def check_call(function: Callable[..., object], role: str, *, takes_message: boo
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidArgument(f"{role} cannot be a generator: remove its `yield`")
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*[None] * takes_message)
+        signature_of(function, follow_wrapped=False).bind(*[None] * takes_message)
     except TypeError as error:
         wanted = "one argument, the message" if takes_message else "no arguments"
         raise InvalidArgument(f"{role} takes {wanted}: {error}") from None
     except ValueError:
         pass  # Some built-in functions have no signature.
+
+
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool) -> inspect.Signature:
+    """From Python 3.14 on, `inspect.signature` evaluates annotations, whose names may exist only for type checkers."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format  # noqa: PLC0415
+
+        return inspect.signature(
+            function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+        )
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
 
 
 def is_async(handler: Callable[..., object]) -> bool:

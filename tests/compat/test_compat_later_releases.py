@@ -452,7 +452,7 @@ def test_jobs_outlast_an_upgrade_and_results_wait_for_it(tree_of, tmp_path):
         for refused in (backlog[0].status, backlog[0].cancel, jobs.worker().run):
             with pytest.raises(raftq.UnsupportedVersion):
                 refused()
-        with pytest.raises(raftq.UnsupportedVersion):
+        with pytest.raises(raftq.UnsupportedVersion, match="level 6"):
             double.enqueue(1)
         restart(nodes, "n1", CURRENT)
         wait_for_level(nodes, FEATURE_LEVEL)

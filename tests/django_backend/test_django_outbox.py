@@ -30,6 +30,7 @@ import raftq
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import TaskResultDoesNotExist, base, signals
 from raftq.contrib.django.enqueueing import OutgoingTask
+from raftq.contrib.django.log_records import LogRecords
 from raftq.contrib.django.outbox import relay, sending
 from raftq.contrib.django.outbox.models import OutboxTask
 from raftq.contrib.django.outbox.rows import OutboxRows
@@ -310,6 +311,19 @@ def test_a_full_queue_blocks_no_other(with_outbox, stored, monkeypatch):
         relay_once()
     assert stored("mail") == [2]
     assert (rows.get().error, rows.get().refusals) == ("QueueFull: full", 1)
+
+
+def test_a_row_has_a_result_while_the_log_is_down_and_a_burst_relays_it(with_outbox):
+    with with_outbox(results=True):
+        with outage():
+            result = pack.enqueue(1)
+        with failing(LogRecords, "read", raftq.Timeout("down")):
+            assert pack.get_result(result.id).status == "READY"
+            with pytest.raises(raftq.Timeout):
+                pack.get_result("0" * 32)
+        with working("--burst"):
+            assert not rows.exists()
+            called()
 
 
 def test_a_relay_leaves_other_backends_rows_alone(with_outbox, stored):

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app as command_line
-from raftq.jobs import JobFailed
+from raftq.jobs import JobFailed, Jobs
 from raftq.launcher.processes import Processes
 
 cluster, prefix = world.cluster, world.prefix
@@ -30,14 +30,14 @@ def app(prefix, monkeypatch):
     jobs_app.jobs.close()
 
 
-def work(*flags, status=0, **env):
+def work(*flags, app="jobs_app:jobs", status=0, **env):
     command = [
         sys.executable,
         "-m",
         "raftq",
         "worker",
         "--app",
-        "jobs_app:jobs",
+        app,
         "--burst",
         "--json",
     ]
@@ -74,6 +74,28 @@ def test_the_applications_url_outranks_the_variable(app, cluster):
     sleep, other = app.sleeps.enqueue(), app.parent.enqueue(1)
     work("--queue=unruly", JOBS_URL=cluster.url, RAFTQ_URL="raftq://127.0.0.1:1")
     assert (sleep.status().reason, other.status().state) == ("rejected", "ready")
+
+
+def test_a_burst_waits_for_a_slow_replacement_of_its_process(tmp_path, cluster, prefix):
+    """The file is in a package, so its tasks must get the package's name."""
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/__init__.py").touch()
+    (tmp_path / "shop/tasks.py").write_text(
+        "import time\n"
+        "from raftq.jobs import Jobs\n"
+        f"jobs = Jobs({cluster.url!r}, queue_prefix={prefix!r})\n"
+        "@jobs.task(key='{account}')\n"
+        "def book(account): ...\n"
+        "def start(): time.sleep(2.5)\n"
+    )
+    jobs = Jobs(cluster.url, queue_prefix=prefix)
+    book = jobs.task(name="shop.tasks.book", key="{account}")(lambda account: None)
+    book.using(delay="1h").enqueue("later")
+    sent = [book.enqueue(account) for account in "ab"]
+    flags = "--processes=1", "--max-tasks=1", "--on-start=shop.tasks:start"
+    work(*flags, app=f"{tmp_path}/shop/tasks.py:jobs")
+    assert [job.status().state for job in sent] == ["acked", "acked"]
+    jobs.close()
 
 
 @pytest.mark.parametrize(

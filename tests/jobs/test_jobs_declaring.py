@@ -3,6 +3,7 @@
 import asyncio
 import enum
 import functools
+import pickle
 import subprocess
 import sys
 import threading
@@ -10,6 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from starlette.background import BackgroundTask
 
 import raftq
 from raftq.jobs import InvalidCall, JobFailed, JobNotFound, Jobs, Retry, current
@@ -90,12 +92,34 @@ def test_a_bad_schedule_is_refused(jobs, options):
         {"queues": {"mail": {"retries": 1}}},
         {"results_ttl": 0},
         {"results_options": {"size": 1}},
+        {"results_options": {"keep_last": 1}},
         {"queue_prefix": "x" * 70},
     ],
 )
 def test_bad_settings_are_refused(options):
     with pytest.raises((raftq.InvalidArgument, raftq.InvalidQueueName)):
         Jobs(**options)
+
+
+def test_a_key_under_the_short_name_is_refused():
+    jobs = Jobs(queue_prefix="shop.", encryption_keys={"mail": bytes(32)})
+    jobs.task(add)
+    with pytest.raises(raftq.InvalidArgument, match=r"write 'shop\.mail'"):
+        jobs.task(queue="mail")(ticks)
+    with pytest.raises(raftq.InvalidArgument, match=r"write 'shop\.default'"):
+        jobs.configure(encryption_keys={"default": bytes(32)})
+
+
+@Jobs().task
+async def append_to(items):
+    items.append("ran")
+
+
+def test_frameworks_can_await_and_pickle_a_task():
+    items = []
+    asyncio.run(BackgroundTask(append_to, items)())
+    assert items == ["ran"]
+    assert pickle.loads(pickle.dumps(append_to)) is append_to
 
 
 def test_a_task_needs_a_name_that_a_worker_finds(jobs):
@@ -217,6 +241,24 @@ def test_testing_records_calls_and_runs_them_on_demand(jobs):
             jobs.get(f"{red.id}0")
     with pytest.raises(raftq.InvalidArgument, match="RAFTQ_URL"):
         paint.enqueue("real")
+
+
+def test_testing_keeps_the_order_of_a_key(jobs):
+    seen = []
+
+    @jobs.task(key="account")
+    def book(step):
+        if step == 1 and current().attempt == 1:
+            raise Retry(0)
+        seen.append(step)
+
+    with jobs.testing() as recorded:
+        book.using(delay=60).enqueue(0)
+        for step in 1, 2, 3:
+            book.using(priority=30 * step).enqueue(step)
+        assert recorded.drain(delayed=False) == 0
+        recorded.drain()
+    assert seen == [0, 1, 2, 3]
 
 
 def test_a_failure_fails_the_test_and_a_retry_does_not(jobs):

@@ -399,14 +399,13 @@ def test_a_soft_limit_that_cannot_interrupt_is_refused(jobs, concurrency):
 
 
 def test_a_job_is_not_acknowledged_while_its_result_is_refused(create, client, prefix, caplog):
-    jobs = create(results_options={"max_messages": 1}, timeout=1)
+    jobs = create(results_options={"max_messages": 1})
     log = f"{prefix}raftq-results"
 
     @jobs.task(keep_result=True, max_handling_time="30s")
     async def quick(value):
         return value
 
-    jobs.configure(timeout=WAIT)
     sent = [quick.enqueue(number) for number in range(3)]
     client.send(log, b"fills the log")
     with working(jobs, timeout=1) as worker:
@@ -429,6 +428,75 @@ def test_results_are_encrypted_with_their_queue(create, cluster, prefix):
         for name in ("default", "raftq-results"):
             with pytest.raises(raftq.AccessDenied):
                 list(client.reader(prefix + name, follow=False))
+
+
+def test_both_sides_read_their_keys_from_the_variable(create, client, prefix, monkeypatch):
+    monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"{prefix}default={'ab' * 32},other={'cd' * 32}")
+    jobs = create()
+    job = jobs.task(keep_result=True)(echo).enqueue("secret")
+    burst(jobs)
+    assert create().get(job.id).result() == "secret"
+    assert all(
+        client.get_queue(prefix + name).options["encrypted"]
+        for name in ("default", "raftq-results")
+    )
+
+
+def test_the_log_takes_no_key_that_its_readers_may_lack(create, prefix):
+    keys = {f"{prefix}default": bytes(32), f"{prefix}audit": bytes(range(32))}
+    jobs = create(encryption_keys=keys)
+    job = jobs.task(keep_result=True)(echo).enqueue(1)
+    with pytest.raises(raftq.AccessDenied, match="raftq-results"):
+        burst(jobs)
+    burst(jobs, encryption_keys=keys | {f"{prefix}raftq-results": bytes(32)})
+    assert job.result() == 1
+
+
+def test_a_new_encrypted_queue_leaves_the_others_working(create, prefix):
+    create().task(keep_result=True)(echo).enqueue(1)
+    jobs = create(encryption_keys={f"{prefix}cards": bytes(32)})
+    job = jobs.task(keep_result=True)(echo).enqueue(2)
+    burst(jobs)
+    assert job.result() == 2
+
+
+def test_an_id_in_another_applications_queue_finds_nothing(jobs, cluster, prefix):
+    jobs.task(echo)
+    with cluster.client(encryption_keys={f"{prefix}theirs": bytes(32)}) as owner:
+        owner.create_queue(f"{prefix}theirs", encrypted=True)
+        owner.send(f"{prefix}theirs", b"secret")
+    with pytest.raises(JobNotFound):
+        jobs.get(f"{prefix}theirs:0:0:x")
+
+
+def test_a_log_that_would_remove_results_is_refused(jobs, client, prefix):
+    client.create_queue(f"{prefix}raftq-results", index_keys=True, keep_last=1)
+    with pytest.raises(raftq.InvalidArgument, match="keep_last"):
+        jobs.task(keep_result=True)(echo).enqueue(1)
+
+
+def test_an_exception_that_is_false_is_a_failure(jobs):
+    class Problems(Exception):
+        def __len__(self):
+            return 0
+
+    @jobs.task(reject_on=Problems)
+    async def validate():
+        raise Problems
+
+    job = validate.enqueue()
+    burst(jobs)
+    assert failure_of(job).error == "Problems"
+
+
+def test_a_stop_abandons_a_job_whose_result_is_not_stored(create, caplog):
+    jobs = create(results_options={"max_message_bytes": 10})
+    job = jobs.task(keep_result=True)(echo).enqueue(1)
+    with working(jobs, shutdown_timeout=0) as worker:
+        until(lambda: "wait until their results are stored" in caplog.text)
+        assert sum(each.storing for each in worker._health.queues.values()) == 1
+    assert worker.stats.abandoned == 1
+    until(lambda: job.status().state == "ready")
 
 
 def test_a_log_that_cannot_take_the_results_is_refused(create, client, prefix):

@@ -1,8 +1,10 @@
 """`raftq worker`: run an application's tasks, or call a Python function for each message."""
 
+import sys
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -190,10 +192,13 @@ def worker(
     survive_hangup()
     buffer_output()
     function = partial(_usage, parse_function, is_needed_here=processes is None)
-    # An application's worker must see whether `on_start` is async, and imports the application anyway.
-    start_hook = function if app is None else partial(function, is_needed_here=True)
+    # With --app, the worker must see whether `on_start` is async, and imports the application anyway.
+    start_hook = partial(
+        _usage, parse_function, is_needed_here=processes is None or app is not None
+    )
     create: Callable[..., Worker]
     if app is None:
+        assert handler is not None
         create = partial(Worker, function(handler), names, **client_options(servers))
     else:
         create = partial(_load_app(app, servers, context).worker, names or None)
@@ -230,30 +235,36 @@ def _check_work(handler: str | None, app: str | None, queues: list[str]) -> None
 
 
 def _load_app(name: str, servers: ServerOptions, context: typer.Context) -> Any:
-    """Flags replace the application's own settings, and those replace the environment's.
+    """Flags replace the application's own settings, also for what its tasks enqueue.
 
-    The result also applies to what the tasks enqueue. Raises: InvalidArgument.
+    Raises: InvalidArgument.
     """
     from raftq.jobs import Jobs  # noqa: PLC0415 - a plain worker starts sooner without it.
-    from raftq.jobs.core.settings import RESULTS_LOG  # noqa: PLC0415
 
-    jobs = _usage(parse_function, name, is_needed_here=True)
+    jobs = _usage(parse_function, _as_imported(name), is_needed_here=True)
     if not isinstance(jobs, Jobs):
         raise InvalidArgument(f"--app names a raftq.jobs.Jobs, but {name} is {type(jobs).__name__}")
-    own, of_command = jobs.settings, client_options(servers)
-    changes: dict[str, Any] = {}
-    if own.url is None or is_on_command_line(context, "url"):
-        changes["url"] = servers.url
+    if jobs.settings.url is None or is_on_command_line(context, "url"):
+        jobs.configure(servers.url)
         note_default_cluster(servers)
-    if "timeout" not in own.client or is_on_command_line(context, "timeout"):
-        changes["timeout"] = servers.timeout
-    # Another application's key must not encrypt the results, which this one's readers need.
-    ours = {"*", *map(own.queue, (*jobs.queue_names(), RESULTS_LOG))}
-    keys = {queue: key for queue, key in of_command["encryption_keys"].items() if queue in ours}
-    if keys and not own.client.get("encryption_keys"):
-        changes["encryption_keys"] = keys
-    jobs.configure(**changes)
+    if is_on_command_line(context, "timeout"):
+        jobs.configure(timeout=servers.timeout)
     return jobs
+
+
+def _as_imported(name: str) -> str:
+    """Name a file in a package as its senders import it, because tasks are named after their module."""
+    file, colon, attribute = name.rpartition(":")
+    if not file.endswith(".py"):
+        return name
+    path = Path(file).expanduser().absolute()
+    parts = [] if path.stem == "__init__" else [path.stem]
+    root = path.parent
+    while (root / "__init__.py").is_file() and root != root.parent:
+        parts.insert(0, root.name)
+        root = root.parent
+    sys.path.insert(0, str(root))
+    return f"{'.'.join(parts)}{colon}{attribute}"
 
 
 def _usage(parse: Callable[..., Any], text: str, **options: Any) -> Any:

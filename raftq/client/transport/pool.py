@@ -307,7 +307,7 @@ class ConnectionPool(ABC):
         clock = self.outside.clock
         until = clock.monotonic() + int(min(seconds, DIAL_SECONDS) * SECOND_US)
         waiting, dials = list(addresses), dict[Address, asyncio.Task[Connection]]()
-        resting = list(avoided)
+        resting = list(avoided)  # Not dialed while the others may still respond in time.
         failures: dict[Address, RaftqError] = {}
         finished = asyncio.Event()
         is_next = True
@@ -341,9 +341,8 @@ class ConnectionPool(ABC):
                 except RaftqError as error:
                     failures[address] = error
                     is_next = True
-                    if (
-                        type(error) is ConnectionFailed
-                    ):  # A refused login would only be refused again.
+                    # A refused login would only be refused again.
+                    if type(error) is ConnectionFailed:
                         resting.append(address)
         return None, list(failures.values())
 

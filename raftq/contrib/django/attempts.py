@@ -40,9 +40,9 @@ class Attempt:
     ) -> None:
         self._backend, self._call, self._message = backend, call, message
         self._began, self._time_limit = time.monotonic(), time_limit
-        self.job_report = job_report
+        self._job_report = job_report
         self._has_ended = False
-        self.is_lost = False
+        self._is_lost = False
         """The worker has given up on the handler, so no time limit applies to the report."""
         self.settlement = Settlement(message)
         self.return_value: object = None
@@ -105,6 +105,12 @@ class Attempt:
     def fail(self, error: BaseException) -> None:
         self._end(status=base.TaskResultStatus.FAILED, errors=[task_error(error)])
 
+    def lose(self, error: Exception, job_report: JobReport) -> None:
+        """Fail it from another thread. The worker no longer reads the report of the task's own."""
+        self._is_lost = True
+        self._job_report = job_report
+        self.fail(error)
+
     def postpone(self) -> None:
         """The task has started, and waits for a newer worker. That is no failure."""
         self._end(status=base.TaskResultStatus.READY, finished_at=None)
@@ -137,11 +143,11 @@ class Attempt:
                 record.status, record.finished_at = str(base.TaskResultStatus.READY), None
         time_limit = options.max_handling_time or self._time_limit
         time_left = None
-        if time_limit and not self.is_lost:
+        if time_limit and not self._is_lost:
             time_left = self._began + time_limit - time.monotonic()
         records, shared_id = backend.results.records, self._call.shared_id(message.offset)
         assert records is not None
-        records.update(record, shared_id, self.job_report, time_left=time_left)
+        records.update(record, shared_id, self._job_report, time_left=time_left)
 
 
 def _variant(task: Any, attributes: dict[str, Any]) -> Any:

@@ -3,7 +3,6 @@
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any
 
@@ -184,10 +183,19 @@ class RaftqBackend(BaseTaskBackend):
             )
         if self.settings.outbox is None:
             return self.results.get(result_id)
-        with suppress(TaskResultDoesNotExist):
+        outage = None
+        try:
             return self.results.get(result_id)
+        except TaskResultDoesNotExist:
+            pass
+        except (
+            RaftqError
+        ) as error:  # The log of results is down just when tasks wait in the outbox.
+            outage = error
         if (row := self._outbox_rows.find(result_id)) is not None:
             return self.results.result_of(record_of_row(row), row.task_id)
+        if outage is not None:
+            raise outage
         # A relay may have stored the record and deleted the row between the two reads.
         return self.results.get(result_id)
 

@@ -7,6 +7,7 @@ an `enqueue` and of a start only add detail, so they are given up after the clie
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from raftq.client.message import BaseMessage
@@ -22,8 +23,9 @@ from raftq.contrib.django.records import (
     task_error,
 )
 from raftq.errors import MessageTooLarge, RaftqError
-from raftq.jobs.core.calls import decode
+from raftq.jobs.core.calls import call_id, decode
 from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.settings import Settings
 from raftq.worker.jobs import JobReport
 from raftq.worker.logs import describe
 
@@ -49,7 +51,9 @@ class LogRecords:
         del time_left  # Nothing waits here.
         if record.status == base.TaskResultStatus.RUNNING:
             cluster = self._cluster()
-            cluster.thread.start(_write_detail(cluster.results, record, _names(record, shared_id)))
+            cluster.thread.start(
+                _write_detail(cluster.results, record, _names(record.id, shared_id))
+            )
         else:
             report.details = encode_record(record).encode()
 
@@ -59,7 +63,8 @@ class LogRecords:
         for text in cluster.thread.run(cluster.results.read(_key(name))):
             with suppress(ValueError, RecursionError):  # Another program has written it.
                 record = decode_record(text)
-                if record.delivery_count:
+                is_from_worker = record.delivery_count > 0
+                if is_from_worker:
                     latest = merged(latest, record)
                 else:
                     enqueued = record
@@ -69,11 +74,16 @@ class LogRecords:
         """The client sends what it has buffered when the process exits."""
 
 
-async def store_ending(results: ResultLog, message: BaseMessage, details: bytes) -> None:
+async def store_ending(
+    results: ResultLog, settings: Settings, message: BaseMessage, details: bytes
+) -> None:
     """Store the `details` that `LogRecords.update` has reported, however long that takes."""
-    record = decode_record(details)
-    for name in _names(record, decode(message.body).shared_id(message.offset)):
-        await results.write_until_stored(record.queue_name, _key(name), details, _shorten)
+    call = decode(message.body)
+    queue_name = message.queue.removeprefix(settings.queue_prefix)
+    for name in _names(call_id(call, message), call.shared_id(message.offset)):
+        await results.write_until_stored(
+            queue_name, _key(name), details, partial(_shorten, details)
+        )
 
 
 async def _write_detail(
@@ -85,7 +95,7 @@ async def _write_detail(
     body = encode_record(record).encode()
     try:
         for name in names:
-            await results.write(record.queue_name, _key(name), body, _shorten)
+            await results.write(record.queue_name, _key(name), body, partial(_shorten, body))
     except RaftqError as error:
         log.warning("the status of the task %r is not stored: %r", record.id, describe(error))
     else:
@@ -93,8 +103,8 @@ async def _write_detail(
             on_written()
 
 
-def _names(record: Record, shared_id: str | None) -> list[str]:
-    return [record.id] if shared_id is None else [record.id, shared_id]
+def _names(task_id: str, shared_id: str | None) -> list[str]:
+    return [task_id] if shared_id is None else [task_id, shared_id]
 
 
 def _key(name: str) -> str:

@@ -1,5 +1,6 @@
 """Reads the `OPTIONS` of a backend in `TASKS`."""
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -74,6 +75,10 @@ class Options(Settings):
         return super().read(given)
 
     @property
+    def log(self) -> logging.Logger:
+        return logging.getLogger("raftq.django")
+
+    @property
     def is_federated(self) -> bool:
         return self.federation
 
@@ -131,7 +136,10 @@ class Options(Settings):
         queue = self.queue(queue_name)
         schedules = (each.schedule(name, queue=queue) for name, each in self.schedules.items())
         window = max([DEDUP_SECONDS_MIN, *(each.min_dedup_window for each in schedules)])
-        return super().new_queue(queue_name) | {"dedup_window": window} | self.given_for(queue_name)
+        options = super().new_queue(queue_name)
+        if "dedup_window" not in self.given_for(queue_name):
+            options["dedup_window"] = window
+        return options
 
 
 def _check_outbox(options: Options) -> None:

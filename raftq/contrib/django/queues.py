@@ -35,7 +35,7 @@ class BackendQueues:
         self._options = options
         self._keyed: set[str] = set()
         self._keyed_until = 0.0
-        arguments = options.client_options
+        arguments = dict(options.client)
         if timeout_max is not None:
             timeout = parse_duration(arguments.get("timeout", timeout_max), "timeout")
             arguments["timeout"] = min(timeout, timeout_max)

@@ -182,11 +182,7 @@ class TaskHandler(SupervisedHandler):
         attempt.return_value = value
 
     def job_options(self, message: BaseMessage) -> JobOptions:
-        try:
-            call = decode(message.body)
-        except MalformedTask:
-            return JobOptions()
-        return job_options(call, message, self.backend.settings.of_call(call))
+        return job_options(message, self.backend.settings.of_call)
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
         if ending.loss is None and ending.details is None:
@@ -204,7 +200,7 @@ class TaskHandler(SupervisedHandler):
             except TimeoutError:
                 log.warning("still reporting the failure of %r; not waiting for that", message)
         if self._results is not None and report.details is not None:
-            await store_ending(self._results, message, report.details)
+            await store_ending(self._results, self.backend.settings, message, report.details)
 
     def _report_loss(self, message: BaseMessage, report: JobReport, loss: Exception) -> None:
         try:
@@ -222,9 +218,7 @@ class TaskHandler(SupervisedHandler):
         if job.attempt is None:
             self._fail_unstarted(job.settlement, report, loss)
         else:
-            job.attempt.is_lost = True
-            job.attempt.job_report = report
-            job.attempt.fail(loss)
+            job.attempt.lose(loss, report)
 
 
 def _completed(value: object) -> object:

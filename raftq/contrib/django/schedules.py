@@ -1,6 +1,5 @@
 """Turns `OPTIONS["schedules"]` into schedules whose messages are tasks."""
 
-from inspect import signature
 from typing import Any
 
 from raftq.client.options import read_queue_options
@@ -11,6 +10,7 @@ from raftq.errors import InvalidArgument
 from raftq.jobs.core.calls import Call, encode
 from raftq.jobs.core.startup import TaskSchedule
 from raftq.worker import Schedule
+from raftq.worker.loading import signature_of
 
 
 def read_schedules(alias: str, options: Options) -> list[TaskSchedule]:
@@ -22,7 +22,7 @@ def read_schedules(alias: str, options: Options) -> list[TaskSchedule]:
                 backend=alias, queue_name=entry.queue_name, priority=entry.priority
             )
             args, kwargs = normalize_json(entry.args), normalize_json(entry.kwargs)
-            signature(task.func, follow_wrapped=False).bind(
+            signature_of(task.func, follow_wrapped=False).bind(
                 *[None] * task.takes_context, *args, **kwargs
             )
             template = options.of(task).key if entry.key is None else entry.key
@@ -32,7 +32,7 @@ def read_schedules(alias: str, options: Options) -> list[TaskSchedule]:
         body = encode(Call(task=entry.task, args=args, kwargs=kwargs, priority=int(task.priority)))
         schedule = entry.schedule(name, queue=options.queue(task.queue_name), body=body, key=key)
         _check_window(schedule, options.new_queue(task.queue_name)["dedup_window"])
-        found.append(TaskSchedule(task.queue_name, int(task.priority), schedule))
+        found.append(TaskSchedule(task.module_path, task.queue_name, int(task.priority), schedule))
     return found
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from raftq.jobs.core.calls import Call
 from raftq.jobs.core.task_options import Declaration
+from raftq.worker.loading import signature_of
 
 
 def misfit_before_call(task: Declaration, call: Call, *, may_lack_arguments: bool) -> str | None:
@@ -55,6 +56,6 @@ def _own_signature(function: Callable[..., Any]) -> inspect.Signature | None:
     if hasattr(function, "__signature__"):
         return None
     try:
-        return inspect.signature(function, follow_wrapped=False)
+        return signature_of(function, follow_wrapped=False)
     except ValueError:  # Some built-in functions have none.
         return None

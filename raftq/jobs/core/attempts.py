@@ -3,6 +3,7 @@
 import inspect
 import random
 import time
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
@@ -26,7 +27,12 @@ def call_or_reject(message: BlockingMessage) -> Call:
         raise
 
 
-def job_options(call: Call, message: BaseMessage, options: TaskOptions) -> JobOptions:
+def job_options(message: BaseMessage, options_of: Callable[[Call], TaskOptions]) -> JobOptions:
+    try:
+        call = decode(message.body)
+    except MalformedTask:
+        return JobOptions()
+    options = options_of(call)
     return JobOptions(
         name=call.task,
         time_limit=options.max_handling_time,
@@ -39,12 +45,12 @@ def job_options(call: Call, message: BaseMessage, options: TaskOptions) -> JobOp
 def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:
     """A worker that dies cannot dead-letter its job, so the next one does.
 
-    Old nodes report each delivery as a failure. New ones do not count a message's first crash.
+    New nodes do not count a message's first crash. Old ones report each delivery as a failure, so their count proves nothing.
     """
-    is_exact = message.failures < message.delivery_count - 1
-    return (
-        is_exact and message.source.suspicion > 0 and 0 < (delivery_limit or 0) <= message.failures
-    )
+    has_uncounted_delivery = message.failures < message.delivery_count - 1
+    is_suspect = message.source.suspicion > 0
+    has_reached_limit = 0 < (delivery_limit or 0) <= message.failures
+    return has_uncounted_delivery and is_suspect and has_reached_limit
 
 
 def wait_for_newer_worker(

@@ -22,8 +22,6 @@ from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.parsing import Size, parse_size
 from raftq.queue_options import KEY_OPTIONS
 
-log: Final = logging.getLogger("raftq.jobs")
-
 REFRESH_SECONDS: Final = 10.0
 """A queue may be created again with other priorities, and the client follows it without an error."""
 
@@ -127,7 +125,7 @@ class TaskQueues:
         self._read_at[queue_name] = time.monotonic()
         self._queues[queue_name] = queue
         if is_news:
-            _warn_of_fixed_options(queue, wanted)
+            _warn_of_fixed_options(self.settings.log, queue, wanted)
         return queue
 
 
@@ -164,7 +162,9 @@ def uses_keys(queue: QueueSummary) -> bool:
     return is_ordered_by_key(queue) or any(map(queue.config.get, KEY_OPTIONS))
 
 
-def _warn_of_fixed_options(queue: QueueSummary, wanted: dict[str, Any]) -> None:
+def _warn_of_fixed_options(
+    log: logging.Logger, queue: QueueSummary, wanted: dict[str, Any]
+) -> None:
     if wanted.get("encrypted") and not queue.config.get("encrypted"):
         log.warning("the queue %r was created without encryption; use a new one", queue.name)
     if queue.config.get("priorities", 1) == 1 and wanted["priorities"] != 1:

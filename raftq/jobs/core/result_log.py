@@ -4,6 +4,8 @@ Rules:
 1. A worker repeats a write until it succeeds, whatever the error, and only then settles the job.
    Giving up would lose the result, and failing the job would repeat work that is done.
 2. Nothing of a job in an encrypted queue is written to a log that is not encrypted.
+3. An encrypted log without a key of its own takes that of the queues, but only if they all have the same.
+   A choice among several could differ between processes, and leave a reader without the key.
 """
 
 import asyncio
@@ -18,16 +20,16 @@ from raftq.client import tracing
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
-from raftq.jobs.core.queues import TaskQueues, log, provide_queue
+from raftq.jobs.core.queues import TaskQueues, provide_queue
 from raftq.jobs.core.settings import RESULTS_LOG
-from raftq.worker.logs import describe, escape
+from raftq.worker.logs import describe, escape, log
 from raftq.worker.recurring import check_may_send
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
 _LOG_EVERY_SECONDS: Final = 60.0
 
-Shorten = Callable[[bytes, MessageTooLarge], bytes]
-"""Makes a small record of one that is too large."""
+Shorten = Callable[[MessageTooLarge], bytes]
+"""Makes a small record in place of one that is too large."""
 
 
 class ResultLog:
@@ -47,22 +49,17 @@ class ResultLog:
         """Create the log if it is missing. Raises: RaftqError if it cannot take these queues' results."""
         queues = [await self._queues.summary(name) for name in queue_names]
         encrypted = [queue.name for queue in queues if queue.config.get("encrypted")]
+        settings = self._queues.settings
         found = self._log
         if found is None:
-            options = self._queues.settings.new_results_log(has_encrypted_queue=bool(encrypted))
+            options = settings.new_results_log(has_encrypted_queue=bool(encrypted))
             found = await provide_queue(self._client, self.name, options)
-        self._log = None  # An operator may replace a log that is refused.
-        if not found.config.get("index_keys"):
-            raise InvalidArgument(
-                f"the queue {found.name!r} cannot store results, because it lacks index_keys; "
-                "delete it, or use another queue_prefix"
-            )
-        if encrypted and not found.config.get("encrypted"):
-            raise InvalidArgument(
-                f"the queue {encrypted[0]!r} is encrypted, but the log of results, {found.name!r}, "
-                "was created without encryption; delete that log, or use another queue_prefix"
-            )
-        self._log = found
+        problem = _problem(found, encrypted)
+        self._log = None if problem else found  # An operator may replace a log that is refused.
+        if problem:
+            raise InvalidArgument(f"the log of results, {found.name!r}, {problem}")
+        if found.config.get("encrypted"):
+            self._client.borrow_key(found.name, settings.queues_with_keys)
         return found
 
     async def check_access(self) -> None:
@@ -74,7 +71,7 @@ class ResultLog:
         try:
             await self._append(queue_name, key, record)
         except MessageTooLarge as error:
-            await self._append(queue_name, key, shorten(record, error))
+            await self._append(queue_name, key, shorten(error))
 
     async def write_until_stored(
         self, queue_name: str, key: str, record: bytes, shorten: Shorten
@@ -111,6 +108,19 @@ class ResultLog:
         except QueueNotFound:  # No result has been stored yet.
             return []
         return [message.body for message in history.messages]
+
+
+def _problem(results: QueueSummary, encrypted_queues: list[str]) -> str | None:
+    if not results.config.get("index_keys"):
+        return "lacks index_keys; delete it, or use another queue_prefix"
+    if results.config.get("keep_last"):  # A job's records can arrive in any order.
+        return f"has keep_last, which would remove results; remove that with `raftq queue update {results.name}`"
+    if encrypted_queues and not results.config.get("encrypted"):
+        return (
+            f"was created without encryption, but the queue {encrypted_queues[0]!r} is encrypted; "
+            "delete that log, or use another queue_prefix"
+        )
+    return None
 
 
 def _key_bytes(key: str) -> bytes:

@@ -1,5 +1,6 @@
 """An application's connection, and the names and options of its queues."""
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final, Self
@@ -63,6 +64,10 @@ class Settings:
         return settings
 
     @property
+    def log(self) -> logging.Logger:
+        return logging.getLogger("raftq.jobs")
+
+    @property
     def is_federated(self) -> bool:
         return False
 
@@ -71,7 +76,10 @@ class Settings:
         skipped = FEDERATED_QUEUE_OPTIONS if self.is_federated else ()
         for given in (self.queue_options, *self.queues.values()):
             read_queue_options({name: given[name] for name in given if name not in skipped})
-        read_queue_options(self.results_options)
+        if read_queue_options(self.results_options).get("keep_last"):
+            raise InvalidArgument(
+                "results_options cannot have keep_last, which would remove results"
+            )
         if not self.results_ttl:
             raise InvalidArgument("results_ttl is above 0 seconds")
 
@@ -79,6 +87,14 @@ class Settings:
         """The cluster's name for one of the application's queues. Raises: InvalidQueueName."""
         is_text = isinstance(queue_name, str) and queue_name
         return check_queue_name(self.queue_prefix + queue_name if is_text else queue_name)
+
+    def check_key_name(self, queue_name: str) -> None:
+        """Raises: InvalidArgument if the queue's key would be ignored, and its jobs stored as plaintext."""
+        queue = self.queue(queue_name)
+        if queue_name in self._keys and queue not in self._keys:
+            raise InvalidArgument(
+                f"encryption_keys takes the names in the cluster; write {queue!r} for {queue_name!r}"
+            )
 
     def given_for(self, queue_name: str) -> dict[str, Any]:
         """The options that the settings give a queue."""
@@ -102,18 +118,9 @@ class Settings:
             "index_keys": True,
             "forget_keys": True,
             "retain_seconds": self.results_ttl,
-            "encrypted": has_encrypted_queue or wants_encryption or bool(self._queues_with_keys),
+            "encrypted": has_encrypted_queue or wants_encryption or bool(self.queues_with_keys),
             **self.results_options,
         }
-
-    @property
-    def client_options(self) -> dict[str, Any]:
-        """Unless the log of results has an encryption key of its own, it gets that of a queue."""
-        names = self._queues_with_keys
-        log = self.queue_prefix + RESULTS_LOG
-        if not names or log in names:
-            return dict(self.client)
-        return self.client | {"encryption_keys": {**self._keys, log: self._keys[names[0]]}}
 
     @property
     def _keys(self) -> Mapping[str, Any]:
@@ -122,7 +129,8 @@ class Settings:
         return keys if isinstance(keys, Mapping) else {}
 
     @property
-    def _queues_with_keys(self) -> list[str]:
+    def queues_with_keys(self) -> list[str]:
+        """The names in `encryption_keys` that have the application's prefix."""
         names = (name for name in self._keys if isinstance(name, str) and name != "*")
         return sorted(name for name in names if name.startswith(self.queue_prefix))
 

@@ -1,7 +1,7 @@
 """Creates a worker's queues, and warns where they cannot do what the application asks of them."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -21,6 +21,7 @@ from raftq.jobs.core.queues import (
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, Settings
 from raftq.jobs.core.task_options import Declaration
+from raftq.jobs.core.time_limits import warn_of_time_limits
 from raftq.queue_options import OPTIONS
 from raftq.worker import Schedule
 from raftq.worker.logs import log
@@ -31,29 +32,61 @@ _RETRY_SECONDS: Final = Backoff(first=0.1, limit=2.0)
 
 
 class TaskSchedule(NamedTuple):
-    """The schedule's own priority and keys depend on its queue, so `fit_to` sets them."""
+    """The schedule's own priority and keys depend on its queue, so `prepare_queues` sets them."""
 
+    task_name: str
     queue_name: str
     priority: int
     schedule: Schedule
 
-    def fit_to(self, queue: QueueSummary, *, may_get_own_key: bool) -> None:
-        self.schedule.priority = level_in(queue, self.priority)
-        self.schedule.has_key_per_tick = may_get_own_key and is_ordered_by_key(queue)
+
+class Workload(NamedTuple):
+    """The queues that a worker consumes, all the tasks that it knows, and the schedules that it sends."""
+
+    queue_names: Sequence[str]
+    tasks: Sequence[Declaration]
+    schedules: Sequence[TaskSchedule]
+
+    def tasks_on(self, *queue_names: str) -> list[Declaration]:
+        """The tasks that are declared or scheduled for these queues."""
+        scheduled = {each.task_name for each in self.schedules if each.queue_name in queue_names}
+        return [
+            task for task in self.tasks if task.queue_name in queue_names or task.name in scheduled
+        ]
 
 
-async def prepare_queue(
-    queues: TaskQueues, queue_name: str, tasks: Iterable[Declaration], *, has_keys: bool
-) -> QueueSummary:
-    """`tasks` are those that are declared for the queue. Raises: RaftqError."""
-    queue = await _through_outage(partial(queues.summary, queue_name))
-    problems = [
-        *_differences(queue, queues.settings.given_for(queue_name)),
-        *_task_problems(queue, tasks, has_keys=has_keys),
-    ]
-    for problem in problems:
-        log.warning("the queue %r %s", queue.name, problem)
-    return queue
+async def prepare_queues(
+    queues: TaskQueues,
+    work: Workload,
+    *,
+    keyed: Container[str],
+    may_get_own_key: Callable[[str], bool],
+    max_handling_time: float | None,
+    can_stop: Callable[[Declaration], bool],
+) -> dict[str, float]:
+    """Return the time limit of each queue's tasks that have none, by the queue's name in the cluster.
+
+    `keyed` has the queues whose tasks declare keys. Raises: RaftqError.
+    """
+    time_limits = {}
+    for name in dict.fromkeys([*work.queue_names, *(each.queue_name for each in work.schedules)]):
+        queue = await _through_outage(partial(queues.summary, name))
+        declared = [task for task in work.tasks if task.queue_name == name]
+        problems = [
+            *_differences(queue, queues.settings.given_for(name)),
+            *_task_problems(queue, declared, has_keys=name in keyed),
+        ]
+        for problem in problems:
+            log.warning("the queue %r %s", queue.name, problem)
+        queues_limit = queue.config.get("max_handling_time_us", 0) / SECOND_US
+        time_limits[queue.name] = max_handling_time or queues_limit
+        if name in work.queue_names:
+            warn_of_time_limits(work.tasks_on(name), time_limits[queue.name], can_stop=can_stop)
+        for each in work.schedules:
+            if each.queue_name == name:
+                each.schedule.priority = level_in(queue, each.priority)
+                each.schedule.has_key_per_tick = may_get_own_key(name) and is_ordered_by_key(queue)
+    return time_limits
 
 
 async def prepare_results(
@@ -69,11 +102,6 @@ async def prepare_results(
     }
     for problem in _differences(queue, wanted):
         log.warning("the log of results, %r, %s", queue.name, problem)
-
-
-def time_limit_of(queue: QueueSummary, workers_limit: float | None) -> float:
-    """The `max_handling_time` of the queue's tasks that have none of their own, or 0."""
-    return workers_limit or queue.config.get("max_handling_time_us", 0) / SECOND_US
 
 
 async def _through_outage(request: Callable[[], Awaitable[Result]]) -> Result:

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from inspect import Parameter, Signature, signature
+from inspect import Parameter, Signature
 from string import Formatter
 from typing import Any, Final, Self
 
@@ -16,6 +16,7 @@ from raftq.errors import InvalidArgument
 from raftq.jobs.core.calls import Call, scoped_dedup_id
 from raftq.limits import MAX_DELIVERY_LIMIT
 from raftq.queue_options import OPTIONS
+from raftq.worker.loading import signature_of
 
 _TEMPLATES: Final = ("key", "dedup_id")
 _WORKER_OPTIONS: Final = ("delivery_limit", "backoff", "max_handling_time")
@@ -133,7 +134,7 @@ def key_bytes(value: object, name: str) -> bytes | None:
 
 @lru_cache(1024)
 def _signature_of_calls(function: Callable[..., Any], takes_context: bool) -> Signature:
-    parameters = list(signature(function).parameters.values())
+    parameters = list(signature_of(function, follow_wrapped=True).parameters.values())
     return Signature(parameters[1:] if takes_context else parameters)
 
 

@@ -91,6 +91,13 @@ class Relay:
                 connection.close()
             raise
 
+    def relay_all(self) -> None:
+        """Send the rows that are due, as far as the cluster takes them. Raises: the database's error."""
+        has_more = True
+        while has_more:
+            with self._connected():
+                has_more = self.relay_due_rows()
+
     def relay_due_rows(self) -> bool:
         """Send a batch for each queue, and return whether more rows may be due."""
         has_more = False

@@ -22,14 +22,13 @@ from raftq.contrib.django.queues import keyed_queues
 from raftq.contrib.django.reloading import WorkerReloader, follow_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler
 from raftq.contrib.django.schedules import read_schedules
-from raftq.contrib.django.time_limits import tasks_on
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.jobs.core.startup import TaskSchedule, prepare_queue, prepare_results, time_limit_of
-from raftq.jobs.core.time_limits import require_main_thread, warn_of_time_limits
+from raftq.jobs.core.startup import Workload, prepare_queues, prepare_results
+from raftq.jobs.core.time_limits import require_main_thread
 from raftq.parsing import parse_duration
 from raftq.platforms import is_posix, require_posix
 from raftq.worker import Worker
@@ -151,46 +150,41 @@ def _prepare(flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = Fa
         middleware=[*map(hook, flags["middleware"] or ())],
         schedules=[*(each.schedule for each in recurring), *schedules],
         **arguments,
-        **options.client_options,
+        **options.client,
     )
+    keyed = keyed_queues(backend.alias, options)  # It imports the tasks that the settings name.
+    work = Workload(names, list(map(options.declaration, tasks_of(backend.alias))), recurring)
     if not _runs_tasks_on_main_thread(flags, owns_process=owns_process):
-        require_main_thread(tasks_on(names, backend.alias, options))
+        require_main_thread(work.tasks_on(*names))
     stack.enter_context(worker.serving_admin())  # Creating the queues waits through an outage.
-    handler.time_limits = _prepare_queues(backend, names, recurring, flags)
+    handler.time_limits = _prepare_queues(backend, work, keyed, flags)
     for problem in cache_problems(options.results_cache):
         log.warning("the cache %r %s", options.results, problem)
     if options.outbox is not None:
         for name in names:
             backend.cluster.check_deduplicates(name)
-        stack.enter_context(backend.outbox_relay().running())
+        relay = backend.outbox_relay()
+        if flags["burst"]:
+            relay.relay_all()  # Otherwise the queues could be empty while rows are due.
+        stack.enter_context(relay.running())
     return worker
 
 
 def _prepare_queues(
-    backend: RaftqBackend, names: list[str], recurring: list[TaskSchedule], flags: dict[str, Any]
+    backend: RaftqBackend, work: Workload, keyed: set[str], flags: dict[str, Any]
 ) -> dict[str, float]:
-    """Return the time limit of each queue's tasks that have none, by the queue's name in the cluster."""
-    options, cluster = backend.settings, backend.cluster
-    workers_limit = parse_duration(flags["max_handling_time"] or 0, "max_handling_time")
-    keyed = keyed_queues(backend.alias, options)
-    declared = [options.declaration(task) for task in tasks_of(backend.alias)]
-    time_limits = {}
-    for name in dict.fromkeys([*names, *(each.queue_name for each in recurring)]):
-        tasks = [task for task in declared if task.queue_name == name]
-        queue = cluster.thread.run(
-            prepare_queue(cluster.queues, name, tasks, has_keys=name in keyed)
-        )
-        time_limits[queue.name] = time_limit_of(queue, workers_limit)
-    for name in names:
-        warn_of_time_limits(
-            tasks_on([name], backend.alias, options),
-            time_limits[options.queue(name)],
-            can_stop=lambda _: flags["processes"] is not None,
-        )
-    for each in recurring:
-        each.fit_to(cluster.summary(each.queue_name), may_get_own_key=each.queue_name in keyed)
-    if options.results is True:
-        cluster.thread.run(prepare_results(cluster.results, options, names))
+    cluster = backend.cluster
+    preparing = prepare_queues(
+        cluster.queues,
+        work,
+        keyed=keyed,
+        may_get_own_key=keyed.__contains__,
+        max_handling_time=parse_duration(flags["max_handling_time"] or 0, "max_handling_time"),
+        can_stop=lambda _: flags["processes"] is not None,
+    )
+    time_limits = cluster.thread.run(preparing)
+    if backend.settings.results is True:
+        cluster.thread.run(prepare_results(cluster.results, backend.settings, work.queue_names))
     return time_limits
 
 
