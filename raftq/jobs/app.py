@@ -104,6 +104,8 @@ class Jobs:
         self._settings.queue(RESULTS_LOG)  # It checks the prefix.
         self._configured: dict[str, Any] = {}
         """The arguments of `configure`, which handler processes repeat."""
+        self.app_module: str | None = None
+        """Internal: what `--app` has imported. It may set up what the tasks need, so processes import it first."""
         self._tasks = Registry()
         self._connection: _Connection | None = None
         self._recording: RecordingBackend | None = None
@@ -289,8 +291,9 @@ class Jobs:
         )
 
     def _queue_names(self, given: str | Sequence[str] | None) -> list[str]:
+        declared = sorted({task.queue_name for task in self._tasks})
         if given is None:
-            return sorted({task.queue_name for task in self._tasks}) or ["default"]
+            return declared or ["default"]
         names = (
             list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
         )
@@ -298,12 +301,20 @@ class Jobs:
             raise InvalidArgument(
                 f"the queue {RESULTS_LOG!r} is the log of results, and has no jobs"
             )
+        for name in declared:
+            in_cluster = self._settings.queue(name)
+            if in_cluster in names and in_cluster not in declared:
+                raise InvalidArgument(
+                    f"name a queue without its prefix: {name!r}, not {in_cluster!r}"
+                )
         return list(dict.fromkeys(names))
 
     def _reduction(self) -> Reduction:
         """A handler process imports the tasks' modules, and finds this object as a global of one."""
         modules = [getattr(task.function, "__module__", "") for task in self._tasks]
         modules = [name for name in dict.fromkeys(modules) if name in sys.modules]
+        if self.app_module is not None:
+            modules.insert(0, self.app_module)
         for module in [*modules, *list(sys.modules)]:
             for name, value in list(getattr(sys.modules.get(module), "__dict__", {}).items()):
                 if value is self:
@@ -358,13 +369,13 @@ class Jobs:
 
 
 def _load_handler(
-    module: str, name: str, task_modules: list[str], configured: dict[str, Any]
+    module: str, name: str, all_modules: list[str], configured: dict[str, Any]
 ) -> JobHandler:
     """Runs in a handler process."""
+    for each in all_modules:
+        import_module(each)
     jobs: Jobs = getattr(import_module(module), name)
     jobs.configure(**configured)
-    for each in task_modules:
-        import_module(each)
     return JobHandler(jobs.settings, jobs._tasks, WorkerPlan())  # noqa: SLF001
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import time
 from collections.abc import Awaitable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -64,7 +65,8 @@ class _RecordedJob:
         self.task_name = task.name
         self.keeps_result = task.keep_result
         self.priority = outgoing.call.priority
-        self.order_key = outgoing.queue_name, outgoing.key or self.id
+        self.queue_name = outgoing.queue_name
+        self.key = outgoing.key
         self.now = MessageStatus("ready")
         if outgoing.call.run_after is not None:
             self.now = MessageStatus("delayed", until=outgoing.call.run_after)
@@ -103,7 +105,8 @@ class _RecordedJob:
             if isinstance(error, Retry):
                 self._failures += error.count
                 if not self._attempts_max or self._failures < self._attempts_max:
-                    self.now = MessageStatus("delayed", "", describe(error), deliveries)
+                    until = time.time() + error.delay
+                    self.now = MessageStatus("delayed", "", describe(error), deliveries, until)
                     return
             self.now = MessageStatus("dead", "rejected", describe(error), deliveries)
             self._outcome = self._new_outcome().failed("rejected", describe(error), trace_of(error))
@@ -136,7 +139,7 @@ class Recorded:
         self.calls: list[RecordedCall] = []
         self._jobs: dict[str, _RecordedJob] = {}
 
-    def drain(self, *, delayed: bool = True) -> int:
+    def drain(self, *, delayed: bool = True, queue: str | None = None) -> int:
         """Run the waiting jobs on this thread, and those that they enqueue. Returns the number of attempts.
 
         Higher priorities run first, and jobs with one key in order. A job that raises `Retry` runs again. Any other exception makes
@@ -144,39 +147,41 @@ class Recorded:
 
         Args:
             delayed: Also run jobs that have a delay or have raised `Retry`, without waiting.
+            queue: Run only the jobs of this queue.
 
         Raises:
             InvalidArgument: The jobs keep enqueueing more, or retry without end.
         """
         attempts = 0
-        for job in self._due(delayed=delayed):
+        for job in self._due(delayed=delayed, queue=queue):
             attempts += 1
             with job.attempt():
                 value = job.call()
                 job.succeed(_run_to_end(value) if inspect.isawaitable(value) else value)
         return attempts
 
-    async def adrain(self, *, delayed: bool = True) -> int:
+    async def adrain(self, *, delayed: bool = True, queue: str | None = None) -> int:
         """As `drain`, but async tasks run on the caller's event loop, and can use what that has opened.
 
         Args:
             delayed: As for `drain`.
+            queue: As for `drain`.
         """
         attempts = 0
-        for job in self._due(delayed=delayed):
+        for job in self._due(delayed=delayed, queue=queue):
             attempts += 1
             with job.attempt():
                 value = job.call()
                 job.succeed(await value if inspect.isawaitable(value) else value)
         return attempts
 
-    def _due(self, *, delayed: bool) -> Iterator[_RecordedJob]:
+    def _due(self, *, delayed: bool, queue: str | None) -> Iterator[_RecordedJob]:
         states = {"ready", "delayed"} if delayed else {"ready"}
         for _ in range(_ROUNDS_MAX):
-            due = [lane for lane in self._lanes() if lane[0].now.state in states]
+            due = [lane for lane in self._lanes(queue) if lane[0].now.state in states]
             if not due:
                 return
-            due.sort(key=lambda lane: (lane[0].now.state == "delayed", -lane[0].priority))
+            due.sort(key=lambda lane: (lane[0].now.until or 0, -lane[0].priority))
             for lane in due:
                 for job in lane:
                     if job.now.state in states:  # An earlier job may have cancelled it.
@@ -188,12 +193,12 @@ class Recorded:
             "if a task repeats itself with a delay, use drain(delayed=False)"
         )
 
-    def _lanes(self) -> list[list[_RecordedJob]]:
+    def _lanes(self, queue: str | None) -> list[list[_RecordedJob]]:
         """The unfinished jobs, grouped so that each must wait for those before it in its group."""
         by_key: dict[object, list[_RecordedJob]] = {}
         for job in list(self._jobs.values()):
-            if job.now.state in UNFINISHED:
-                by_key.setdefault(job.order_key, []).append(job)
+            if job.now.state in UNFINISHED and queue in {None, job.queue_name}:
+                by_key.setdefault((job.queue_name, job.key or job.id), []).append(job)
         return list(by_key.values())
 
 

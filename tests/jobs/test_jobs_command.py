@@ -77,23 +77,27 @@ def test_the_applications_url_outranks_the_variable(app, cluster):
 
 
 def test_a_burst_waits_for_a_slow_replacement_of_its_process(tmp_path, cluster, prefix):
-    """The file is in a package, so its tasks must get the package's name."""
+    """The file is in a package, so its tasks must get the package's name. Each process imports it first."""
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/__init__.py").touch()
     (tmp_path / "shop/tasks.py").write_text(
-        "import time\n"
+        "import os, time\n"
+        "assert os.environ['SET_UP'] == str(os.getpid())\n"
+        "def start(): time.sleep(2.5)\n"
         "from raftq.jobs import Jobs\n"
         f"jobs = Jobs({cluster.url!r}, queue_prefix={prefix!r})\n"
         "@jobs.task(key='{account}')\n"
         "def book(account): ...\n"
-        "def start(): time.sleep(2.5)\n"
+    )
+    (tmp_path / "shop/worker.py").write_text(
+        "import os\nos.environ['SET_UP'] = str(os.getpid())\nfrom shop.tasks import jobs\n"
     )
     jobs = Jobs(cluster.url, queue_prefix=prefix)
     book = jobs.task(name="shop.tasks.book", key="{account}")(lambda account: None)
     book.using(delay="1h").enqueue("later")
     sent = [book.enqueue(account) for account in "ab"]
     flags = "--processes=1", "--max-tasks=1", "--on-start=shop.tasks:start"
-    work(*flags, app=f"{tmp_path}/shop/tasks.py:jobs")
+    work(*flags, app=f"{tmp_path}/shop/worker.py:jobs")
     assert [job.status().state for job in sent] == ["acked", "acked"]
     jobs.close()
 

@@ -199,6 +199,24 @@ def test_a_worker_that_could_not_work_is_refused(options):
         Jobs("raftq://127.0.0.1:1").worker(**options)
 
 
+def test_a_worker_refuses_a_queue_with_its_prefix():
+    jobs = Jobs(queue_prefix="shop.")
+    jobs.task(add)
+    with pytest.raises(raftq.InvalidArgument, match="without its prefix"):
+        jobs.worker("shop.default")
+
+
+def test_drain_follows_delays_and_can_take_one_queue(jobs):
+    seen = []
+    note = jobs.task(name="note")(lambda word: seen.append(word))  # noqa: PLW0108
+    with jobs.testing() as recorded:
+        other = jobs.task(queue="other")(ticks).enqueue()
+        for delay in "1h", "1s":
+            note.using(delay=delay).enqueue(delay)
+        recorded.drain(queue="default")
+    assert (seen, other.status().state) == (["1s", "1h"], "ready")
+
+
 def test_dedup_ids_are_those_of_release_0_5_0():
     scoped = scoped_dedup_id(b"17", queue_name="mail", task_name="shop.send")
     assert scoped == "5bca86eb0c9c0bffa7e2214b5c6b11a9"

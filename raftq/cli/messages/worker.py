@@ -241,9 +241,11 @@ def _load_app(name: str, servers: ServerOptions, context: typer.Context) -> Any:
     """
     from raftq.jobs import Jobs  # noqa: PLC0415 - a plain worker starts sooner without it.
 
-    jobs = _usage(parse_function, _as_imported(name), is_needed_here=True)
+    named = _usage(parse_function, _as_imported(name), is_needed_here=False)
+    jobs = named.load()
     if not isinstance(jobs, Jobs):
         raise InvalidArgument(f"--app names a raftq.jobs.Jobs, but {name} is {type(jobs).__name__}")
+    jobs.app_module = named.module
     if jobs.settings.url is None or is_on_command_line(context, "url"):
         jobs.configure(servers.url)
         note_default_cluster(servers)

@@ -65,6 +65,6 @@ def warn_of_time_limits(
     if unenforced:
         log.warning(
             "this worker cannot enforce the max_handling_time of %s without --processes. A task "
-            "that exceeds it counts as failed and is retried, although it runs on",
+            "that exceeds it counts as failed, although it runs on",
             ", ".join(unenforced),
         )
