@@ -6,6 +6,7 @@ Queued messages and stored results depend on this format and on both hashes, so 
 import hashlib
 import json
 import math
+from contextlib import suppress
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -42,6 +43,9 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
         return self.dedup_id and f"{self.dedup_id}:{offset}"
 
 
+_DECODER: Final = msgspec.json.Decoder(Call)
+
+
 def encode(call: Call) -> bytes:
     """Unlike msgspec, `json` keeps NaN, lone surrogates and integers of any size."""
     fields = msgspec.structs.asdict(call)
@@ -52,7 +56,9 @@ def encode(call: Call) -> bytes:
 
 
 def decode(body: bytes) -> Call:
-    """Raises: MalformedTask."""
+    """msgspec is eight times as fast, but only `json` reads all that it writes. Raises: MalformedTask."""
+    with suppress(ValueError, RecursionError):
+        return _DECODER.decode(body)
     try:
         return msgspec.convert(json.loads(body), Call)
     except (ValueError, RecursionError) as error:
