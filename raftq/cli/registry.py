@@ -35,7 +35,8 @@ COMMANDS: Final = {
         "messages.receive:receive", "Receive messages, print them, and then acknowledge them."
     ),
     "worker": CommandEntry(
-        "messages.worker:worker", "Call a Python function for each message of one or more queues."
+        "messages.worker:worker",
+        "Run tasks, or call a Python function for each message of some queues.",
     ),
     "tail": CommandEntry(
         "messages.receive:tail",

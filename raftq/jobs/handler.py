@@ -29,10 +29,7 @@ from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.startup import TaskSchedule, Workload, prepare_queues, prepare_results
 from raftq.jobs.core.task_options import TaskOptions, sent_options
-from raftq.jobs.core.time_limits import (
-    call_with_soft_limit,
-    require_main_thread,
-)
+from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread
 from raftq.jobs.definitions import Definition, Registry
 from raftq.jobs.ids import JobId
 from raftq.jobs.outcomes import Outcome, trace_of
@@ -135,7 +132,8 @@ class JobHandler(SupervisedHandler):
             call = decode(message.body)
         except MalformedTask:
             return None
-        if not self._tasks.keeps_result(call):
+        # A handler process may know of a task that this process does not.
+        if ending.details is None and not self._tasks.keeps_result(call):
             return None
         outcome = _outcome(call, message)
         details = ending.details or b""
@@ -201,9 +199,8 @@ class JobHandler(SupervisedHandler):
         if isinstance(error, Retry) and not error.count:
             report.retry_delay = error.delay
             raise Postponed from error
-        if attempt.task is not None and (
-            problem := misfit_behind(error, attempt.task, attempt.call)
-        ):
+        problem = attempt.task and misfit_behind(error, attempt.task, attempt.call)
+        if problem:
             self._wait_for_newer_worker(attempt.call, message, problem)
 
     def _report_failure(

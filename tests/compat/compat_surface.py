@@ -60,7 +60,7 @@ def describe(name, value, *, constructed):
         yield name, parameters(value) if callable(value) else []
         return
     facts = parameters(value) if constructed else []
-    if issubclass(value, Exception):
+    if issubclass(value, Exception) and hasattr(value, "code"):
         yield name, [f"code {value.code}", *(f"is {base.__name__}" for base in value.__mro__)]
         return
     facts += [f"{position}:{field}" for position, field in enumerate(getattr(value, "_fields", ()))]

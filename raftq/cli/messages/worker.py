@@ -171,7 +171,7 @@ def worker(
     servers: ServerOptions = DEFAULT_SERVERS,
     json: JsonOption = False,
 ) -> None:
-    """Run an application's tasks, or call a Python function for each message of one or more queues.
+    """Run tasks, or call a Python function for each message of some queues.
 
     A message is acknowledged when the function returns, and retried with back-off when it raises.
     Messages with the same key are handled one at a time. The worker reconnects without limit.

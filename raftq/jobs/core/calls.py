@@ -56,7 +56,7 @@ def encode(call: Call) -> bytes:
 
 
 def decode(body: bytes) -> Call:
-    """msgspec is eight times as fast, but only `json` reads all that it writes. Raises: MalformedTask."""
+    """Only `json` reads all that `encode` writes, but msgspec is eight times as fast. Raises: MalformedTask."""
     with suppress(ValueError, RecursionError):
         return _DECODER.decode(body)
     try:
