@@ -569,10 +569,6 @@ class BaseClient(
         read = KeyRead(key, after, limit, reverse, unpacking)
         return await read.run(self._router, log, self.timeout)
 
-    def borrow_key(self, queue: str, lenders: Iterable[str]) -> None:
-        """Internal: see `Keyring.borrow`."""
-        self._router.keyring.borrow(queue, lenders)
-
     async def partition_of(self, queue: str, key: bytes) -> int:
         """Return the partition for messages with this key. Adding partitions moves some keys.
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from raftq.backoff import Backoff
 from raftq.client import tracing
+from raftq.client.borrowed_keys import borrow_key
 from raftq.client.client import BaseClient
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
@@ -59,7 +60,7 @@ class ResultLog:
         if problem:
             raise InvalidArgument(f"the log of results, {found.name!r}, {problem}")
         if found.config.get("encrypted"):
-            self._client.borrow_key(found.name, settings.queues_with_keys)
+            borrow_key(self._client, found.name, settings.queues_with_keys)
         return found
 
     async def check_access(self) -> None:

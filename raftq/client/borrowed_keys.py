@@ -1,0 +1,11 @@
+"""Lets a client encrypt one queue with the key of others."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from raftq.client.client import BaseClient
+
+
+def borrow_key(client: BaseClient[Any], queue: str, lenders: Iterable[str]) -> None:
+    """See `Keyring.borrow`. A forked child has a new keyring, so call this before each send."""
+    client._router.keyring.borrow(queue, lenders)  # noqa: SLF001 - a part of the client, outside its public API.
