@@ -12,7 +12,7 @@ from raftq.queue_options import OPTIONS, exported_options
 _NOT_MIRRORED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "never")
 _FIXED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "at creation")
 _PARTITIONING: Final = ("partitions", "min_partitions", "max_partitions", "partition_size")
-_REMOVING: Final = ("keep_last", "forget_keys")
+_NEEDING_INDEX: Final = ("keep_last", "forget_keys")
 """A target without `index_keys`, or below their feature level, would refuse these, and the mirror would stop."""
 _DEFAULTS: Final = {
     name: each.default
@@ -40,14 +40,14 @@ async def _within_level(
     target: ClusterClient, name: str, options: dict[str, Any]
 ) -> dict[str, Any]:
     """`follow` adds what this leaves out, once the target is upgraded."""
-    if options.keys().isdisjoint(_REMOVING) or await target.has(levels.REMOVAL):
+    if options.keys().isdisjoint(_NEEDING_INDEX) or await target.has(levels.REMOVAL):
         return options
     _warn_of_level(name)
     return _without_removal(options)
 
 
 def _without_removal(options: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in options.items() if name not in _REMOVING}
+    return {name: value for name, value in options.items() if name not in _NEEDING_INDEX}
 
 
 @lru_cache(256)
