@@ -448,6 +448,17 @@ def test_enqueue_follows_a_queue_that_is_made_again(configured, client, prefix, 
     assert b"first" in client.receive(queue, max_messages=1)[0].body
 
 
+def test_a_queue_that_an_enqueue_makes_again_gets_its_keys(configured, client, prefix):
+    queue = f"{prefix}default"
+    client.create_queue(queue, priorities=10)
+    with configured(queue_options={"ordering": "key"}, tasks={FLAKY: {"key": "{failures}"}}):
+        echo.enqueue()
+        client.delete_queue(queue, force=True)
+        until(lambda: queue not in [each.name for each in client.list_queues()])
+        result = echo.enqueue()
+    assert client.receive(queue, wait=60)[0].key == result.id.encode()
+
+
 @pytest.mark.parametrize(
     "options", [{"fair": True}, {"max_in_flight_per_key": 1}, {"semantics": "sqs"}]
 )

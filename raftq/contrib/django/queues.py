@@ -13,10 +13,16 @@ from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, tasks_of
 from raftq.contrib.django.options import Options
-from raftq.errors import InvalidArgument, MessageTooLarge
+from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.core.calls import Call
 from raftq.jobs.core.client_thread import ClientThread
-from raftq.jobs.core.queues import Outgoing, TaskQueues, check_size, is_ordered_by_key
+from raftq.jobs.core.queues import (
+    Outgoing,
+    TaskQueues,
+    check_size,
+    deserves_second_try,
+    is_ordered_by_key,
+)
 from raftq.jobs.core.result_log import ResultLog
 from raftq.parsing import parse_duration
 from raftq.queue_options import OPTIONS
@@ -59,13 +65,21 @@ class BackendQueues:
 
         Raises: RaftqError.
         """
-        dedup_id = call.dedup_id
-        if is_repeatable:
-            self.check_deduplicates(queue_name)
-            dedup_id = dedup_id or call.id
-        may_get_own_key = key is None and self.needs_own_keys(queue_name)
-        outgoing = Outgoing(queue_name, call, body, key, may_get_own_key, dedup_id)
-        return self.thread.run(self.queues.send(outgoing))
+        dedup_id = call.dedup_id or (call.id if is_repeatable else None)
+
+        def send_once() -> Receipt:
+            if is_repeatable:
+                self.check_deduplicates(queue_name)
+            may_get_own_key = key is None and self.needs_own_keys(queue_name)
+            outgoing = Outgoing(queue_name, call, body, key, may_get_own_key, dedup_id)
+            return self.thread.run(self.queues.send_once(outgoing))
+
+        try:
+            return send_once()
+        except RaftqError as error:
+            if not deserves_second_try(error):
+                raise
+        return send_once()
 
     def summary(self, queue_name: str) -> QueueSummary:
         """Create the queue if it is missing, and return it as it was last seen."""

@@ -33,6 +33,9 @@ NOT_ORDERED_BY_KEY: Final = (
 _REFRESH_WAIT_SECONDS: Final = 2.0
 """The call is stored by then, so an outage of the metadata must not hold up its sender for long."""
 
+_MAY_BE_OUTDATED: Final = (QueueNotFound, InvalidArgument)
+"""After these errors of a send, the queue may be gone, or have been replaced."""
+
 _INHERITED: Final = ("max_message_bytes", "encrypted", "clusters")
 """What a dead-letter queue needs to take the messages of its source."""
 
@@ -70,12 +73,19 @@ class TaskQueues:
     async def send(self, outgoing: Outgoing) -> Receipt:
         """Return once the cluster has stored the call. Raises: RaftqError."""
         try:
-            receipt = await self._send(outgoing)
-        except (QueueNotFound, InvalidArgument) as error:  # It may be gone, or have been replaced.
-            self.forget(outgoing.queue_name)
-            if error.outcome != "not_applied":
+            return await self.send_once(outgoing)
+        except RaftqError as error:
+            if not deserves_second_try(error):
                 raise
+        return await self.send_once(outgoing)
+
+    async def send_once(self, outgoing: Outgoing) -> Receipt:
+        """For a caller that prepares the call anew for its second try. Raises: RaftqError."""
+        try:
             receipt = await self._send(outgoing)
+        except _MAY_BE_OUTDATED:
+            self.forget(outgoing.queue_name)
+            raise
         if self.is_stale(outgoing.queue_name):
             await self.refresh(outgoing.queue_name)
         return receipt
@@ -139,6 +149,10 @@ async def provide_queue(
         inherited: dict[str, Any] = {each: options[each] for each in _INHERITED if each in options}
         await provide_queue(client, target, inherited)
     return await client.create_queue(name, exist_ok=True, **options)
+
+
+def deserves_second_try(error: RaftqError) -> bool:
+    return isinstance(error, _MAY_BE_OUTDATED) and error.outcome == "not_applied"
 
 
 def check_size(body: bytes, max_message_bytes: Size | None) -> None:
