@@ -17,7 +17,7 @@ from raftq.jobs.core.task_options import Declaration
 from raftq.worker import Schedule
 from raftq.worker.loading import signature_of
 
-DELIVERY_LIMIT: Final = 30
+_DELIVERY_LIMIT: Final = 30
 _BACKOFF_SECONDS: Final = 10.0
 """These attempts take at least 62 minutes, even if `max_backoff` and jitter shorten every pause."""
 
@@ -121,7 +121,7 @@ class Registry:
         tasks = self.on(queue_name)
         limits = [task.options.delivery_limit or 0 for task in tasks]
         defaults: dict[str, Any] = {
-            "delivery_limit": max([DELIVERY_LIMIT, *limits]),
+            "delivery_limit": max([_DELIVERY_LIMIT, *limits]),
             "backoff": _BACKOFF_SECONDS,
         }
         has_keys = any(task.options.key for task in tasks)

@@ -330,7 +330,8 @@ class JobDispatcher:
         job = Job(message, time_limit, consumer.is_unsettled, confirm, options)
         outcome: asyncio.Future[Outcome] | None = None
         if options.is_lost:
-            job.confirm = job.time_limit = None
+            job.confirm = None
+            job.time_limit = None
             outcome = self._loop.create_future()
             outcome.set_result(Killed.by(ProcessDied("its worker died during its last attempt")))
             log.error("the handler failed on %s: %s", job.label, outcome.result())
@@ -397,9 +398,7 @@ class JobDispatcher:
         jobs.add(outcome, duration_us)
         if name := job.name:
             jobs.of_task(name).add(outcome, duration_us)
-            log.debug(
-                "%s %r has %s after %.3f s", name, job.message, outcome, duration_us / SECOND_US
-            )
+            log.debug("%s %r: %s after %.3f s", name, job.message, outcome, duration_us / SECOND_US)
 
     async def _fail_stuck(self, consumer: PolledConsumer, job: Job) -> None:
         log.error(
@@ -452,11 +451,8 @@ class JobDispatcher:
         crash would then repeat the two out of order. A suspect keeps it, because it may run alone.
         """
         message = job.message
-        if (
-            message.key is None
-            and not message.source.suspicion
-            and len(self._storing) < _STORING_MAX
-        ):
+        keeps_slot = message.key is not None or message.source.suspicion > 0
+        if not keeps_slot and len(self._storing) < _STORING_MAX:
             self._storing.add(job)
             self._scheduler.ended(message)
             self._schedule_soon()
