@@ -19,6 +19,7 @@ from federation_world import (
 )
 
 import raftq
+from raftq.client.producing.identity import Identity
 from raftq.client.transport.routing import Router
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.mirror import Mirror
@@ -146,6 +147,22 @@ async def test_a_lease_of_another_queue_stays_invalid(world, client):
     handle = foreign.handle.partition(".")[0]
     assert await client.ack_leases("q", [f"{handle}.b"]) == ["invalid"]
     assert bodies(await take_all(client)) == [b"x"]
+
+
+@simulated
+async def test_a_producer_with_a_sequence_gap_is_told_of_the_move(world, client):
+    await client.create_queue("q", clusters=["a"], max_messages=1)
+
+    async def move():
+        await client.move_queue("q", "b")
+        await asyncio.sleep(1)
+
+    async with world.direct("a") as direct, direct.producer("q") as producer:
+        await producer.send(b"fills the queue")
+        with pytest.raises(raftq.QueueFull):
+            await producer.send(b"leaves a gap")
+        with before(Identity, "renew", move), pytest.raises(raftq.QueueNotFound, match="has moved"):
+            await producer.send(b"late")
 
 
 @simulated

@@ -1,10 +1,10 @@
 """Obeys an operation's declaration: its feature level, and the node that executes it."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from raftq import levels
-from raftq.errors import Busy, InvalidArgument, ProtocolError, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, UnsupportedVersion
 from raftq.ids import METADATA_GROUP, Partition, QueueId
 from raftq.limits import LOG_LEVEL
 from raftq.metadata import Queue
@@ -82,7 +82,20 @@ def _lead_partition(call: ServerCall, fields: Mapping[str, Any]) -> None:
     elif key is None or "group" in fields:
         call.lead(call.router.queue_group(fields["group"]))
     else:
-        raise Busy(f"partition {key[1]} of queue {key[0]} is not known", retry_after=0.1)
+        _refuse_unknown(call, *key)
+
+
+def _refuse_unknown(call: ServerCall, queue: QueueId, partition: Partition) -> NoReturn:
+    """Ask for a retry only if the partition may yet appear.
+
+    A producer would otherwise try for ever to open an epoch, and never find the next queue of that name.
+    """
+    if not call.metadata.was_deleted(queue):
+        raise Busy(f"partition {partition} of queue {queue} is not known", retry_after=0.1)
+    view = call.context.metadata
+    if queue in view.closed:  # It has moved to another cluster.
+        call.fail(view.closed_error(queue))
+    call.fail(QueueNotFound(f"queue {queue} was deleted"))
 
 
 def _partition_of(call: ServerCall, fields: Mapping[str, Any]) -> tuple[QueueId, Partition] | None:
