@@ -217,9 +217,13 @@ class _TickSender:
             )
         if self._awaited != tick:
             self._awaited = tick
-            log.info(
-                "schedule %r: next run at %s", schedule.name, schedule.local_time(tick).isoformat()
-            )
+            due_at = schedule.local_time(tick).isoformat()
+            if tick < self._now():
+                log.info(
+                    "schedule %r: sending the tick of %s, unless it was sent", schedule.name, due_at
+                )
+            else:
+                log.info("schedule %r: next run at %s", schedule.name, due_at)
         return tick
 
     def _log_failure(self, error: RaftqError) -> None:

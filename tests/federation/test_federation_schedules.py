@@ -109,6 +109,9 @@ def test_a_start_sends_only_the_latest_tick_and_only_if_it_is_young(catch_up, co
         assert (
             f"next run at {every(20).local_time((tick + 20) * SECOND).isoformat()}" in caplog.text
         )
+        past = every(20).local_time(tick * SECOND).isoformat()
+        assert f"next run at {past}" not in caplog.text
+        assert (f"sending the tick of {past}" in caplog.text) == bool(count)
 
     simulate(scenario, members="", outsiders="a")
 
