@@ -14,6 +14,7 @@ from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import Scheduler
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
+from raftq.errors import RaftqError
 from raftq.federation.polled import PolledParts
 from raftq.queue_options import OPTIONS
 from raftq.tasks import cancel_all
@@ -283,13 +284,26 @@ class JobDispatcher:
             log.info("consuming %r with concurrency %d", consumer.info.name, self._policy.slots)
             self._schedule()
         self._health.is_consuming = True
-        if self._schedules is not None:
-            await self._schedules.run(only_due=self._burst is not None)
         if self._burst is not None:
-            # While a process is being replaced, ready messages wait although nothing blocks them.
-            await self._burst.wait(lambda: bool(self._running) or self._runner.free <= 0)
-            log.info("nothing is ready or running")
-            self.stop()
+            await self._run_burst(self._burst)
+        elif self._schedules is not None:
+            await self._schedules.run()
+
+    async def _run_burst(self, burst: Burst) -> None:
+        """Raises: RaftqError for a tick that its queue refuses, but only after the other work is done."""
+        refusals = await self._send_ticks_and_drain(burst)
+        if refusals:  # A queue that was full may have room now.
+            refusals = await self._send_ticks_and_drain(burst)
+        if refusals:
+            raise refusals[0]
+        log.info("nothing is ready or running")
+        self.stop()
+
+    async def _send_ticks_and_drain(self, burst: Burst) -> list[RaftqError]:
+        refusals = [] if self._schedules is None else await self._schedules.send_due()
+        # While a process is being replaced, ready messages wait although nothing blocks them.
+        await burst.wait(lambda: bool(self._running) or self._runner.free <= 0)
+        return refusals
 
     async def _follow_options(self) -> None:
         while True:

@@ -19,7 +19,7 @@ from raftq.client.consuming.reconnect import Reconnect
 from raftq.client.ports import SECOND_US, Outside, real_outside
 from raftq.client.results import QueueSummary
 from raftq.env.clock import mocked_offset
-from raftq.errors import AccessDenied, InvalidArgument, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, QueueFull, RaftqError
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.queues import FederatedQueue
@@ -106,12 +106,14 @@ class ScheduleSender:
         """Wait for the cluster. Raises: RaftqError if a queue cannot take its schedule."""
         await together(each.open() for each in self._senders)
 
-    async def run(self, *, only_due: bool = False) -> None:
-        """Send until it is cancelled, or with `only_due` until the next ticks are in the future.
+    async def run(self) -> None:
+        """Send until it is cancelled. Errors are only logged, because the handlers can still work."""
+        await together(each.run(only_due=False) for each in self._senders)
 
-        Errors are only logged, because the handlers can still work.
-        """
-        await together(each.run(only_due=only_due) for each in self._senders)
+    async def send_due(self) -> list[RaftqError]:
+        """Send the ticks that are due, through any outage. Returns the errors of queues that refuse theirs."""
+        refusals = await together(each.run(only_due=True) for each in self._senders)
+        return [each for each in refusals if each is not None]
 
     async def close(self) -> None:
         """A send in flight is not awaited, so that an outage does not hold up a shutdown."""
@@ -144,9 +146,13 @@ class _TickSender:
         try:
             await Reconnect(self._outside, self._schedule.queue, enabled=True).run(check)
         except RaftqError as error:
-            raise type(error)(f"schedule {self._schedule.name!r}: {error}") from error
+            raise self._named(error) from error
 
-    async def run(self, *, only_due: bool) -> None:
+    def _named(self, error: RaftqError) -> RaftqError:
+        return type(error)(f"schedule {self._schedule.name!r}: {error}")
+
+    async def run(self, *, only_due: bool) -> RaftqError | None:
+        """With `only_due`, return None once the next tick is in the future, or else the queue's refusal."""
         ticks, pause = None, 0.0
         while True:
             try:
@@ -161,12 +167,15 @@ class _TickSender:
                     self._awaited = None
             except RaftqError as error:
                 self._log_failure(error)
+                is_refusal = isinstance(error, QueueFull) or not error.retriable
+                if only_due and is_refusal:
+                    return self._named(error)
                 await asyncio.sleep(pause := _RETRY_SECONDS.after(pause))
             else:
                 pause = 0.0
                 wait_us = self._next(ticks) - self._now()
                 if only_due and wait_us > 0:
-                    return
+                    return None
                 await asyncio.sleep(min(wait_us, _CHECK_US) / SECOND_US)
 
     def _now(self) -> int:
@@ -175,6 +184,8 @@ class _TickSender:
     async def _check_queue(self) -> int:
         """Return its `dedup_window` in microseconds."""
         queue = await self._client.get_queue(self._schedule.queue)
+        if self._schedule.adapt_to is not None:
+            self._schedule.adapt_to(queue)
         _check_fit(self._schedule, queue)
         return queue.config["dedup_window_us"]
 

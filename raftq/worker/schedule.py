@@ -1,6 +1,6 @@
 """The public `Schedule`: when a recurring message is due, and what it contains."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, Final
 from zoneinfo import ZoneInfo
@@ -10,6 +10,7 @@ from cronsim import CronSim
 from raftq.client.options import duration_us, read_options, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
+from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument
 from raftq.limits import DEDUP_MICROS_MAX
 from raftq.parsing import Duration
@@ -86,6 +87,8 @@ class Schedule:
         self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND_US + 1
         self.has_key_per_tick = False
         """Internal: without `key`, a tick's dedup id is also its key, and selects the same partition."""
+        self.adapt_to: Callable[[QueueSummary], None] | None = None
+        """Internal: gets the queue before each tick, and may set `priority` and `has_key_per_tick`."""
 
     def __repr__(self) -> str:
         return f"<Schedule {self.name!r} for queue {self.queue!r}>"

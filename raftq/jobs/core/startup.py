@@ -32,12 +32,17 @@ _RETRY_SECONDS: Final = Backoff(first=0.1, limit=2.0)
 
 
 class TaskSchedule(NamedTuple):
-    """The schedule's own priority and keys depend on its queue, so `prepare_queues` sets them."""
+    """A schedule that sends calls of a task, with the task's `priority`."""
 
     task_name: str
     queue_name: str
     priority: int
     schedule: Schedule
+
+    def adapt_to(self, queue: QueueSummary, *, may_get_own_key: bool) -> None:
+        """A tick's level and key depend on the queue, which may be created again with other options."""
+        self.schedule.priority = level_in(queue, self.priority)
+        self.schedule.has_key_per_tick = may_get_own_key and is_ordered_by_key(queue)
 
 
 class Workload(NamedTuple):
@@ -82,10 +87,10 @@ async def prepare_queues(
         time_limits[queue.name] = max_handling_time or queues_limit
         if name in work.queue_names:
             warn_of_time_limits(work.tasks_on(name), time_limits[queue.name], can_stop=can_stop)
-        for each in work.schedules:
-            if each.queue_name == name:
-                each.schedule.priority = level_in(queue, each.priority)
-                each.schedule.has_key_per_tick = may_get_own_key(name) and is_ordered_by_key(queue)
+    for each in work.schedules:
+        each.schedule.adapt_to = partial(
+            each.adapt_to, may_get_own_key=may_get_own_key(each.queue_name)
+        )
     return time_limits
 
 
