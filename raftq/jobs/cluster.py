@@ -7,6 +7,7 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from raftq.backoff import Backoff
+from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
@@ -19,7 +20,7 @@ from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Registry
 from raftq.jobs.ids import JobId, not_found
-from raftq.jobs.outcomes import UNFINISHED, UNKNOWN, Ending, Outcome, latest_outcome
+from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome
 
 _POLL_SECONDS: Final = Backoff(first=0.005, limit=0.5)
 
@@ -28,7 +29,10 @@ _LOOK_SECONDS_MIN: Final = 2.0
 
 
 class ClusterJob:
-    """A `Tracker`. Without a `receipt`, the queue no longer has the message."""
+    """A `Tracker`. Without a `receipt`, the queue no longer has the message.
+
+    The sender of a duplicate does not know the `call_id` of the original, and a tick has none.
+    """
 
     def __init__(
         self,
@@ -37,6 +41,7 @@ class ClusterJob:
         job_id: JobId,
         receipt: Receipt | None,
         *,
+        call_id: str | None,
         task_name: str,
         keeps_result: bool,
     ) -> None:
@@ -47,6 +52,7 @@ class ClusterJob:
         self._results = results
         self._job_id = job_id
         self._receipt = receipt
+        self._call_id = call_id
 
     async def status(self) -> MessageStatus:
         status = await self._queues_status()
@@ -106,7 +112,9 @@ class ClusterJob:
         return status
 
     async def _outcome(self) -> Outcome | None:
-        return await _read_outcome(self._results, self._job_id) if self.keeps_result else None
+        if not self.keeps_result:
+            return None
+        return await _read_outcome(self._results, self._job_id, self._call_id)
 
 
 class ClusterJobs:
@@ -136,7 +144,8 @@ class ClusterJobs:
         job_id = JobId.at(
             call, call.id, queue=queue.name, partition=receipt.partition, offset=receipt.offset
         )
-        return self._track(job_id, receipt, call.task, keeps_result=keeps_result)
+        call_id = None if receipt.duplicate else call.id
+        return self._track(job_id, receipt, call.task, call_id=call_id, keeps_result=keeps_result)
 
     async def find(self, text: str) -> ClusterJob:
         job_id = JobId.parse(text)
@@ -160,20 +169,33 @@ class ClusterJobs:
                 call = decode(stored.message.body)
                 if JobId.of(call, stored.message) == job_id:
                     keeps_result = self._tasks.keeps_result(call)
-                    return self._track(job_id, stored.receipt, call.task, keeps_result=keeps_result)
-        outcome = await _read_outcome(self._results, job_id)
+                    return self._track(
+                        job_id,
+                        stored.receipt,
+                        call.task,
+                        call_id=call.id,
+                        keeps_result=keeps_result,
+                    )
+        outcome = await _read_outcome(self._results, job_id, call_id=None)
         if outcome is None:
             raise not_found(job_id)
-        return self._track(job_id, None, outcome.task, keeps_result=True)
+        return self._track(job_id, None, outcome.task, call_id=outcome.call_id, keeps_result=True)
 
     def _track(
-        self, job_id: JobId, receipt: Receipt | None, task_name: str, *, keeps_result: bool
+        self,
+        job_id: JobId,
+        receipt: Receipt | None,
+        task_name: str,
+        *,
+        call_id: str | None,
+        keeps_result: bool,
     ) -> ClusterJob:
         return ClusterJob(
             self._client,
             self._results,
             job_id,
             receipt,
+            call_id=call_id,
             task_name=task_name,
             keeps_result=keeps_result,
         )
@@ -190,8 +212,8 @@ class ClusterBackend(ClusterJobs):
         self.close = thread.close
 
 
-async def _read_outcome(results: ResultLog, job_id: JobId) -> Outcome | None:
-    return latest_outcome(await results.read(job_id.token), str(job_id))
+async def _read_outcome(results: ResultLog, job_id: JobId, call_id: str | None) -> Outcome | None:
+    return latest_outcome(await results.read(job_id.token), str(job_id), call_id)
 
 
 @lru_cache(256)

@@ -132,8 +132,9 @@ class JobHandler(SupervisedHandler):
             call = decode(message.body)
         except MalformedTask:
             return None
-        # A handler process may know of a task that this process does not.
-        if ending.details is None and not self._tasks.keeps_result(call):
+        # Details prove that the task keeps its result, even if only a handler process knows the task.
+        keeps_result = ending.details is not None or self._tasks.keeps_result(call)
+        if not keeps_result:
             return None
         outcome = _outcome(call, message)
         details = ending.details or b""
@@ -144,7 +145,7 @@ class JobHandler(SupervisedHandler):
             outcome = outcome.failed(ending.dead_reason, ending.failure, trace)
             record = outcome.encode()
         assert self._results is not None
-        queue_name = message.queue.removeprefix(self._settings.queue_prefix)
+        queue_name = self._settings.queue_name(message.queue)
         token = JobId.of(call, message).token
         return self._results.write_until_stored(queue_name, token, record, outcome.encode_short)
 
@@ -199,8 +200,9 @@ class JobHandler(SupervisedHandler):
         if isinstance(error, Retry) and not error.count:
             report.retry_delay = error.delay
             raise Postponed from error
-        problem = attempt.task and misfit_behind(error, attempt.task, attempt.call)
-        if problem:
+        if attempt.task is None:
+            return
+        if problem := misfit_behind(error, attempt.task, attempt.call):
             self._wait_for_newer_worker(attempt.call, message, problem)
 
     def _report_failure(
@@ -244,6 +246,8 @@ def _outcome(call: Call, message: BaseMessage) -> Outcome:
     return Outcome(
         task=call.task,
         id=str(JobId.of(call, message)),
+        call_id=call.id,
+        sent_at=message.timestamp,
         queue_id=message.source.target.queue_id,
         delivery_count=message.delivery_count,
     )

@@ -6,6 +6,8 @@ Rules:
 2. A record decides only once the queue has forgotten the job.
 3. The record of the latest delivery counts, not the latest one written. A worker that has lost its
    message can finish long after the one that took it over.
+4. With a dedup id, a job can have the id of one in a deleted queue. A reader that knows its call ignores the
+   records of other calls. Any other reader takes those of the call that was sent last.
 """
 
 import json
@@ -21,7 +23,6 @@ from raftq.errors import JobFailed, JobNotFound, RaftqError
 from raftq.jobs.ids import not_found
 from raftq.worker.logs import describe, escape
 
-UNKNOWN: Final = MessageStatus("unknown")
 UNFINISHED: Final = frozenset({"delayed", "ready", "in_flight"})
 
 _UNSTORABLE: Final = "unstorable_result"
@@ -33,6 +34,8 @@ class Outcome(msgspec.Struct, kw_only=True):
 
     task: str
     id: str
+    call_id: str | None = None
+    sent_at: float = 0.0
     queue_id: int = 0
     delivery_count: int = 0
     state: str = "acked"
@@ -90,19 +93,22 @@ def decode_outcome(record: bytes) -> Outcome:
     return msgspec.convert(json.loads(record), Outcome)
 
 
-def latest_outcome(records: Iterable[bytes], job_id: str) -> Outcome | None:
-    """Apply rule 3 to a key's records, oldest first."""
+def latest_outcome(records: Iterable[bytes], job_id: str, call_id: str | None) -> Outcome | None:
+    """Apply rules 3 and 4 to a key's records, oldest first."""
     latest = None
     for record in records:
         with suppress(ValueError, RecursionError):  # Another program has written it.
             outcome = decode_outcome(record)
-            if outcome.id == job_id and (latest is None or _replaces(outcome, latest)):
+            is_own = outcome.id == job_id and call_id in (None, outcome.call_id)
+            if is_own and (latest is None or _replaces(outcome, latest)):
                 latest = outcome
     return latest
 
 
 def _replaces(later: Outcome, earlier: Outcome) -> bool:
-    """A copy of the queue, or a new one with its name, counts its deliveries anew."""
+    if later.call_id != earlier.call_id:
+        return later.sent_at >= earlier.sent_at
+    # A copy of the queue counts its deliveries anew.
     return later.queue_id != earlier.queue_id or later.delivery_count >= earlier.delivery_count
 
 

@@ -1,6 +1,8 @@
 """A result agrees with the queue, whatever the middleware, the worker and the cache do."""
 
 import json
+import subprocess
+import sys
 import threading
 from contextlib import contextmanager
 from functools import wraps
@@ -202,6 +204,34 @@ def test_a_result_from_before_a_restore_takes_no_other_task_s_status(
     record["position"]["batch"] = batch._replace(cluster=1 << 127, checksum=1)
     cache.set(f"{key}:enqueued", json.dumps(record))
     assert seen(result) == ("SUCCESSFUL" if has_run else "READY",)
+
+
+def test_a_restored_queue_tells_what_has_become_of_a_task(echo, cluster, client, queue, tmp_path):
+    def backup(action, *flags):
+        command = [sys.executable, "-m", "raftq", "backup", action, tmp_path / "backup"]
+        subprocess.run([*command, "--url", cluster.url, *flags], check=True)
+
+    result = echo.enqueue("x")
+    backup("create")
+    client.delete_queue(queue, force=True)
+    backup("restore", "--queue", queue)
+    assert seen(result) == ("READY",)
+    client.purge_queue(queue)
+    assert seen(result) == ("FAILED", TaskEnded)
+
+
+def test_a_duplicate_does_not_take_a_result_from_a_deleted_queue(echo, configured, client, queue):
+    with configured(results="default", tasks={echo.module_path: {"dedup_id": "same"}}):
+        old = echo.enqueue("old")
+        with working():
+            until(lambda: seen(old) == ("SUCCESSFUL",))
+        client.delete_queue(queue, force=True)
+        echo.enqueue("new")
+        duplicate = echo.enqueue("new")
+        assert seen(duplicate) == ("READY",)
+        with working():
+            until(lambda: seen(duplicate) == ("SUCCESSFUL",))
+        assert duplicate.return_value == "new"
 
 
 def test_an_abandoned_task_of_an_older_worker_is_ready(echo, client, queue, prefix):

@@ -1,6 +1,6 @@
 """Asks the leaders of a queue's partitions what has become of some messages."""
 
-from raftq.client.administration.positions import Position, Reference, locate
+from raftq.client.administration.positions import Located, Position, Reference, locate
 from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
@@ -9,7 +9,7 @@ from raftq.errors import InvalidArgument, ProtocolError
 from raftq.ids import QueueId
 from raftq.wire import operations as ops
 
-_UNKNOWN = MessageStatus("unknown")
+UNKNOWN = MessageStatus("unknown")
 
 
 class StatusLookup:
@@ -27,16 +27,27 @@ class StatusLookup:
                 'a position cannot be negative; only a send with acks="quorum" learns its offset'
             )
         located = await locate(self._router, self._seconds, self._name, references)
-        expected_id = located.queue_id if queue_id is None else QueueId(queue_id)
+        if queue_id is not None:
+            return await self._ask_all(located._replace(queue_id=QueueId(queue_id)))
+        statuses = await self._ask_all(located)
+        if located.queue_id is None or UNKNOWN not in statuses:
+            return statuses
+        # The client's metadata may be from before a restore, which gives the same messages a new queue.
+        present = await self._router.recent_queue(self._name, self._seconds)
+        if present.id == located.queue_id:
+            return statuses
+        return await self.run(references, None)
+
+    async def _ask_all(self, located: Located) -> list[MessageStatus]:
         offsets_by_partition: dict[int, list[int]] = {}
         for position in dict.fromkeys(located.positions):
             if position is not None:
                 offsets_by_partition.setdefault(position.partition, []).append(position.offset)
-        statuses: dict[Position | None, MessageStatus] = {None: _UNKNOWN}
+        statuses: dict[Position | None, MessageStatus] = {None: UNKNOWN}
         for partition, offsets in offsets_by_partition.items():
             for start in range(0, len(offsets), ops.STATUSES_MAX):
                 page = offsets[start : start + ops.STATUSES_MAX]
-                answers = await self._ask(expected_id, partition, page)
+                answers = await self._ask(located.queue_id, partition, page)
                 for offset, status in zip(page, answers, strict=True):
                     statuses[Position(partition, offset)] = status
         return [statuses[position] for position in located.positions]
@@ -48,7 +59,7 @@ class StatusLookup:
         if partition >= len(queue.groups):
             queue = await self._router.current_queue(self._name, self._seconds)
         if partition >= len(queue.groups):
-            return [_UNKNOWN] * len(offsets)
+            return [UNKNOWN] * len(offsets)
         request = ops.MESSAGE_STATUS(
             name=self._name,
             subscription=self._subscription,

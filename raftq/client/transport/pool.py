@@ -423,7 +423,8 @@ class ConnectionPool(ABC):
         if self.cluster:
             raise ClusterMismatch(
                 f"{address} belongs to cluster {cluster:032x}, but this client is connected to cluster "
-                f"{self.cluster:032x}; if the cluster was recreated or recovered, make a new client"
+                f"{self.cluster:032x}; if the cluster was recreated or recovered, make a new client "
+                "or restart the program"
             )
         self.cluster = cluster
         for unverified in list(self._connections.values()):

@@ -51,7 +51,8 @@ class Attempt:
             task = _variant(find_task(call.task), self._attributes())
         except Exception as error:
             delay = unknown_task_delay(call, message, backend.settings.unknown_task_timeout)
-            if backend.settings.results and not (delay and isinstance(error, UnknownTask)):
+            waits_for_newer_worker = isinstance(error, UnknownTask) and delay is not None
+            if backend.settings.results and not waits_for_newer_worker:
                 # The site may have the task that this worker cannot load.
                 task = SimpleNamespace(module_path=call.task, **self._attributes())
                 self.result = replace(
@@ -88,7 +89,7 @@ class Attempt:
         due = message.timestamp if is_tick(message) else call.run_after
         return {
             "backend": self._backend.alias,
-            "queue_name": message.queue.removeprefix(self._backend.settings.queue_prefix),
+            "queue_name": self._backend.settings.queue_name(message.queue),
             "priority": call.priority,
             "run_after": None if due is None else from_seconds(due),
         }

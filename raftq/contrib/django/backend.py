@@ -10,6 +10,7 @@ from asgiref.sync import AsyncToSync, sync_to_async
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
+from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.results import MessageStatus
 from raftq.contrib.django import declared, fates, transactions
 from raftq.contrib.django.api import (
@@ -77,7 +78,7 @@ class RaftqBackend(BaseTaskBackend):
         try:
             cluster = shared_queues(self.alias, self.options, timeout_max=fates.ASK_SECONDS)
         except RaftqError:  # A process that only reads results may have no URL or credentials.
-            return fates.UNKNOWN
+            return UNKNOWN
         return fates.status_at(cluster, position)
 
     @cached_property

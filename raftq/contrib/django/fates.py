@@ -6,6 +6,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.message import BaseMessage
 from raftq.client.producing.outgoing import SentBatch
 from raftq.client.producing.receipts import receipt_at
@@ -19,7 +20,6 @@ ASK_SECONDS: Final = 2.0
 _OUTAGE_SECONDS: Final = 5.0
 """After a failed lookup, none is tried for this long. A page with many results would wait for each."""
 
-UNKNOWN: Final = MessageStatus("unknown")
 _failed_at: Final = WeakKeyDictionary[BackendQueues, float]()
 
 
@@ -67,7 +67,8 @@ def status_at(cluster: BackendQueues, position: Position) -> MessageStatus:
         position.queue,
         [receipt_at(position.partition, position.offset, position.batch)],
         subscription=position.subscription,
-        queue_id=position.queue_id,
+        # The batch also identifies the message in a restored queue, which has another id.
+        queue_id=position.queue_id if position.batch is None else None,
     )
     try:
         statuses: list[MessageStatus] = cluster.thread.run(request)

@@ -79,7 +79,7 @@ async def store_ending(
 ) -> None:
     """Store the `details` that `LogRecords.update` has reported, however long that takes."""
     call = decode(message.body)
-    queue_name = message.queue.removeprefix(settings.queue_prefix)
+    queue_name = settings.queue_name(message.queue)
     for name in _names(call_id(call, message), call.shared_id(message.offset)):
         await results.write_until_stored(
             queue_name, _key(name), details, partial(_shorten, details)

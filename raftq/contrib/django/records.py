@@ -119,17 +119,17 @@ def merged(stored: Record | None, new: Record) -> Record:
     """Add the history, which a worker does not know."""
     if stored is None:
         return new
-    succeeded, running = base.TaskResultStatus.SUCCESSFUL, base.TaskResultStatus.RUNNING
-    before, now = ((each.delivery_count, each.status != running) for each in (stored, new))
+    succeeded = base.TaskResultStatus.SUCCESSFUL
+    is_further = _progress(new) > _progress(stored)
     # A dead letter that is sent again has another position, and counts its deliveries anew.
     is_sent_again = stored.position is not None and stored.position != new.position
     if new.status == succeeded:
-        is_newer = stored.status != succeeded or now > before or is_sent_again
+        is_newer = stored.status != succeeded or is_further or is_sent_again
     elif is_sent_again:
         began_later = (new.last_attempted_at or 0) > (stored.last_attempted_at or 0)
         is_newer = stored.status != succeeded and began_later
     else:
-        is_newer = stored.status != succeeded and now > before
+        is_newer = stored.status != succeeded and is_further
     if not is_newer:
         return stored
     known = stored.worker_ids
@@ -141,9 +141,17 @@ def merged(stored: Record | None, new: Record) -> Record:
             new.status = str(base.TaskResultStatus.FAILED)
             new.finished_at = time.time()
     else:
-        new.worker_ids = [*known, *new.worker_ids[len(known) : -1], *new.worker_ids[-1:]]
+        unreported = new.worker_ids[len(known) : -1]
+        own = new.worker_ids[-1:]
+        new.worker_ids = known + unreported + own
     new.started_at, new.errors = stored.started_at, [*stored.errors, *new.errors][-_ERRORS_MAX:]
     return new
+
+
+def _progress(record: Record) -> tuple[int, bool]:
+    """Orders the reports of one message: by delivery, and a start before its end."""
+    has_ended = record.status != base.TaskResultStatus.RUNNING
+    return record.delivery_count, has_ended
 
 
 def _seconds(moment: datetime | None) -> float | None:

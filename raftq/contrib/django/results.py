@@ -114,12 +114,27 @@ class ResultStore:
             return latest
         if latest is None and enqueued.original:
             latest = self.records.read(enqueued.original).latest
+            if latest is not None and not self._may_be_original(latest, enqueued):
+                latest = None
         record = copy(latest or enqueued)
-        position, sent_to = record.position or enqueued.position, enqueued.position
+        sent_to = enqueued.position
+        position = record.position or sent_to
         if position is not None and sent_to is not None and position.is_same_message(sent_to):
             position = msgspec.structs.replace(position, batch=sent_to.batch)
         record.position = position
         return record
+
+    def _may_be_original(self, shared: Record, duplicate: Record) -> bool:
+        """A deleted queue may have had the same dedup id at the same offset, for another task.
+
+        But a restore changes the queue's id too. So a record of another queue counts once the
+        duplicate's own queue reports the same end, or has forgotten the task.
+        """
+        sent_to = duplicate.position
+        if sent_to is None or shared.position is None or shared.position.is_same_message(sent_to):
+            return True
+        state = self._status_at(sent_to).state
+        return state == "unknown" or _FINAL_STATUSES.get(state) == shared.status
 
 
 def _decided_by_queue(stored: Record, status: MessageStatus) -> Record:

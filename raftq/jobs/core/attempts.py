@@ -45,7 +45,8 @@ def job_options(message: BaseMessage, options_of: Callable[[Call], TaskOptions])
 def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:
     """A worker that dies cannot dead-letter its job, so the next one does.
 
-    New nodes do not count a message's first crash. Old ones report each delivery as a failure, so their count proves nothing.
+    A message is a suspect after such a death. Nodes do not count the first one as a failure, so a suspect
+    has an uncounted delivery. Without one, the nodes are too old to tell failures from deliveries.
     """
     has_uncounted_delivery = message.failures < message.delivery_count - 1
     is_suspect = message.source.suspicion > 0

@@ -69,6 +69,8 @@ class TaskQueues:
         self._new_queue = new_queue
         self._queues: dict[str, QueueSummary] = {}
         self._read_at: dict[str, float] = {}
+        self._checked_ids: dict[str, int] = {}
+        """By name, the last queue whose options were checked, so that each warning comes once."""
 
     async def send(self, outgoing: Outgoing) -> Receipt:
         """Return once the cluster has stored the call. Raises: RaftqError."""
@@ -131,10 +133,10 @@ class TaskQueues:
             return queue
         wanted = self._new_queue(queue_name)
         queue = await provide_queue(self._client, self.settings.queue(queue_name), wanted)
-        is_news = queue_name not in self._queues  # Another call may have seen it meanwhile.
         self._read_at[queue_name] = time.monotonic()
         self._queues[queue_name] = queue
-        if is_news:
+        if self._checked_ids.get(queue_name) != queue.id:
+            self._checked_ids[queue_name] = queue.id
             _warn_of_fixed_options(self.settings.log, queue, wanted)
         return queue
 
@@ -144,7 +146,10 @@ async def provide_queue(
 ) -> QueueSummary:
     """It looks first, because a user may be allowed to use a queue and not to create it."""
     with suppress(QueueNotFound):
-        return await client.get_queue(name)
+        queue = await client.get_queue(name)
+        # A queue that is being deleted takes no calls. `create_queue` waits for the end of that.
+        if queue.state not in {"sealing", "deleting"}:
+            return queue
     if target := options.get("dead_letter_queue"):
         inherited: dict[str, Any] = {each: options[each] for each in _INHERITED if each in options}
         await provide_queue(client, target, inherited)

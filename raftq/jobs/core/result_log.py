@@ -6,6 +6,8 @@ Rules:
 2. Nothing of a job in an encrypted queue is written to a log that is not encrypted.
 3. An encrypted log without a key of its own takes that of the queues, but only if they all have the same.
    A choice among several could differ between processes, and leave a reader without the key.
+4. A write counts only in a log that has been checked. The client follows a name to a new queue without an
+   error, and an operator may have created one in which no reader can find a result.
 """
 
 import asyncio
@@ -19,8 +21,9 @@ from raftq.backoff import Backoff
 from raftq.client import tracing
 from raftq.client.borrowed_keys import borrow_key
 from raftq.client.client import BaseClient
+from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
-from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
+from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.jobs.core.queues import TaskQueues, provide_queue
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.worker.logs import describe, escape, log
@@ -47,7 +50,10 @@ class ResultLog:
         return self._queues.settings.queue(RESULTS_LOG)
 
     async def provide(self, queue_names: Iterable[str]) -> QueueSummary:
-        """Create the log if it is missing. Raises: RaftqError if it cannot take these queues' results."""
+        """Create the log if it is missing, and return it as it was last seen.
+
+        Raises: RaftqError if it cannot take these queues' results.
+        """
         queues = [await self._queues.summary(name) for name in queue_names]
         encrypted = [queue.name for queue in queues if queue.config.get("encrypted")]
         settings = self._queues.settings
@@ -88,13 +94,32 @@ class ResultLog:
                 return
 
     async def _append(self, queue_name: str, key: str, record: bytes) -> None:
-        name = (await self.provide([queue_name])).name
-        send = partial(self._client.send, name, record, key=_key_bytes(key), acks="quorum")
         try:
-            await tracing.nested(send)  # Its span would belong to no trace.
+            await self._append_once(queue_name, key, record)
+        except QueueNotFound:  # The second try creates the log again.
+            await self._append_once(queue_name, key, record)
+
+    async def _append_once(self, queue_name: str, key: str, record: bytes) -> None:
+        checked = await self.provide([queue_name])
+        send = partial(self._send, checked.name, _key_bytes(key), record)
+        try:
+            receipt = await tracing.nested(send)  # Its span would belong to no trace.
         except RaftqError:
             self._log = None  # It may have been deleted.
             raise
+        if receipt.queue_id != checked.id:  # Rule 4.
+            self._log = None
+            replacement = await self.provide([queue_name])
+            if receipt.queue_id != replacement.id:
+                raise Busy(f"the log of results, {checked.name!r}, was replaced during the write")
+
+    async def _send(self, name: str, key: bytes, record: bytes) -> Receipt:
+        try:
+            return await self._client.send(name, record, key=key, acks="quorum")
+        except MessageTooLarge:
+            # The client remembers the limit, which may have been raised. A new producer looks it up.
+            async with self._client.producer(name) as producer:
+                return await producer.send(record, key=key, acks="quorum")
 
     def _log_failure(self, error: RaftqError) -> None:
         if time.monotonic() - self._logged_at >= _LOG_EVERY_SECONDS:

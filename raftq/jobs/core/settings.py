@@ -85,8 +85,13 @@ class Settings:
 
     def queue(self, queue_name: str) -> str:
         """The cluster's name for one of the application's queues. Raises: InvalidQueueName."""
-        is_text = isinstance(queue_name, str) and queue_name
-        return check_queue_name(self.queue_prefix + queue_name if is_text else queue_name)
+        if not isinstance(queue_name, str) or not queue_name:
+            check_queue_name(queue_name)  # It raises, which it might not with the prefix.
+        return check_queue_name(self.queue_prefix + queue_name)
+
+    def queue_name(self, queue: str) -> str:
+        """The application's name for one of its queues in the cluster."""
+        return queue.removeprefix(self.queue_prefix)
 
     def check_key_name(self, queue_name: str) -> None:
         """Raises: InvalidArgument if the queue's key would be ignored, and its jobs stored as plaintext."""
