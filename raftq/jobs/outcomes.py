@@ -99,7 +99,7 @@ def latest_outcome(records: Iterable[bytes], job_id: str, call_id: str | None) -
     for record in records:
         with suppress(ValueError, RecursionError):  # Another program has written it.
             outcome = decode_outcome(record)
-            is_own = outcome.id == job_id and call_id in (None, outcome.call_id)
+            is_own = outcome.id == job_id and (call_id is None or outcome.call_id == call_id)
             if is_own and (latest is None or _replaces(outcome, latest)):
                 latest = outcome
     return latest

@@ -166,10 +166,10 @@ class _TickSender:
                     ticks.sent(tick)
                     self._awaited = None
             except RaftqError as error:
-                self._log_failure(error)
                 is_refusal = isinstance(error, QueueFull) or not error.retriable
                 if only_due and is_refusal:
                     return self._named(error)
+                self._log_failure(error)
                 await asyncio.sleep(pause := _RETRY_SECONDS.after(pause))
             else:
                 pause = 0.0
@@ -229,7 +229,7 @@ class _TickSender:
         if self._awaited != tick:
             self._awaited = tick
             due_at = schedule.local_time(tick).isoformat()
-            if tick < self._now():
+            if tick <= self._now():
                 log.info(
                     "schedule %r: sending the tick of %s, unless it was sent", schedule.name, due_at
                 )

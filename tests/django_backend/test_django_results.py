@@ -6,6 +6,7 @@ import sys
 import threading
 from contextlib import contextmanager
 from functools import wraps
+from unittest.mock import AsyncMock
 
 import django_in_process as here
 import pytest
@@ -220,7 +221,9 @@ def test_a_restored_queue_tells_what_has_become_of_a_task(echo, cluster, client,
     assert seen(result) == ("FAILED", TaskEnded)
 
 
-def test_a_duplicate_does_not_take_a_result_from_a_deleted_queue(echo, configured, client, queue):
+def test_a_duplicate_does_not_take_a_result_from_a_deleted_queue(
+    echo, configured, client, queue, monkeypatch
+):
     with configured(results="default", tasks={echo.module_path: {"dedup_id": "same"}}):
         old = echo.enqueue("old")
         with working():
@@ -229,6 +232,11 @@ def test_a_duplicate_does_not_take_a_result_from_a_deleted_queue(echo, configure
         echo.enqueue("new")
         duplicate = echo.enqueue("new")
         assert seen(duplicate) == ("READY",)
+        monkeypatch.setattr(fates, "_OUTAGE_SECONDS", 0)
+        monkeypatch.setattr(fates, "_failed_at", {})
+        with monkeypatch.context() as outage:
+            outage.setattr(BaseClient, "message_status", AsyncMock(side_effect=raftq.Timeout()))
+            assert seen(duplicate) == ("READY",)
         with working():
             until(lambda: seen(duplicate) == ("SUCCESSFUL",))
         assert duplicate.return_value == "new"

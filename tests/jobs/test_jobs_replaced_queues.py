@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import permutations
 from unittest.mock import AsyncMock
@@ -76,6 +77,23 @@ def test_a_queue_that_is_being_deleted_counts_as_missing(client, queue, state):
     during_deletion.get_queue.return_value = replace(new, state=state)
     during_deletion.create_queue.return_value = new
     assert asyncio.run(provide_queue(during_deletion, queue, {})) is new
+
+
+def test_a_slow_deletion_of_a_schedule_s_queue_does_not_hold_up_a_worker(jobs, client, prefix):
+    ticks, dead = f"{prefix}ticks", f"{prefix}dead"
+    client.create_queue(dead, max_messages=1)
+    client.send(dead, b"fills the queue")
+    client.create_queue(ticks, dedup_window="1d", dead_letter_queue=dead)
+    client.send(ticks, b"waits for room among the dead letters")
+    jobs.task(name="tick", every="30m", queue="ticks")(lambda: None)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(client.delete_queue, ticks, force=True)
+        until(lambda: client.get_queue(ticks).state == "deleting")
+        job = jobs.task(keep_result=True)(echo).enqueue(1)
+        with working(jobs, "default"):
+            assert job.result(WAIT) == 1
+        assert client.get_queue(ticks).state == "deleting"
+        client.purge_queue(dead)
 
 
 def test_a_refused_call_does_not_repeat_a_warning(jobs, client, queue, caplog):

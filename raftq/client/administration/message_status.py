@@ -33,10 +33,11 @@ class StatusLookup:
         if located.queue_id is None or UNKNOWN not in statuses:
             return statuses
         # The client's metadata may be from before a restore, which gives the same messages a new queue.
-        present = await self._router.recent_queue(self._name, self._seconds)
+        present = await self._router.queue(self._name, self._seconds, refresh=True)
         if present.id == located.queue_id:
             return statuses
-        return await self.run(references, None)
+        located = await locate(self._router, self._seconds, self._name, references)
+        return await self._ask_all(located)
 
     async def _ask_all(self, located: Located) -> list[MessageStatus]:
         offsets_by_partition: dict[int, list[int]] = {}

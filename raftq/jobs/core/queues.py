@@ -127,12 +127,14 @@ class TaskQueues:
                 name = self.settings.queue(queue_name)
                 self._queues[queue_name] = await self._client.get_queue(name)
 
-    async def summary(self, queue_name: str) -> QueueSummary:
+    async def summary(self, queue_name: str, *, awaits_deletion: bool = True) -> QueueSummary:
         """Create the queue if it is missing, and return it as it was last seen. Raises: RaftqError."""
         if (queue := self._queues.get(queue_name)) is not None:
             return queue
         wanted = self._new_queue(queue_name)
-        queue = await provide_queue(self._client, self.settings.queue(queue_name), wanted)
+        queue = await provide_queue(
+            self._client, self.settings.queue(queue_name), wanted, awaits_deletion=awaits_deletion
+        )
         self._read_at[queue_name] = time.monotonic()
         self._queues[queue_name] = queue
         if self._checked_ids.get(queue_name) != queue.id:
@@ -142,17 +144,19 @@ class TaskQueues:
 
 
 async def provide_queue(
-    client: QueueClient[Any], name: str, options: dict[str, Any]
+    client: QueueClient[Any], name: str, options: dict[str, Any], *, awaits_deletion: bool = True
 ) -> QueueSummary:
-    """It looks first, because a user may be allowed to use a queue and not to create it."""
+    """It looks first, because a user may be allowed to use a queue and not to create it.
+
+    A queue that is being deleted takes no calls. With `awaits_deletion`, it is created again once it is gone.
+    """
     with suppress(QueueNotFound):
         queue = await client.get_queue(name)
-        # A queue that is being deleted takes no calls. `create_queue` waits for the end of that.
-        if queue.state not in {"sealing", "deleting"}:
+        if not awaits_deletion or queue.state not in {"sealing", "deleting"}:
             return queue
     if target := options.get("dead_letter_queue"):
         inherited: dict[str, Any] = {each: options[each] for each in _INHERITED if each in options}
-        await provide_queue(client, target, inherited)
+        await provide_queue(client, target, inherited, awaits_deletion=awaits_deletion)
     return await client.create_queue(name, exist_ok=True, **options)
 
 

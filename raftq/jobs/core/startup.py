@@ -39,7 +39,7 @@ class TaskSchedule(NamedTuple):
     priority: int
     schedule: Schedule
 
-    def adapt_to(self, queue: QueueSummary, *, may_get_own_key: bool) -> None:
+    def set_level_and_key(self, queue: QueueSummary, *, may_get_own_key: bool) -> None:
         """A tick's level and key depend on the queue, which may be created again with other options."""
         self.schedule.priority = level_in(queue, self.priority)
         self.schedule.has_key_per_tick = may_get_own_key and is_ordered_by_key(queue)
@@ -75,7 +75,9 @@ async def prepare_queues(
     """
     time_limits = {}
     for name in dict.fromkeys([*work.queue_names, *(each.queue_name for each in work.schedules)]):
-        queue = await _through_outage(partial(queues.summary, name))
+        is_consumed = name in work.queue_names
+        # A deletion can take long, and a queue that only gets ticks must not hold up the others.
+        queue = await _through_outage(partial(queues.summary, name, awaits_deletion=is_consumed))
         declared = [task for task in work.tasks if task.queue_name == name]
         problems = [
             *_differences(queue, queues.settings.given_for(name)),
@@ -85,11 +87,11 @@ async def prepare_queues(
             log.warning("the queue %r %s", queue.name, problem)
         queues_limit = queue.config.get("max_handling_time_us", 0) / SECOND_US
         time_limits[queue.name] = max_handling_time or queues_limit
-        if name in work.queue_names:
+        if is_consumed:
             warn_of_time_limits(work.tasks_on(name), time_limits[queue.name], can_stop=can_stop)
     for each in work.schedules:
         each.schedule.adapt_to = partial(
-            each.adapt_to, may_get_own_key=may_get_own_key(each.queue_name)
+            each.set_level_and_key, may_get_own_key=may_get_own_key(each.queue_name)
         )
     return time_limits
 

@@ -93,7 +93,7 @@ def _refuse_unknown(call: ServerCall, queue: QueueId, partition: Partition) -> N
     if not call.metadata.was_deleted(queue):
         raise Busy(f"partition {partition} of queue {queue} is not known", retry_after=0.1)
     view = call.context.metadata
-    if queue in view.closed:  # It has moved to another cluster.
+    if queue in view.closed:  # A deleted queue is closed only if it has moved to another cluster.
         call.fail(view.closed_error(queue))
     call.fail(QueueNotFound(f"queue {queue} was deleted"))
 
