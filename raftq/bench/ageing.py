@@ -108,8 +108,18 @@ async def _single_sends(node: WireRaftq, message_bytes: int) -> AsyncIterator[Se
         await together(link.close() for link in links)
 
 
-async def _grow(node: WireRaftq, name: str, count: int, advance: Advance) -> Row:
-    """The figures of one workload, at `count` messages and at ten times as many."""
+async def _grow(
+    node: WireRaftq,
+    name: str,
+    count: int,
+    advance: Advance,
+    *,
+    until_done: Callable[[], Awaitable[None]] | None = None,
+) -> Row:
+    """The figures of one workload, at `count` messages and at ten times as many.
+
+    `until_done` waits for background work before each kill. The restart would resume it, and be charged for it.
+    """
     stretch = count // 2
     row = Row()
     for factor in (1, GROWTH):
@@ -121,6 +131,8 @@ async def _grow(node: WireRaftq, name: str, count: int, advance: Advance) -> Row
         restarts = []
         for done in range(1, _RESTARTS + 1):
             await advance(factor * count + stretch * done // _RESTARTS)
+            if until_done is not None:
+                await until_done()
             await until_idle(node)
             await node.restart()
             await until_idle(node)
@@ -319,7 +331,7 @@ async def newest_values(writes: int, progress: Progress, *, keys: int, value_byt
             progress(f"keys: {writer.written:,} of {GROWTH * writes + writes // 2:,} writes")
             await writer.write(total - writer.written)
 
-        row = await _grow(node, "keys", writes, advance)
+        row = await _grow(node, "keys", writes, advance, until_done=writer.until_removed)
         await writer.check()
     return {"messages": writes, "keys": keys} | row | _factors(row, "keys", "keys_1x")
 
