@@ -46,10 +46,10 @@ MICROS_PER_MESSAGE = 2_000
 
 def empty_cluster() -> ArchiveRepository:
     """The archive of a cluster that has just created the queue."""
-    sys.path += [str(ROOT / "tests"), str(ROOT / "tests/server")]
+    sys.path.append(str(ROOT / "tests"))
     store = MemoryStore()
-    with import_module("server_world").World("n1", groups=1) as world:
-        helpers = import_module("archive_world")
+    with import_module("support.server_world").World("n1", groups=1) as world:
+        helpers = import_module("support.archive_world")
         helpers.work(world, 0, partitions=1)
         helpers.archive(world, store)
     return ArchiveRepository(store)

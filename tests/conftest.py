@@ -7,25 +7,22 @@ import logging
 import math
 import os
 import sys
-import textwrap
 import zlib
 from collections import Counter, defaultdict
 from functools import cache
 
-import clean_start
 import pytest
-import seeds
-import tiers
-import timings
 import typer.main
 import typer.testing
+from support import clean_start, default_run, seeds, timings
 
 from raftq.env.loop import loop_factory
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.session import session
 
-TIERS = {"quick": tiers.QUICK, "default": tiers.DEFAULT, "all": None}
-LEFT_OUT = pytest.StashKey[list[str]]()
+RUNS = ("quick", "default", "all")
+NOT_QUICK = ("spark", "cluster", "simulation")
+"""The markers of the tests that `--quick` leaves out of the default run."""
 UNLISTED = timings.Time(cpu=0.01, wall=0.02)
 
 
@@ -33,9 +30,9 @@ def pytest_addoption(parser):
     parser.addoption(
         "--half", type=int, choices=(0, 1), help="run this half of the tests, and all in tests/env"
     )
-    for name in TIERS:
+    for name in RUNS:
         parser.addoption(
-            f"--{name}", dest="tier", action="store_const", const=name, help="see tools/test --help"
+            f"--{name}", dest="run", action="store_const", const=name, help="see tools/test --help"
         )
     parser.addoption(
         "--seed-offset", type=int, default=0, metavar="N", help="add N to every seed of the tests"
@@ -67,7 +64,10 @@ def pytest_report_header(config):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session):
     """Hide the imported modules from the garbage collector; scanning them took a seventh of the time."""
-    clean_start.reset(session.config)
+    config = session.config
+    clean_start.reset(config)
+    if config.getoption("run") in ("quick", "default"):
+        config.args = default_run.narrow(config.args)
     gc.disable()
     try:
         return (yield)
@@ -87,18 +87,14 @@ def pytest_collection_modifyitems(config, items):
         if "s3_endpoint" in item.fixturenames:  # The server takes 15 s to start.
             item.add_marker(pytest.mark.together("s3"))
     times = timings.load()
-    left_out = outside_tier(config, items, times) | outside_half(config, items)
+    left_out = outside_quick(config, items) | outside_half(config, items)
     workers = getattr(config, "workerinput", {}).get("workercount", 1)
     assign_workers([item for item in items if item not in left_out], times, workers)
     # JVM tests are the longest. Started last, they would leave the other workers idle.
     items.sort(key=lambda item: not item.get_closest_marker("spark"))
-    soak = {item for item in items if item.get_closest_marker("soak")}
     yield  # pytest applies -m and -k here.
     left_out |= outside_sample(config, [item for item in items if item not in left_out])
     dropped = [item for item in items if item in left_out]
-    if config.getoption("tier"):
-        lines = config.stash[LEFT_OUT] = list(describe(items, dropped, soak.difference(items)))
-        getattr(config, "workeroutput", {})["left_out"] = lines
     items[:] = [item for item in items if item not in left_out]
     config.hook.pytest_deselected(items=dropped)
 
@@ -111,19 +107,10 @@ def keys_of(item):
     return {timings.key_of_test(item), *timings.shared_fixtures(item)}
 
 
-def outside_tier(config, items, times):
-    if (tier := TIERS.get(config.getoption("tier"))) is None:
+def outside_quick(config, items):
+    if config.getoption("run") != "quick":
         return set()
-    costly, changed = tiers.too_costly(times, tier), tiers.changed_files(config.rootpath)
-    for item in items:
-        if item.nodeid.startswith(tier.always):
-            costly -= timings.shared_fixtures(item)  # They are set up anyway.
-    return {
-        item
-        for item in items
-        if not (item.nodeid.startswith(tier.always) or file_of(item) in changed)
-        and (keys_of(item) & costly or any(map(item.get_closest_marker, tier.without)))
-    }
+    return {item for item in items if any(map(item.get_closest_marker, NOT_QUICK))}
 
 
 def outside_half(config, items):
@@ -204,26 +191,14 @@ def assign_workers(items, times, workers):
             item.add_marker(pytest.mark.xdist_group(f"worker{worker}"))
 
 
-def describe(items, dropped, soak):
-    if dropped:
-        yield f"{len(dropped)} of {len(items)} tests, the costliest; tools/test --all runs them:"
-        folders = Counter(file_of(item).split("/")[1] for item in dropped)
-        counts = ", ".join(f"{folder}={count}" for folder, count in folders.most_common())
-        yield textwrap.indent(textwrap.fill(counts, 78), "  ")
-    yield f"{len(soak)} long campaigns; tools/soak --tests runs them"
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_testnodedown(node):
-    """With pytest-xdist the workers select the tests, and another process prints the summary."""
-    if lines := getattr(node, "workeroutput", {}).get("left_out"):
-        node.config.stash[LEFT_OUT] = lines
-
-
 def pytest_terminal_summary(terminalreporter, config):
-    if LEFT_OUT in config.stash:
-        terminalreporter.section("left out")
-        terminalreporter.write_line("\n".join(config.stash[LEFT_OUT]))
+    run = config.getoption("run")
+    if run == "all":
+        terminalreporter.write_line("tools/soak --tests runs the long campaigns.")
+    elif run:
+        terminalreporter.write_line(
+            "These tests are listed in tests/default.txt. tools/test --all runs the others too."
+        )
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -284,7 +259,7 @@ def seed_offset(pytestconfig):
 
 @pytest.fixture(scope="session")
 def s3_endpoint(tmp_path_factory):
-    import seaweed
+    from support import seaweed
 
     with seaweed.seaweedfs(tmp_path_factory.mktemp("seaweedfs")) as endpoint:
         yield endpoint
@@ -293,7 +268,7 @@ def s3_endpoint(tmp_path_factory):
 @pytest.fixture
 def s3(s3_endpoint, monkeypatch):
     """An empty prefix in SeaweedFS, to which the AWS variables lead."""
-    import seaweed
+    from support import seaweed
 
     seaweed.configure(monkeypatch, s3_endpoint)
     return f"s3://{seaweed.BUCKET}/{next(seaweed.PREFIXES)}"
@@ -301,7 +276,7 @@ def s3(s3_endpoint, monkeypatch):
 
 @pytest.fixture
 def s3_proxy(s3, s3_endpoint, monkeypatch):
-    import seaweed
+    from support import seaweed
 
     with seaweed.proxy(s3_endpoint) as proxy:
         monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.url)

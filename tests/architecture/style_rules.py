@@ -156,7 +156,9 @@ def no_own_waiting(source: str) -> Iterator[Finding]:
         parameters = {parameter.arg for parameter in function.args.args}
         for loop in ast.walk(function):
             if isinstance(loop, ast.While) and only_polls(loop, parameters):
-                yield Finding(loop.lineno, "a condition is polled by hand: use tests/waiting.py")
+                yield Finding(
+                    loop.lineno, "a condition is polled by hand: use tests/support/waiting.py"
+                )
 
 
 def only_polls(loop: ast.While, conditions: set[str]) -> bool:

@@ -1,7 +1,6 @@
 """The rules of tests/conftest.py that choose the tests of a run."""
 
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -9,8 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-import tiers
-from timings import Time
+from support import default_run
 
 ROOT = Path(__file__).resolve().parents[2]
 SAMPLE = """
@@ -35,6 +33,14 @@ def test_new(seed): pass
 @pytest.mark.parametrize("kind", ["b"])
 def test_matrix(kind, size): pass
 """
+LIST = """
+# A comment.
+test_a.py::test_cheap
+test_a.py::test_cluster
+test_a.py::test_new
+
+test_b.py
+"""
 TIMES = {
     "test_cheap": {"": [1, 1]},
     "test_costly": {"": [90, 90]},
@@ -45,8 +51,8 @@ TIMES = {
 def write_project(folder, files, times):
     (folder / "tests").mkdir()
     shutil.copy(ROOT / "pyproject.toml", folder)
-    for module in (ROOT / "tests").glob("*.py"):
-        shutil.copy(module, folder / "tests")
+    shutil.copy(ROOT / "tests/conftest.py", folder / "tests")
+    shutil.copytree(ROOT / "tests/support", folder / "tests/support")
     for name, text in {**files, "timings.json": json.dumps(times)}.items():
         (folder / "tests" / name).write_text(text)
 
@@ -57,32 +63,36 @@ def run_pytest(folder, *options):
     return subprocess.check_output(command, cwd=folder, text=True)
 
 
-def test_a_tier_pays_for_its_list_and_then_prefers_new_functions_to_further_cases():
-    seconds = {"listed": 40, "a[1]": 4, "a[2]": 4, "b": 5, "c": 37}
-    times = {key: Time(cpu, cpu) for key, cpu in seconds.items()} | {"waits": Time(0, 30)}
-    assert tiers.too_costly(times, tiers.Tier(0.5, ("listed",))) == {"a[2]", "c", "waits"}
-
-
-@pytest.mark.parametrize("prefix", tiers.DEFAULT.always)
-def test_what_always_runs_exists(prefix):
-    file, _, name = prefix.partition("::")
-    assert f"def {name.partition('[')[0]}" in (ROOT / file).read_text("utf-8")
+def test_every_listed_test_exists():
+    """CI runs `--all`, and would not notice that a renamed test has broken the default run."""
+    for entry in default_run.entries():
+        path, _, name = entry.partition("::")
+        assert Path(path).exists()
+        if name:
+            assert f"def {name.partition('[')[0]}(" in Path(path).read_text("utf-8"), entry
 
 
 @pytest.mark.parametrize(
-    ("options", "passed", "said"),
+    ("options", "passed"),
     [
-        ("--quick", "cheap new[1]", "3 of 5 tests"),
-        ("--default -n 1", "cheap cluster new[1]", "2 of 5 tests"),
-        ("--all", "cheap costly served cluster new[1]", "2 long campaigns"),
+        ("--quick", "cheap new[1] listed"),
+        ("--default -n 1", "cheap cluster new[1] listed"),
+        ("--default tests/test_a.py tests/test_c.py", "cheap cluster new[1] unlisted"),
+        ("--all", "cheap costly served cluster new[1] listed unlisted"),
     ],
-    ids=["quick", "default", "all"],
+    ids=["quick", "default", "paths", "all"],
 )
-def test_a_tier_says_what_it_leaves_out(tmp_path, options, passed, said):
-    write_project(tmp_path, {"test_a.py": SAMPLE}, {"tests/test_a.py": TIMES})
+def test_a_run_collects_only_what_is_listed(tmp_path, options, passed):
+    files = {
+        "test_a.py": SAMPLE,
+        "test_b.py": "def test_listed(): pass",
+        "test_c.py": "open('imported', 'w').close()\ndef test_unlisted(): pass",
+        "default.txt": LIST,
+    }
+    write_project(tmp_path, files, {})
     output = run_pytest(tmp_path, "-rp", *options.split())
     assert re.findall(r"PASSED .*::test_(\S+)", output) == passed.split()
-    assert said in output
+    assert (tmp_path / "imported").exists() == ("unlisted" in passed)
     assert f"{len(passed.split())} passed" in output.splitlines()[-1]
 
 
@@ -120,19 +130,6 @@ def test_draws():
     assert early != shifted == late
 
 
-@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
-def test_a_changed_file_runs_whole(tmp_path, monkeypatch):
-    for name in ("GIT_DIR", "GIT_INDEX_FILE", "GIT_WORK_TREE"):  # Set in a commit hook.
-        monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
-    files = {"test_a.py": SAMPLE, "test_b.py": SAMPLE}
-    write_project(tmp_path, files, {f"tests/{name}": TIMES for name in files})
-    for command in ("init", "add .", "-c user.name=a -c user.email=a@example.org commit -m a"):
-        subprocess.run(["git", *command.split()], cwd=tmp_path, check=True)
-    (tmp_path / "tests/test_b.py").write_text(SAMPLE + "\n")
-    assert re.findall(r"(\w).py::test_costly", run_pytest(tmp_path, "--default", "-v")) == ["b"]
-
-
 def test_recording_counts_children_and_fixtures_and_keeps_other_times(tmp_path):
     sample = """
 import subprocess, sys, pytest
@@ -154,39 +151,6 @@ def test_costly(): pytest.skip()
     assert cpu.get("test_served", 0) < 0.4 < cpu["fixture server"] < 1
     assert 0.4 < cpu["test_cheap"] < 1
     assert cpu["test_costly"] == 90
-
-
-@pytest.mark.parametrize(
-    ("options", "dropped"),
-    [
-        ("-n 1 -k cheap", {"test_renamed", "test_new[2]", "test_long", "fixture archive"}),
-        ("tests/test_a.py::test_cheap", set()),
-    ],
-    ids=["whole file", "one test"],
-)
-def test_recording_drops_the_times_of_soak_tests_and_of_tests_that_are_gone(
-    tmp_path, options, dropped
-):
-    soak = """
-@pytest.fixture(scope="module")
-def archive(): pass
-
-@pytest.mark.soak
-def test_long(archive, server): pass
-"""
-    once = {"": [1, 1]}
-    times = {"test_new": {"[1]": [1, 1], "[2]": [1, 1]}, "fixture server": once}
-    times |= dict.fromkeys(["test_costly", "test_renamed", "test_long", "fixture archive"], once)
-    files = {"test_a.py": SAMPLE + soak, "test_b.py": "import pytest; pytest.importorskip('no')"}
-    write_project(tmp_path, files, {f"tests/{name}": times for name in files})
-
-    def names(functions):
-        return {function + case for function, cases in functions.items() for case in cases}
-
-    run_pytest(tmp_path, "--record-times", *options.split())
-    stored = json.loads((tmp_path / "tests/timings.json").read_text())
-    assert names(times) - names(stored["tests/test_a.py"]) == dropped
-    assert stored["tests/test_b.py"] == times
 
 
 def test_recorded_times_alone_decide_which_files_share_a_worker(tmp_path):

@@ -72,7 +72,7 @@ SERVER = [name for name in SOURCE if name.startswith("raftq/server/")]
 CALLERS = [name for name in SERVER if "/routing/" not in name and not name.endswith("/listener.py")]
 HANDLERS = [name for name in SERVER if not name.endswith("/shutdown.py")]
 DOCUMENTED = [name for name in PYTHON if name.startswith(("raftq/", "bench/", "tools/"))]
-# Programs that run outside pytest import these, and tests/waiting.py is not on their path.
+# Programs that run outside pytest import these, and tests/support/waiting.py is not on their path.
 SELF_CONTAINED = (
     "tests/cluster/kubernetes_plane.py",
     "tests/compat/compat_processes.py",

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from waiting import until, until_async
+from support.waiting import until, until_async
 
 from raftq.sim.environment.loop import SimLoop
 

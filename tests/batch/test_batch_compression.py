@@ -8,7 +8,7 @@ from pathlib import Path
 import lz4.block
 import pytest
 import zstandard
-from test_batch_damage import forged
+from batch_forgery import forged
 
 from raftq.batch import (
     Batch,

@@ -4,10 +4,11 @@ import struct
 from itertools import combinations, product
 
 import pytest
+from batch_forgery import forged
 
 from raftq.batch import Batch, encode, read_header, verify, verify_checksum
 from raftq.batch import format as batch_format
-from raftq.batch.format import CHECKED_BYTES, HEADER_BYTES, HEADER_STRUCT, Header, checksum
+from raftq.batch.format import HEADER_BYTES, HEADER_STRUCT, Header
 from raftq.errors import Corrupted, ProtocolError, RaftqError, UnsupportedVersion
 from raftq.limits import (
     DELAY_MICROS_MAX,
@@ -32,14 +33,6 @@ FULL = encode(
 PLAIN = encode([b"alpha", b"beta"], **TARGET)
 KEYED = encode([b"alpha"], **TARGET, keys=[b"k1"])
 CHECKS = (read_header, verify_checksum, verify)
-
-
-def forged(data: bytes, payload: bytes | None = None, **fields: object) -> bytes:
-    """The batch with other header fields or payload, and a checksum that fits."""
-    payload = data[HEADER_BYTES:] if payload is None else payload
-    header = Header._make(HEADER_STRUCT.unpack_from(data))
-    head = HEADER_STRUCT.pack(*header._replace(**fields))[:CHECKED_BYTES]
-    return head + checksum(head, payload).to_bytes(8, "little") + payload
 
 
 def test_forging_nothing_gives_a_good_batch():

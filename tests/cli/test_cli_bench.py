@@ -11,7 +11,7 @@ import sys
 import time
 
 import pytest
-from test_cli_processes import raftq
+from cli_process import raftq
 
 from raftq.launcher.processes import Processes
 

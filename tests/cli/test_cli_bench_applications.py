@@ -4,7 +4,7 @@ import asyncio
 import json
 
 import pytest
-from test_cli_processes import raftq
+from cli_process import raftq
 
 from bench import publish
 from raftq.bench.applications import turns

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from test_cli_processes import raftq
+from cli_process import raftq
 
 from raftq.bench import backups
 from raftq.errors import RaftqError

@@ -5,8 +5,8 @@ import ssl
 from hashlib import sha256
 
 import pytest
-import seaweed
 import typer
+from support import seaweed
 
 from raftq.backup import credentials
 from raftq.backup.credentials import Protector, read_users

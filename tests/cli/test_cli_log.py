@@ -8,7 +8,7 @@ import json
 import shutil
 
 import pytest
-from replication import replicated
+from support.replication import replicated
 
 from raftq.embedded import Cluster
 from raftq.past.verify import Checked, Directory, compare

@@ -5,7 +5,7 @@ import json
 import shutil
 
 import pytest
-from replication import replicated
+from support.replication import replicated
 
 from raftq.embedded import Cluster
 

@@ -11,7 +11,7 @@ from queue import Queue
 from threading import Thread
 
 import pytest
-from replication import replicated
+from support.replication import replicated
 
 from raftq.embedded import Cluster
 from raftq.errors import InvalidArgument

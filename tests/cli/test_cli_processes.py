@@ -16,7 +16,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from waiting import until
+from cli_process import raftq
+from support.waiting import until
 
 from raftq.embedded.ledger import read_ledger
 from raftq.errors import ConnectionFailed, InvalidArgument
@@ -24,17 +25,6 @@ from raftq.launcher.local_data import in_use
 from raftq.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
-
-
-def raftq(*arguments, timeout=100, **options):
-    """A finished command."""
-    return subprocess.run(
-        [sys.executable, "-m", "raftq", *map(str, arguments)],
-        capture_output=True,
-        timeout=timeout,
-        check=False,
-        **options,
-    )
 
 
 def exists(process):

@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.embedded import Node

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from unittest import mock
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.client.administration.cluster import ClusterAdmin

@@ -8,8 +8,8 @@ import shutil
 import pytest
 import yaml
 from container_engine import container_spec
+from container_launch import extract_release, need, play
 from kubernetes_plane import CHART, PROGRAMS, control_plane, image_of, is_ready, until
-from test_cluster_containers import extract_release, need, play
 
 from raftq.embedded.address import free_addresses
 from raftq.env.entropy import RealEntropy

@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 
 import pytest
-from waiting import until_async
+from support.waiting import until_async
 
 from raftq.launcher.processes import Processes
 

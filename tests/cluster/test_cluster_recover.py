@@ -12,8 +12,8 @@ import subprocess
 import sys
 
 import pytest
-from replication import replicated
-from waiting import until_async
+from support.replication import replicated
+from support.waiting import until_async
 
 import raftq
 from raftq.cli.logs.log import entries_of, find_replicas, read_directory

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-import waiting
+from support import waiting
 from typer.testing import CliRunner
 
 import raftq

@@ -4,20 +4,16 @@ The release's backup tool, and the audit, accept a promoted log with a gap.
 """
 
 import asyncio
-import sys
-from pathlib import Path
 
 import pytest
 from compat_aged import small_files
 from compat_processes import CURRENT, Nodes, spawn, wait_for
 from compat_site import command
+from support.promotion_world import CUT, INDEXED, promote_beyond_cut, replace_subscriptions
 
 from raftq import AsyncClient
 from raftq.embedded import Node
 from raftq.sim.checks.copies import CopyCheck
-
-sys.path.append(str(Path(__file__).parents[1] / "server"))
-from promotion_world import CUT, INDEXED, promote_beyond_cut, replace_subscriptions
 
 pytestmark = pytest.mark.cluster
 

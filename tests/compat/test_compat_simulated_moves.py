@@ -2,23 +2,19 @@
 
 import asyncio
 import random
-import sys
 from contextlib import suppress
 from itertools import count
-from pathlib import Path
 from unittest.mock import patch
 
 import compat_running as pipeline
 import pytest
 from compat_processes import FIRST, SECOND, THIRD, load_client
+from support.server_moves import groups_of
+from support.server_world import CLIENT_PORT, World
 
 from raftq.errors import RaftqError
 from raftq.partition_copy import PartitionCopy
 from raftq.wire import operations as ops
-
-sys.path.append(str(Path(__file__).parents[1] / "server"))
-from server_moves import groups_of
-from server_world import CLIENT_PORT, World
 
 pytestmark = pytest.mark.simulation
 

@@ -1,14 +1,15 @@
 """The tools of release 0.5.0, in a simulated cluster in which some replicas have split batches and others have not."""
 
 import asyncio
-import sys
 from importlib import import_module
-from pathlib import Path
 from types import SimpleNamespace
 
 import compat_split as split
 import pytest
 from compat_processes import FIFTH, FOURTH, load_client
+from support.server_moves import groups_of, move
+from support.server_world import CLIENT_PORT, SECOND, World
+from support.standby_world import Site, sync
 
 from raftq import AsyncClient
 from raftq.host import identity
@@ -16,11 +17,6 @@ from raftq.host.tuning import Tuning
 from raftq.server.compat import old_audits
 from raftq.sim.backups.store import MemoryStore
 from raftq.storage.sizes import Sizes
-
-sys.path.append(str(Path(__file__).parents[1] / "server"))
-from server_moves import groups_of, move
-from server_world import CLIENT_PORT, SECOND, World
-from standby_world import Site, sync
 
 pytestmark = pytest.mark.simulation
 
@@ -218,7 +214,7 @@ def test_its_running_standby_and_its_mirror_get_past_a_change_of_leader(released
 def test_its_audits_and_tables_read_replicas_that_differ(released, tmp_path):
     """The whole replica is the first of one group, and the last of the other."""
     pytest.importorskip("pyspark", reason="pyspark is not installed")
-    from server_offline import save
+    from support.server_offline import save
 
     def save_as_served(root):
         """The release reads these files only through a node, which names the level of its logs."""

@@ -1,14 +1,9 @@
 """The released clients are refused by a standby queue, and use it once it is promoted."""
 
-import sys
-from pathlib import Path
-
 import pytest
 from compat_processes import FIRST, LAST_TWO, RELEASES, load_client
-
-sys.path.append(str(Path(__file__).parents[1] / "server"))
-from server_world import CLIENT_PORT
-from standby_world import Sites, sync
+from support.server_world import CLIENT_PORT
+from support.standby_world import Sites, sync
 
 pytestmark = pytest.mark.simulation
 

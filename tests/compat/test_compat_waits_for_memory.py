@@ -1,15 +1,11 @@
 """The last release's client, in a simulated cluster whose memory for responses is full."""
 
 import asyncio
-import sys
 from contextlib import asynccontextmanager
-from pathlib import Path
 
 import pytest
 from compat_processes import load_client
-
-sys.path.append(str(Path(__file__).parents[1] / "server"))
-from server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, World
 
 
 @pytest.fixture(scope="module")

@@ -6,9 +6,9 @@ from contextlib import ExitStack
 import celery
 import celery_scenarios
 from celery_pools import POOLS, PYTHONPATH
-from contrib_processes import running
 from kombu import Queue, pools
-from waiting import until
+from support.contrib_processes import running
+from support.waiting import until
 
 
 class Site(ExitStack):

@@ -8,8 +8,8 @@ from celery.exceptions import TaskRevokedError
 from celery.worker.consumer import Consumer
 from celery_pools import CONCURRENT, PROCESSES, on_pools
 from celery_site import Site
-from contrib_processes import kill
-from waiting import until
+from support.contrib_processes import kill
+from support.waiting import until
 
 import raftq
 

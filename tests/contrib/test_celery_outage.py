@@ -14,7 +14,7 @@ from celery_brokers import Broker
 from celery_pools import CONCURRENT, PROCESSES, on_pools
 from celery_site import Site
 from kombu.exceptions import OperationalError
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.contrib.kombu import hooks

@@ -9,7 +9,7 @@ import pytest
 from celery_brokers import Broker, new_prefix
 from celery_pools import PROCESSES, on_pools
 from celery_site import Site
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.contrib.kombu.worker import CeleryWorker

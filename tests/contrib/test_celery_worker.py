@@ -5,9 +5,9 @@ import time
 import celery_application
 import pytest
 from celery_pools import CONCURRENT, POOLS, PYTHONPATH, on_pools
-from contrib_processes import kill, running
 from kombu import pools
-from waiting import until
+from support.contrib_processes import kill, running
+from support.waiting import until
 
 from raftq.contrib.kombu.mapping import queue_name
 

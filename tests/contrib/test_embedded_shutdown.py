@@ -11,8 +11,8 @@ from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 
 import pytest
-from contrib_processes import running
-from waiting import until
+from support.contrib_processes import running
+from support.waiting import until
 
 from raftq.embedded import Node, process
 

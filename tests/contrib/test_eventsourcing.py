@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from decimal import Decimal
 from itertools import product
-from pathlib import Path
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -29,7 +28,9 @@ from eventsourcing.persistence import (
 from eventsourcing.system import ProcessApplication, SingleThreadedRunner, System
 from eventsourcing.tests import application, persistence
 from eventsourcing.utils import Environment, get_topic
-from waiting import until, until_async
+from support.promotion_world import sync_without_commit
+from support.standby_world import sync
+from support.waiting import until, until_async
 
 from raftq import AsyncClient
 from raftq.client import sharing
@@ -42,10 +43,6 @@ from raftq.contrib.eventsourcing import events, heads, histories
 from raftq.contrib.eventsourcing.settings import client_options
 from raftq.embedded import Node
 from raftq.errors import AccessDenied, Timeout
-
-sys.path.append(str(Path(__file__).parents[1] / "server"))
-from promotion_world import sync_without_commit
-from standby_world import sync
 
 pytestmark = pytest.mark.xdist_group("eventsourcing")
 

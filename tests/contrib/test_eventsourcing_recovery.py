@@ -1,19 +1,14 @@
 """What an application remembers of a log, after a forced recovery has given its offsets to other events."""
 
-import sys
-from pathlib import Path
-
 import pytest
 from eventsourcing.persistence import IntegrityError, StoredEvent
+from support.recovery_world import Disaster
 
 from raftq import AsyncClient
 from raftq.client.message import Message
 from raftq.client.reading import pages
 from raftq.client.reading.partition import Unpacking
 from raftq.contrib.eventsourcing import RaftqAggregateRecorder, heads
-
-sys.path.append(str(Path(__file__).parents[1] / "server"))
-from recovery_world import Disaster
 
 LOG = "shop.events"
 

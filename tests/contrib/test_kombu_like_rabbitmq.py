@@ -9,7 +9,7 @@ import pytest
 from amqp.exceptions import MessageNacked, PreconditionFailed, ResourceLocked
 from celery_brokers import NEEDS_RABBITMQ, Broker, new_prefix
 from kombu import Exchange, Queue
-from waiting import until
+from support.waiting import until
 
 
 class Session:

@@ -10,7 +10,7 @@ import pytest
 from amqp.exceptions import ChannelError, NotFound, PreconditionFailed
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.contrib.kombu import lengths, mapping, queues, topology

@@ -11,7 +11,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from contrib_processes import kill, running
+from support.contrib_processes import kill, running
 
 from raftq.embedded.address import free_addresses
 from raftq.env.entropy import RealEntropy

@@ -7,8 +7,8 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
-from contrib_processes import running
-from waiting import until
+from support.contrib_processes import running
+from support.waiting import until
 
 PROJECT = Path(__file__).parent / "django_project"
 BACKEND = "raftq.contrib.django.RaftqBackend"

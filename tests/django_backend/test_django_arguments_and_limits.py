@@ -9,7 +9,7 @@ from functools import wraps
 import django_in_process as here
 import pytest
 from django_in_process import called, calls, working
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.contrib.django import declared

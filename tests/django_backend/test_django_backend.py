@@ -21,7 +21,7 @@ from django.core.management import CommandError, call_command
 from django.test import override_settings
 from django_in_process import called, calls, receiving, working
 from django_shop import BACKEND
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.contrib.django import RaftqBackend

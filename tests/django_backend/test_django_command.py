@@ -13,9 +13,9 @@ from pathlib import Path
 
 import django
 import pytest
-from contrib_processes import running
 from django_shop import Shop, stop
-from waiting import until
+from support.contrib_processes import running
+from support.waiting import until
 
 from raftq.cli.messages.worker import worker as raftq_worker
 from raftq.contrib.django.management.commands.raftq_worker import Command

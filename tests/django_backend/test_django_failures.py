@@ -5,7 +5,7 @@ import re
 
 import pytest
 from django_shop import Shop
-from waiting import until
+from support.waiting import until
 
 pytestmark = pytest.mark.cluster
 

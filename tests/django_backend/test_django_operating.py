@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 
 import pytest
 from django_shop import PROJECT, Shop, stop
-from waiting import until
+from support.waiting import until
 
 from raftq.embedded.address import free_addresses
 from raftq.env.entropy import RealEntropy

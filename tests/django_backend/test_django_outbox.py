@@ -24,7 +24,7 @@ from django.db.models.signals import post_delete, post_save
 from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 from django_in_process import called, calls, receiving, working
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.contrib.django import declared

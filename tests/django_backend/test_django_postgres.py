@@ -10,10 +10,10 @@ from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
 import pytest
-from contrib_processes import kill
 from django_shop import Shop, stop
-from postgres_server import running_postgres
-from waiting import until
+from support.contrib_processes import kill
+from support.postgres_server import running_postgres
+from support.waiting import until
 
 import raftq
 from raftq.launcher.processes import Processes

@@ -6,7 +6,7 @@ import django_in_process as here
 import pytest
 from django.core import checks
 from django_in_process import called, calls, working
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.contrib.django import declared

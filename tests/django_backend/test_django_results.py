@@ -13,7 +13,7 @@ import pytest
 from django.core.cache import cache
 from django.core.cache.backends.locmem import LocMemCache
 from django_in_process import receiving, working
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.client.client import BaseClient

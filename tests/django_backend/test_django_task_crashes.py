@@ -8,10 +8,10 @@ from importlib import import_module
 import django
 import django_in_process  # noqa: F401
 import pytest
-from contrib_processes import running
 from django.test import override_settings
 from django_shop import BACKEND, stop
-from waiting import until
+from support.contrib_processes import running
+from support.waiting import until
 
 from raftq.contrib.django import declared
 

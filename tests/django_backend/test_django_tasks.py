@@ -16,7 +16,7 @@ from django.core.cache.backends.locmem import LocMemCache
 from django.db import transaction
 from django.test import TestCase, override_settings
 from django_in_process import called, calls, receiving, working
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.contrib.django import cache_writer, declared, transactions

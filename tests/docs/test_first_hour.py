@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
 DEV_URL = "raftq://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"

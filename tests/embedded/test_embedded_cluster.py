@@ -8,7 +8,7 @@ import logging
 
 import pytest
 from prometheus_client import REGISTRY
-from waiting import until_async
+from support.waiting import until_async
 
 from raftq.embedded import Cluster, Node
 from raftq.errors import ClusterMismatch, InvalidArgument, NoQuorum

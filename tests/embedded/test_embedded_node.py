@@ -9,7 +9,7 @@ import sys
 import threading
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.embedded import Cluster, Node

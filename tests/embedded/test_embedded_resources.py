@@ -8,7 +8,7 @@ import os
 import resource
 
 import pytest
-from waiting import until_async
+from support.waiting import until_async
 
 from raftq import AsyncClient
 from raftq.embedded import Node

@@ -8,7 +8,7 @@ import threading
 import time
 
 import pytest
-from waiting import until_async
+from support.waiting import until_async
 
 from raftq.env import aio as aio_module
 from raftq.env.aio import AioSync, AioUnavailableError

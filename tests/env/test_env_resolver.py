@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 import uvloop
-from waiting import until_async
+from support.waiting import until_async
 
 from raftq.env import resolver
 from raftq.env.network import RealNetwork

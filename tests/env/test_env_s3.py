@@ -16,8 +16,8 @@ from ipaddress import ip_address
 from operator import itemgetter
 
 import pytest
-import seaweed
-from seaweed import BUCKET, READER, SECRET
+from support import seaweed
+from support.seaweed import BUCKET, READER, SECRET
 
 from raftq.env.s3_http import Reply, S3Connections
 from raftq.env.s3_settings import read_settings

@@ -4,8 +4,8 @@ import hashlib
 from contextlib import nullcontext
 
 import pytest
-import seaweed
-from seaweed import error
+from support import seaweed
+from support.seaweed import error
 
 from raftq.backup.store import delete_or_replace
 from raftq.env.stores import open_store

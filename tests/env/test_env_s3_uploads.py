@@ -6,8 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import seaweed
-from seaweed import error, first
+from support import seaweed
+from support.seaweed import error, first
 
 from raftq.env.s3_bucket import Bucket
 from raftq.env.s3_settings import read_settings

@@ -7,8 +7,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from contrib_processes import kill, running
-from waiting import until
+from support.contrib_processes import kill, running
+from support.waiting import until
 
 import raftq
 from raftq.launcher.processes import Processes

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from postgres_server import running_postgres
-from waiting import until, until_async
+from support.postgres_server import running_postgres
+from support.waiting import until, until_async
 
 import raftq
 from raftq.embedded import Cluster

@@ -7,7 +7,7 @@ from pathlib import Path
 from subprocess import PIPE, Popen
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.embedded.address import free_addresses

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
 
-import waiting
+from support import waiting
 from xxhash import xxh3_64_intdigest
 
 from raftq import AsyncFederatedClient

@@ -1,13 +1,8 @@
 """A move that republishes a promoted log copies its one history."""
 
-import sys
-from pathlib import Path
-
 import pytest
 from federation_world import simulate
-
-sys.path.append(str(Path(__file__).parents[1] / "server"))
-from promotion_world import promote_beyond_cut
+from support.promotion_world import promote_beyond_cut
 
 from raftq.server.admin import group_operations
 

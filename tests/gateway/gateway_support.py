@@ -15,9 +15,9 @@ from urllib.parse import urlsplit
 
 import boto3
 import pytest
-import waiting
 from botocore.config import Config
 from botocore.exceptions import ClientError
+from support import waiting
 
 from raftq.embedded import Cluster
 from raftq.gateway.server import serving

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import jobs_world as world
 import pytest
 from jobs_world import working
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.jobs import JobNotFound

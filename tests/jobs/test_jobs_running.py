@@ -13,7 +13,7 @@ from queue import SimpleQueue
 import jobs_world as world
 import pytest
 from jobs_world import working
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.embedded import Node

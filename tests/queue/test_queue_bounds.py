@@ -3,9 +3,8 @@
 from itertools import pairwise
 
 import pytest
+from queue_large import Unchecked, most_calls_in_a_step
 from queue_world import DEFAULT, QUEUE, SECOND, Client, World, copy_of, offsets, replay
-from test_queue_failed import Unchecked
-from test_queue_large_state import most_calls_in_a_step
 
 from raftq.batch import encode
 from raftq.errors import InvalidArgument

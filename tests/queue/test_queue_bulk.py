@@ -3,9 +3,9 @@
 from random import Random
 
 import pytest
-import seeds
-from allocations import traced
 from queue_scattered import fingerprint
+from support import seeds
+from support.allocations import traced
 
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state import dedup

@@ -1,10 +1,18 @@
 """Retried, requeued and dead messages: their memory, the work of one step, and sweeps."""
 
-import gc
-import sys
 from random import Random
 
 import pytest
+from queue_large import (
+    HOUR,
+    Unchecked,
+    by_message,
+    deep_size,
+    failed_world,
+    finish,
+    run_ticks,
+    sweep,
+)
 from queue_random import KINDS, PARTITIONS, RandomRun
 from queue_world import DEFAULT, QUEUE, SECOND, Client, World, copy_of, replay
 
@@ -24,8 +32,6 @@ from raftq.queue.commands.sweep import (
     REDRIVE,
     START,
     START_ANONYMOUS,
-    Sweep,
-    encode_sweep,
 )
 from raftq.queue.consuming import settle
 from raftq.queue.producing import admit
@@ -33,59 +39,12 @@ from raftq.queue.replies import DropWaits, Published, Subscribed, Unsubscribed
 from raftq.queue.state import retries, sweeps
 from raftq.queue.structures import packed_rows
 
-HOUR = 3_600 * SECOND
-
 
 @pytest.fixture
 def small_steps(monkeypatch):
     monkeypatch.setattr(sweeps, "STEP_SPANS", 3)
     monkeypatch.setattr(packed_rows, "CHUNK_ROWS", 4)
     monkeypatch.setattr(retries, "BEHIND_SPANS", 1)
-
-
-class Unchecked(World):
-    """For large states, whose invariants take too long to check after every command."""
-
-    def apply(self, header, body=b"", *, position=0):
-        self.index += 1
-        self.now += 400
-        reply = self.machine.apply(Meta(self.index, 1, self.now, position), header, body).reply
-        self.admission.applied(self.index)
-        return reply
-
-
-def failed_world(messages=40, *, kind=World, options=None, **nack):
-    """Every second message is nacked, and the others are acknowledged."""
-    world = kind(**options or {})
-    world.apply(encode_activate_level(3))
-    for start in range(0, messages, 1_000):
-        world.publish(min(messages - start, 1_000))
-    client = Client(world)
-    while deliveries := client.receive(200):
-        (delivery,) = deliveries
-        singles = [(at, at + 1) for start, stop, _ in delivery.ranges for at in range(start, stop)]
-        client.ack(delivery, *singles[1::2])
-        client.nack(delivery, *singles[::2], reason="the database is down", **nack)
-    return world
-
-
-def sweep(world, action, phase=START, *, request=7, subscription=DEFAULT, partition=0, **options):
-    world.now += 1
-    command = Sweep(QUEUE, partition, subscription, request, action, phase, **options)
-    return world.apply(encode_sweep(command))
-
-
-def finish(world, action, **options):
-    """Poll until the sweep has ended, close it, and return its total or its error."""
-    while not isinstance(reply := sweep(world, action, **options), Exception) and not reply.is_done:
-        world.tick(0.02)
-    sweep(world, action, CLOSE, **options)
-    return reply if isinstance(reply, Exception) else sum(reply.counts.values())
-
-
-def run_ticks(world):
-    while (due := world.machine.next_deadline()) is not None and due <= world.now + 1_000:
-        world.tick(0.001)
 
 
 def reject_all(world):
@@ -296,15 +255,6 @@ def test_a_sweep_ends_like_the_single_command(seed):
         assert by_message(world.machine.standings(*span)) == by_message(twin.standings(*span))
 
 
-def by_message(standings):
-    return {
-        (name, offset): each[2:]
-        for name, found in standings.items()
-        for each in found
-        for offset in range(each.start, each.stop)
-    }
-
-
 @pytest.mark.usefixtures("small_steps")
 def test_overdue_retries_wake_together_and_none_early():
     world, draw = World(visibility_timeout=600), Random(1)
@@ -329,17 +279,6 @@ def test_publishes_are_refused_at_the_limit_and_nacks_never(monkeypatch):
     assert "20 dead letters" in str(refusal)
     assert finish(world, REDRIVE, ranges=((0, 22),)) == 11
     assert isinstance(world.publish(1), Published)
-
-
-def deep_size(root):
-    seen, pending, size = set(), [root], 0
-    while pending:
-        each = pending.pop()
-        if id(each) not in seen and not callable(each):
-            seen.add(id(each))
-            size += sys.getsizeof(each)
-            pending += gc.get_referents(each)
-    return size
 
 
 def test_a_retry_with_its_own_delay_and_error_takes_at_most_64_bytes():

@@ -4,53 +4,15 @@ from collections import Counter
 from random import Random
 
 import pytest
-from queue_world import QUEUE, SECOND, Client, World, copy_of, offsets
+from queue_fair_keys import Keyed
+from queue_world import QUEUE, SECOND, World, copy_of, offsets
 
 from raftq.errors import InvalidArgument, UnsupportedVersion
-from raftq.limits import FEATURE_LEVEL
 from raftq.queue import commands
-from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.config import QueueConfig
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.per_key import PerKeyQueue
 from raftq.queue.ordering.ready_queue import FifoQueue
-
-
-class Keyed(World):
-    """Remembers each message's key, which is one letter; "-" is none."""
-
-    def __init__(self, *, partitions=1, level=FEATURE_LEVEL, **options):
-        super().__init__(partitions=partitions, configure=False)
-        self.apply(encode_activate_level(level))
-        self.configure(**options)
-        self.client = Client(self)
-        self.keys = [[] for _ in range(partitions)]
-
-    def send(self, keys, partition=0, **options):
-        self.keys[partition] += keys
-        encoded = [None if key == "-" else key.encode() for key in keys]
-        self.publish(len(keys), keys=encoded, partition=partition, **options)
-
-    def letters(self, deliveries):
-        return "".join(self.keys[d.partition][at] for d in deliveries for at in offsets(*d.ranges))
-
-    def get(self, count=100, **options):
-        self.held = self.client.receive(count, **options)
-        return self.letters(self.held)
-
-    def work(self, count=100):
-        """Receives and acks."""
-        found = self.get(count)
-        for delivery in self.held:
-            self.client.ack(delivery)
-        return found
-
-    def subscription(self, name="default"):
-        return self.machine._state.partitions[QUEUE, 0].subscriptions[name]
-
-    def settle_timers(self):
-        while (due := self.machine._state.deadlines.first()) is not None and due <= self.now:
-            self.tick()
 
 
 def test_equals_take_turns():

@@ -3,12 +3,12 @@
 from random import Random
 
 import pytest
+from queue_folded import KINDS, FoldedTwins, fold
 from queue_groups import Group, Transfer
 from queue_site import Site
-from queue_twins import MovingTwins, use_same_draws, use_small_steps
+from queue_twins import use_same_draws, use_small_steps
 from queue_world import SECOND
 
-from raftq.errors import InvalidArgument
 from raftq.queue import commands
 from raftq.queue.config import QueueConfig
 from raftq.queue.moving import delta
@@ -16,16 +16,6 @@ from raftq.queue.ordering import per_key, sparse_values, traits
 from raftq.queue.ordering.traits import Column
 from raftq.queue.structures.chunks import run
 from raftq.queue.structures.ranges import union
-
-KINDS = (
-    {"ordering": "key", "backoff": 1},
-    {"fair": True},
-    {"priorities": 3},
-    {"ordering": "timestamp", "reorder_window": 1},
-    {"ordering": "key", "priorities": 3},
-    {"ordering": "key", "semantics": "sqs"},
-    {"ordering": "key", "fair": True},
-)
 
 
 @pytest.fixture
@@ -82,49 +72,6 @@ def test_a_folded_column_reads_like_a_dict(seed):
         check_reads(restored, before, restored.first, end)
         for _ in range(4):
             check_reads(column, model, *sorted(draw.sample(range(column.first, end + 1), 2)))
-
-
-def fold(site, queue):
-    for machine in site.group.machine, site.group.follower:
-        partition = machine._state.partitions[site.queues[queue], 0]
-        if not any(each.is_joining for each in partition.subscriptions.values()):
-            machine._state.touch(partition)
-            partition.traits.fold(partition.gone(partition.needed_from, partition.next_offset))
-
-
-class FoldedTwins(MovingTwins):
-    """The copy folds its columns after each step. It also moves between clocks, and restarts."""
-
-    def __init__(self, seed):
-        self.kind, self.folded = KINDS[seed % len(KINDS)], 0
-        super().__init__(seed)
-
-    def configure(self, queue):
-        if not self.clients:
-            usual = {"delivery_limit": 2, "visibility_timeout": 6, "dedup_window": 20}
-            self.configs[queue] = QueueConfig.from_user(usual | self.kind)
-        return super().configure(queue)
-
-    def actions(self):
-        return super().actions() | {self.publish: 14, self.move: 2, self.switch_fairness: 1}
-
-    def switch_fairness(self):
-        try:
-            self.configs[0] = self.configs[0].updated({"fair": self.draw.random() < 0.5})
-        except InvalidArgument:
-            return  # Not every order can be fair.
-        self.configure(0)
-
-    def step(self):
-        super().step()
-        self.catch_up()  # A folded backlog takes fewer ticks.
-        if "exported" in self.outcomes or not self.number % 10:
-            self.retries = []  # Sessions give up old replies, and those of another cluster.
-        for queue in range(2):
-            fold(self.copy, queue)
-            self.folded += (
-                self.copy.partition(queue).traits.size != self.original.partition(queue).traits.size
-            )
 
 
 @pytest.mark.usefixtures("_small_pages")

@@ -2,6 +2,7 @@
 
 import pytest
 import queue_world
+from queue_folded import CHURNED, behind_a_dead_letter, churn
 from queue_groups import Group, Transfer
 from queue_random import KINDS, PARTITIONS, RandomRun
 from queue_world import QUEUE, SECOND, Client, World, all_bytes, check_invariants, copy_of, offsets
@@ -24,37 +25,6 @@ def unchecked(monkeypatch):
     """Long runs check the invariants themselves, less often."""
     monkeypatch.setattr(queue_world, "check_digest", lambda _: None)
     monkeypatch.setattr(queue_world, "check_invariants", lambda _: None)
-
-
-def behind_a_dead_letter(**options):
-    world = World(configure=False)
-    world.apply(encode_activate_level(3))
-    world.configure(**options)
-    client = Client(world)
-    world.publish(times=[world.now])
-    world.tick(2)
-    client.nack(client.take(), reject=True)
-    return world, client
-
-
-def churn(world, client, rounds):
-    """Each round has a duplicate, a message that expires and two that are settled."""
-    for _ in range(rounds):
-        ids = [b"%15d%d" % (world.index, at) for at in (0, 0, 1, 2)]
-        reply = world.publish(
-            bodies=[b"a", b"bb", b"c", b"dd"],
-            keys=ids,
-            dedup_hashes=ids,
-            expire=[0, 0, 0, world.now + SECOND],
-            times=[world.now] * 4,
-            priorities=[0, 0, 1, 0] if world.config.priorities > 1 else None,
-        )
-        assert reply.repeated
-        world.tick(2)
-        client.ack(client.take())
-
-
-CHURNED = {"dedup_window": 1, "on_expiry": "discard"}
 
 
 @pytest.mark.usefixtures("unchecked")

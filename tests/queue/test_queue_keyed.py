@@ -5,9 +5,8 @@ from random import Random
 
 import pytest
 from queue_keyed import keyed_log, observed
+from queue_large import HOUR, Unchecked, deep_size, most_calls_in_a_step, sweep
 from queue_world import QUEUE, Client, all_bytes, copy_of, offsets, replay
-from test_queue_failed import HOUR, Unchecked, deep_size, sweep
-from test_queue_large_state import most_calls_in_a_step
 
 from raftq.machine import Meta
 from raftq.queue.administration import tick

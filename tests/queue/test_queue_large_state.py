@@ -1,11 +1,11 @@
 """Snapshots, digests and loading take steps whose work does not grow with the state."""
 
-import sys
 import tracemalloc
 from functools import cache
 from random import Random
 
 import pytest
+from queue_large import most_calls_in_a_step
 from queue_random import KINDS, RandomRun
 from queue_world import NOON, QUEUE, SECOND, Client, World, all_bytes, copy_of, replay
 
@@ -134,22 +134,6 @@ def large_machine(messages, level):
     for producer in range(1, messages // 8):
         state.open_producer(partition, producer, 0, NOON, unnamed=True)
     return world.machine
-
-
-def most_calls_in_a_step(steps):
-    calls = most = 0
-
-    def count(*_):
-        nonlocal calls
-        calls += 1
-
-    sys.setprofile(count)
-    try:
-        for _ in steps:
-            most, calls = max(most, calls), 0
-    finally:
-        sys.setprofile(None)
-    return max(most, calls)
 
 
 def work_per_step(messages, level):

@@ -1,8 +1,8 @@
 """A change of a delivery rate neither refills a bucket nor forgets what it has earned."""
 
 import pytest
+from queue_fair_keys import Keyed
 from queue_world import copy_of
-from test_queue_fair import Keyed
 
 pytestmark = pytest.mark.parametrize("option", ["delivery_rate", "delivery_rate_per_key"])
 

@@ -3,8 +3,8 @@
 from itertools import islice, pairwise
 
 import pytest
-from allocations import traced
 from queue_world import QUEUE, Client, World, copy_of
+from support.allocations import traced
 
 from raftq.errors import InvalidArgument
 from raftq.machine import Meta

@@ -4,9 +4,8 @@ import sys
 from random import Random
 
 import pytest
+from queue_large import Unchecked, most_calls_in_a_step
 from queue_world import QUEUE, SECOND, Client, World, all_bytes, copy_of, offsets, replay
-from test_queue_failed import Unchecked
-from test_queue_large_state import most_calls_in_a_step
 
 from raftq.errors import InvalidArgument
 from raftq.queue.commands import encode_ack

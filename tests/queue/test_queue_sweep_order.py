@@ -3,8 +3,8 @@
 from itertools import permutations
 
 import pytest
+from queue_large import HOUR, by_message, failed_world, finish, run_ticks, sweep
 from queue_world import SECOND, Client, World, copy_of
-from test_queue_failed import HOUR, by_message, failed_world, finish, run_ticks, sweep
 
 from raftq.errors import Busy
 from raftq.queue.administration import operations, tick

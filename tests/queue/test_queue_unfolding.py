@@ -3,10 +3,9 @@
 from dataclasses import replace
 
 import pytest
+from queue_folded import CHURNED, KINDS, FoldedTwins, behind_a_dead_letter, churn
 from queue_twins import use_same_draws
 from queue_world import QUEUE, check_invariants, offsets
-from test_queue_folded_traits import KINDS, FoldedTwins
-from test_queue_folding import CHURNED, behind_a_dead_letter, churn
 
 from raftq.machine import finish
 from raftq.queue import commands

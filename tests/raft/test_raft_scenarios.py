@@ -19,8 +19,8 @@ import os
 from pathlib import Path
 
 import pytest
-import seeds
 from raft_harness import Cluster
+from support import seeds
 
 from raftq.ids import ReplicaId
 from raftq.raft.entry import commands

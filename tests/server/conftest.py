@@ -1,7 +1,7 @@
 """What most tests of a whole cluster begin with; one that needs another world makes its own."""
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import ExitStack
 from unittest.mock import patch
 
-from recovery_world import Disaster
+from support.recovery_world import Disaster
 
 from raftq.partition_copy import PartitionCopy
 from raftq.server.controller.partition_moves import PartitionMover

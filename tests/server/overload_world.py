@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
 
-from server_world import CLIENT_PORT, SECOND, World
+from support.server_world import CLIENT_PORT, SECOND, World
 
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError

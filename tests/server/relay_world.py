@@ -2,8 +2,8 @@
 
 from contextlib import contextmanager
 
-from server_moves import held_at_fence
-from server_world import bodies_of
+from support.server_moves import held_at_fence
+from support.server_world import bodies_of
 
 from raftq import batch
 from raftq.wire import requests, transactions

@@ -1,8 +1,8 @@
 """`cluster abandon` gives up only what is gone, and leaves the queues usable."""
 
 import pytest
-from recovery_world import Disaster
-from test_server_space import SMALL
+from support.recovery_world import Disaster
+from support.small_segments import SMALL
 
 from raftq.errors import InvalidArgument, OffsetOutOfRange, StaleReceipt, UnsupportedVersion
 from raftq.ids import GENERATION_OFFSETS

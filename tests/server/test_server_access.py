@@ -5,9 +5,9 @@ import hmac
 from contextlib import suppress
 
 import pytest
-from secured_world import PASSWORD, SecuredWorld, verifier
-from server_world import NAMES, SECOND, bodies_of
-from test_server_recover import Offline
+from support.lost_majority import Offline
+from support.secured_world import PASSWORD, SecuredWorld, verifier
+from support.server_world import NAMES, SECOND, bodies_of
 
 from raftq import AccessDenied, AuthenticationFailed, Busy, Quota, RaftqError, Throttled
 from raftq.client.producing.outbox import Outbox

@@ -1,7 +1,7 @@
 """What an acknowledgement means: a quorum's holds, a leader's may be lost with the leader."""
 
 import pytest
-from server_world import CLIENT_PORT, NAMES, World, read_bodies
+from support.server_world import CLIENT_PORT, NAMES, World, read_bodies
 
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueFull

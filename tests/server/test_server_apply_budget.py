@@ -4,7 +4,7 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import pytest
-from server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, World
 
 from raftq.batch import PUBLISH
 from raftq.client.client import AsyncClient

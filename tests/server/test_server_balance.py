@@ -8,7 +8,7 @@ import asyncio
 from collections import Counter
 
 import pytest
-from server_world import NAMES, SECOND, World
+from support.server_world import NAMES, SECOND, World
 
 from raftq.host.tuning import Tuning
 from raftq.limits import DISK_RESERVE_BYTES, MIB

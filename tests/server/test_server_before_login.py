@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 import scramp
-from secured_world import PASSWORD, SecuredWorld
-from server_world import PEER_PORT
+from support.secured_world import PASSWORD, SecuredWorld
+from support.server_world import PEER_PORT
 
 from raftq import AuthenticationFailed, Throttled
 from raftq.limits import SECOND

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from relay_world import Caller
-from server_world import World, bodies_of, read_bodies
+from support.server_world import World, bodies_of, read_bodies
 
 from raftq import batch
 from raftq.errors import Busy, InvalidArgument

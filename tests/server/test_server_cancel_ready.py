@@ -1,7 +1,7 @@
 """Cancelling ready messages in a cluster: the permission, the opt-in to its level, and moves."""
 
 import pytest
-from secured_world import SecuredWorld
+from support.secured_world import SecuredWorld
 
 from raftq import AccessDenied, UnsupportedVersion, levels
 from raftq.limits import LOG_LEVEL

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 
 import pytest
-from server_world import SECOND, World
+from support.server_world import SECOND, World
 
 from raftq.errors import OffsetOutOfRange, StaleReceipt
 from raftq.host.tuning import Tuning

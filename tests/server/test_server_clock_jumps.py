@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import SECOND, World
+from support.server_world import SECOND, World
 
 from raftq.host.tuning import Tuning
 

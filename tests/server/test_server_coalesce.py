@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import QUIET, World, read_bodies
+from support.server_world import QUIET, World, read_bodies
 
 from raftq.errors import (
     MessageTooLarge,

@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from server_world import bodies_of, read_bodies
+from support.server_world import bodies_of, read_bodies
 
 from raftq import batch
 from raftq.batch import codecs as batch_codecs

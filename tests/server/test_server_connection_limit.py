@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from server_world import World
+from support.server_world import World
 
 from raftq.errors import Busy
 from raftq.server.connection_limit import connection_limit

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import SHORT_LOGS
+from support.server_world import SHORT_LOGS
 
 from raftq.client.client import AsyncClient
 from raftq.errors import ClusterMismatch

@@ -3,7 +3,7 @@
 from struct import Struct
 
 import pytest
-from server_world import World
+from support.server_world import World
 from xxhash import xxh3_64_intdigest
 
 from raftq.errors import Corrupted

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from secured_world import SecuredWorld
-from server_world import NAMES, World
+from support.secured_world import SecuredWorld
+from support.server_world import NAMES, World
 
 from raftq.errors import Busy
 from raftq.limits import SECOND

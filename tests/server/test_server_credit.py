@@ -1,7 +1,7 @@
 """Credit on the leader: which entry holds the DELIVER, who is served, and who is notified."""
 
 import pytest
-from server_world import World, bodies_of
+from support.server_world import World, bodies_of
 
 from raftq.wire import requests
 from raftq.wire.frames import FrameKind, encode_frame

@@ -6,9 +6,9 @@ from dataclasses import replace
 from itertools import combinations, pairwise, permutations, product
 
 import pytest
-from secured_world import SecuredWorld
-from server_world import NAMES, SECOND, World, read_bodies
-from test_server_space import SMALL
+from support.secured_world import SecuredWorld
+from support.server_world import NAMES, SECOND, World, read_bodies
+from support.small_segments import SMALL
 
 from raftq.embedded.readiness import not_ready
 from raftq.errors import AccessDenied, Busy, ProtocolError

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from secured_world import SecuredWorld
+from support.secured_world import SecuredWorld
 
 from raftq.client.transport import sweeper
 from raftq.errors import QueueNotFound

@@ -6,7 +6,7 @@ Method: whole nodes on simulated machines, real clients, and a record of what no
 import asyncio
 
 import pytest
-from server_world import NAMES, World
+from support.server_world import NAMES, World
 
 from raftq.ids import METADATA_GROUP
 from raftq.server.routing.router import Router

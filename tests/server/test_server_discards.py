@@ -3,8 +3,8 @@
 import asyncio
 from collections import Counter
 
-from server_world import World
-from test_server_metrics import Scraper
+from scraping import Scraper
+from support.server_world import World
 
 from raftq.queue.machine import QueueMachine
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from server_world import NAMES, World, read_bodies
+from support.server_world import NAMES, World, read_bodies
 
 from raftq.embedded.readiness import not_ready
 from raftq.errors import StorageFull

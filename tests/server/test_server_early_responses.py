@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import World, bodies_of
+from support.server_world import World, bodies_of
 
 from raftq.errors import ConnectionFailed
 from raftq.queue.machine import QueueMachine

@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
-from server_world import NAMES, World
+from support.server_world import NAMES, World
 
 from raftq.host.group import Group
 from raftq.host.tuning import Tuning

@@ -7,7 +7,7 @@ again; keys never move, and nothing is lost, doubled or refused meanwhile.
 import asyncio
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 from raftq.errors import InvalidArgument
 from raftq.host.tuning import Tuning

@@ -7,10 +7,10 @@ from unittest.mock import patch
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
-from server_world import NAMES, SECOND, SHORT_LOGS, World
-from standby_world import Sites, sync
-from waiting import until_async
+from support.server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
+from support.server_world import NAMES, SECOND, SHORT_LOGS, World
+from support.standby_world import Sites, sync
+from support.waiting import until_async
 
 from raftq.embedded.metrics import metrics_page
 from raftq.ids import NEVER

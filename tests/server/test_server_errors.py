@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import NAMES, World
+from support.server_world import NAMES, World
 
 from raftq.errors import InvalidArgument, MessageTooLarge, NoQuorum, QueueFull, QueueNotFound
 from raftq.server import metadata_view

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import CLIENT_PORT, NAMES, World
+from support.server_world import CLIENT_PORT, NAMES, World
 
 from raftq.client.client import AsyncClient
 from raftq.errors import TransactionAborted

@@ -5,7 +5,7 @@ from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
-from server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, World
 
 from raftq.client.client import AsyncClient
 from raftq.queue.commands import layout

@@ -5,7 +5,7 @@ import random
 from contextlib import suppress
 
 import pytest
-from server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, World
 
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError

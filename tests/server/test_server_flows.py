@@ -1,7 +1,7 @@
 """What a client may ask of a cluster, and the named errors where it may not."""
 
 import pytest
-from server_world import NAMES, SECOND, World, bodies_of, read_bodies
+from support.server_world import NAMES, SECOND, World, bodies_of, read_bodies
 
 from raftq import batch
 from raftq.errors import (

@@ -6,28 +6,18 @@ from functools import partial
 from unittest.mock import patch
 
 import pytest
-import server_world
-from backup_world import drain, new_repository
-from standby_world import Sites, sync
-from test_server_kept import TUNING
+from support import server_world
+from support.backup_world import drain, new_repository
+from support.folded_partitions import groups, hosted, pass_all
+from support.kept_files import TUNING
+from support.standby_world import Sites, sync
 
 from raftq.backup import cut
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.errors import OffsetOutOfRange, UnsupportedVersion
-from raftq.machine import PastBound
 from raftq.queue.administration import cleanup
 from raftq.wire import operations as ops
-
-
-def groups(site):
-    (node,) = site.nodes.values()
-    return [each for number, each in node.host.groups.items() if number]
-
-
-def hosted(site):
-    """The group with the only partition, and that partition."""
-    return next((g, each) for g in groups(site) for each in g.machine._state.partitions.values())
 
 
 async def fill(east, _west):
@@ -37,24 +27,6 @@ async def fill(east, _west):
     first, second = await east.receive("q", max_messages=2, wait=1)
     await first.nack()
     await second.ack()
-
-
-def pass_all(site, audit_from=None):
-    group, partition = hosted(site)
-    machine, bound = (
-        group.machine,
-        PastBound(
-            partition.queue, partition=0, offset=0, passed=4, arrival=0, audit_from=audit_from
-        ),
-    )
-    for header in (
-        machine.enable_passing_command(),
-        machine.release_past_command(*machine.released, (bound,)),
-    ):
-        group.propose(header, b"", lambda *_: None)
-        site.run(1)
-    assert partition.passed == 4
-    return partition
 
 
 async def moved(east, _west):

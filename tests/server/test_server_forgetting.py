@@ -1,6 +1,6 @@
 """A node keeps nothing for sessions and queues that have ended."""
 
-from server_world import World, bodies_of
+from support.server_world import World, bodies_of
 
 from raftq.limits import SECOND
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import count
 
 import pytest
-from secured_world import SecuredWorld
+from support.secured_world import SecuredWorld
 
 from raftq import AccessDenied, QueueNotFound, RaftqError
 from raftq.client.encryption import ScopedKeys

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 from raftq import AsyncClient, InvalidArgument, RaftqError
 

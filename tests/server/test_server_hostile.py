@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 from hostile_bytes import CBOR_BOMBS, PORTS, frame, strangers
-from server_world import Wire, World
+from support.server_world import Wire, World
 
 from raftq import batch
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, RaftqError

@@ -5,7 +5,7 @@ from collections import Counter
 from contextlib import asynccontextmanager
 
 import pytest
-from server_world import CLIENT_PORT
+from support.server_world import CLIENT_PORT
 
 from raftq.client.client import AsyncClient
 from raftq.client.transport.routing import Router

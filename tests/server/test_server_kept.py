@@ -3,37 +3,11 @@
 from dataclasses import replace
 
 import pytest
-from server_world import NAMES, SECOND, World, read_bodies
+from support.kept_files import EVENTS, LOSSES, TUNING, age, check_all_is_there, find
+from support.server_world import NAMES, World, read_bodies
 
 from raftq.errors import StorageFull
-from raftq.host.tuning import Tuning
 from raftq.storage.kept.format import Key
-from raftq.storage.sizes import Sizes
-
-TUNING = Tuning(
-    snapshot_entries=20,
-    retention_micros=SECOND,
-    live_batches=20,
-    sizes=Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024),
-)
-EVENTS = [b"event %03d" % number for number in range(60)]
-
-
-async def age(client, retain="log"):
-    await client.create_queue("jobs", audit_retention=0)
-    await client.create_queue("events", retain=retain)
-    await client.send("jobs", b"old")
-    await client.nack(await client.receive("jobs", wait=5), reject=True)
-    for event in EVENTS:
-        await client.send("events", event)
-        await client.send("jobs", bytes(8_000))
-        await client.ack(await client.receive("jobs", wait=5))
-
-
-async def check_all_is_there(client):
-    assert [each.body async for each in client.reader("events", follow=False)] == EVENTS
-    await client.redrive("jobs")
-    assert [each.body for each in await client.receive("jobs", wait=5)] == [b"old"]
 
 
 def check_as_leader(world, name, check=check_all_is_there):
@@ -48,15 +22,6 @@ def check_as_leader(world, name, check=check_all_is_there):
     world.carry_out(check)
     assert world.group(name, 1).leading
     assert not world.failures
-
-
-def kept_paths(disk):
-    return [path for path in disk.paths() if path.endswith("kept")]
-
-
-def find(disk, body):
-    [path] = [path for path in kept_paths(disk) if body in disk.contents(path)]
-    return path, disk.contents(path).index(body)
 
 
 @pytest.fixture
@@ -77,14 +42,6 @@ def test_only_old_messages_stay_and_survive_a_power_loss(world):
     world.start()
     world.carry_out(check_all_is_there)
     assert not any(world.group(name, 1).log.damage for name in world.names)
-
-
-LOSSES = {
-    "file": lambda disk: disk.lose_file(find(disk, EVENTS[0])[0]),
-    "end": lambda disk: disk.truncate(*find(disk, EVENTS[0])),
-    "manifest": lambda disk: disk.lose_file(max(kept_paths(disk))),
-    "all": lambda disk: [disk.lose_file(path) for path in kept_paths(disk)],
-}
 
 
 @pytest.mark.parametrize("loss", LOSSES)

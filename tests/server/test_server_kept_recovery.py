@@ -5,15 +5,24 @@ import json
 from contextlib import suppress
 
 import pytest
-from backup_world import back_up, in_new_cluster, new_repository
-from server_world import World
-from standby_world import Sites, sync
-from test_server_kept import EVENTS, LOSSES, TUNING, age, check_all_is_there, find, kept_paths
-from test_server_kept_copies import check_unharmed, churn, groups
-from test_server_recover import Offline
+from support.backup_world import back_up, in_new_cluster, new_repository
+from support.kept_copies import check_unharmed, churn, groups
+from support.kept_files import (
+    EVENTS,
+    LOSSES,
+    TUNING,
+    accept_loss,
+    age,
+    check_all_is_there,
+    find,
+    kept_paths,
+)
+from support.lost_majority import Offline
+from support.server_world import World
+from support.standby_world import Sites, sync
 
 from raftq.cli.cluster.recover import recover as command
-from raftq.errors import InvalidArgument, OffsetOutOfRange
+from raftq.errors import OffsetOutOfRange
 from raftq.partition_copy import copy_partitions
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.server.admin.status import group_status
@@ -26,24 +35,6 @@ def aged(*names):
     world.carry_out(age)
     world.run(5)
     return world
-
-
-def accept_loss(world, name, group=1):
-    """Returns the number of lost messages."""
-
-    def work(environment):
-        identity, reports = recover.examine(environment)
-        with pytest.raises(InvalidArgument, match="--accept-loss"):
-            recover.check(identity, reports, [group])
-        recover.check(identity, reports, [group], accepts_loss=True)
-        recover.decide(environment, identity, reports, [group])
-        recover.finish(environment)
-        return reports[group].losses.messages
-
-    lost = Offline(world, name).run(work)
-    world.start(name)
-    world.leader(group)
-    return lost
 
 
 async def events_with_gaps(client):

@@ -1,7 +1,7 @@
 """A node refuses a key outside its partition of an indexed log, whichever client sends it."""
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 from raftq import InvalidArgument
 from raftq.client.transactions import append, transaction_buffer

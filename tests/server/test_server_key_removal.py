@@ -5,10 +5,10 @@ import random
 from functools import partial
 
 import pytest
-from backup_world import drain, run
-from server_moves import move
-from server_world import World
-from waiting import until_async
+from support.backup_world import drain, run
+from support.server_moves import move
+from support.server_world import World
+from support.waiting import until_async
 
 import raftq
 from raftq.batch import builder, codecs

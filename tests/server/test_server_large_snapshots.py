@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from server_world import World
-from test_server_space import SMALL, come_and_go, consume, publish
+from support.server_world import World
+from support.small_segments import SMALL, come_and_go, consume, publish
 
 from raftq.host.snapshots import stepping
 from raftq.host.tuning import Tuning

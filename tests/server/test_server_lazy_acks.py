@@ -5,7 +5,7 @@ import random
 from unittest.mock import Mock
 
 import pytest
-from server_world import World, bodies_of
+from support.server_world import World, bodies_of
 
 from raftq.client.client import AsyncClient
 from raftq.client.transport.connection import Connection

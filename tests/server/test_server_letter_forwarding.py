@@ -3,7 +3,7 @@
 from itertools import chain, repeat, takewhile
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 from raftq import batch
 from raftq.batch import builder as batch_builder

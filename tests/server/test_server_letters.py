@@ -1,7 +1,7 @@
 """Dead letters: listed in pages, chosen by reason and partition, made ready again, discarded."""
 
 import pytest
-from server_world import bodies_of
+from support.server_world import bodies_of
 
 from raftq.batch import Batch
 from raftq.errors import InvalidArgument

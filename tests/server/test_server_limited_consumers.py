@@ -5,8 +5,8 @@ from collections import Counter
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-from server_world import CLIENT_PORT, World
-from waiting import until_async
+from support.server_world import CLIENT_PORT, World
+from support.waiting import until_async
 
 from raftq.client.client import AsyncClient
 from raftq.placement.partitioner import partition_for

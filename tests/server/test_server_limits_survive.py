@@ -6,9 +6,9 @@ from contextvars import Context
 from itertools import pairwise
 
 import pytest
-from backup_world import HOUR, in_new_cluster, new_repository, run
-from server_moves import groups_of, move
-from server_world import World
+from support.backup_world import HOUR, in_new_cluster, new_repository, run
+from support.server_moves import groups_of, move
+from support.server_world import World
 
 from raftq.backup.create import create
 from raftq.backup.restore import restore

@@ -1,10 +1,10 @@
 """Log leases are limited by user, end with their owner's permission, and obey an administrator."""
 
 import pytest
-from archive_world import DyingStore, catch_up, following
-from secured_world import SecuredWorld
-from server_world import NAMES, SECOND, World
-from test_server_log_leases import TUNING, churn, deferred
+from support.archive_world import DyingStore, catch_up, following
+from support.leased_logs import TUNING, churn, deferred
+from support.secured_world import SecuredWorld
+from support.server_world import NAMES, SECOND, World
 
 from raftq import AccessDenied, InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.server import log_leases

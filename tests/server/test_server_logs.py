@@ -5,10 +5,10 @@ from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
-from backup_world import new_repository
-from secured_world import SecuredWorld
-from server_world import SHORT_LOGS, World
-from test_server_metrics import Scraper
+from scraping import Scraper
+from support.backup_world import new_repository
+from support.secured_world import SecuredWorld
+from support.server_world import SHORT_LOGS, World
 
 from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
 from raftq.backup.create import create

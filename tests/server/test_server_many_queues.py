@@ -6,8 +6,8 @@ import pstats
 import re
 
 import pytest
-from secured_world import SecuredWorld
-from server_world import World
+from support.secured_world import SecuredWorld
+from support.server_world import World
 
 from raftq.backup.cluster import ClusterRequests
 from raftq.gateway.ui import many_queues

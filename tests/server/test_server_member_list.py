@@ -1,7 +1,7 @@
 """Every node reports a --cluster list that differs from its cluster's."""
 
 import pytest
-from server_world import NAMES, PEER_PORT, World
+from support.server_world import NAMES, PEER_PORT, World
 
 
 @pytest.mark.parametrize("first", NAMES)

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 import raftq
 from raftq import MessageStatus

@@ -4,13 +4,13 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from server_world import CLIENT_PORT, SECOND, World, read_bodies
-from test_server_log_pieces import whats, written
-from test_server_recover import Offline, lose_all_but
-from test_server_replace import ask as ask_to_replace
-from test_server_replace import wiped
-from test_server_scaling import Growing
-from test_server_space import SMALL
+from support.growing_world import Growing
+from support.lost_majority import Offline, lose_all_but
+from support.node_files import whats, written
+from support.replacing import ask as ask_to_replace
+from support.replacing import wiped
+from support.server_world import CLIENT_PORT, SECOND, World, read_bodies
+from support.small_segments import SMALL
 
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound

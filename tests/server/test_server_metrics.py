@@ -4,58 +4,26 @@ import asyncio
 import re
 import shutil
 import subprocess
-from collections import Counter
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from prometheus_client import generate_latest
-from prometheus_client.parser import text_string_to_metric_families
-from server_world import SHORT_LOGS, World
-from waiting import until_async
+from scraping import Scraper
+from support.server_world import SHORT_LOGS, World
+from support.waiting import until_async
 
 from raftq.archive.metrics import ArchiveCollector
 from raftq.archive.stats import ArchiveStats
 from raftq.embedded.metrics import metrics_page
-from raftq.embedded.security_metrics import SecurityCollector
 from raftq.machine import Meta
 from raftq.metadata import CreateQueue, PartitionReady, encode
-from raftq.observability.admin_port import AdminPort
 from raftq.queue.commands import encode_configure
 from raftq.queue.config import QueueConfig
 from raftq.server.stats import queue_metrics
 
 ROOT = Path(__file__).resolve().parents[2]
 ALERTS = ROOT / "deploy/prometheus/alerts.yml"
-
-
-class Scraper:
-    def __init__(self, world):
-        self.world = world
-        certificate = Mock(expiry_timestamp=lambda: 0, is_stale=lambda: False)
-        tls = Mock(identities=[certificate], failures=Counter())
-        self.pages = {
-            name: metrics_page(node, SecurityCollector(node, AdminPort({}), tls))
-            for name, node in world.nodes.items()
-        }
-
-    async def scrape(self):
-        self.texts = [(await self.pages[name]()).body.decode() for name in self.world.nodes]
-        families = [each for text in self.texts for each in text_string_to_metric_families(text)]
-        self.samples = [sample for family in families for sample in family.samples]
-
-    def values(self, name, **labels):
-        found = [
-            each.value
-            for each in self.samples
-            if each.name == f"raftq_{name}" and labels.items() <= each.labels.items()
-        ]
-        assert found, name
-        return found
-
-    def total(self, name, **labels):
-        return sum(self.values(name, **labels))
 
 
 async def fill(client):

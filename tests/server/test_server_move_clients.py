@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from server_moves import finished, groups_of, held_at_fence, move, start_move
-from test_server_dead_groups import FIVE, Damaged
+from support.damaged_world import FIVE, Damaged
+from support.server_moves import finished, groups_of, held_at_fence, move, start_move
 
 from raftq import AsyncClient
 from raftq.errors import CrossGroupTransaction, TransactionAborted

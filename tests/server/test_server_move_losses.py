@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 from moving_world import STEPS, Moving
-from server_moves import call
+from support.server_moves import call
 
 from raftq.errors import InvalidArgument, MoveFailed, NoQuorum, QueueNotFound
 from raftq.ids import GENERATION_OFFSETS

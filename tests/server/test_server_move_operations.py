@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 from itertools import pairwise
 
 import pytest
-from secured_world import SecuredWorld
-from server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
-from server_world import World
+from support.secured_world import SecuredWorld
+from support.server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
+from support.server_world import World
 
 from raftq import AsyncClient
 from raftq.embedded.metrics import metrics_page

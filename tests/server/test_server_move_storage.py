@@ -8,9 +8,9 @@ from functools import partial
 from unittest.mock import patch
 
 import pytest
-from backup_world import back_up, new_repository
-from server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
-from server_world import World, read_bodies
+from support.backup_world import back_up, new_repository
+from support.server_moves import call, cancel, finished, groups_of, held_at_fence, move, start_move
+from support.server_world import World, read_bodies
 
 from raftq import batch
 from raftq.errors import Busy, Corrupted

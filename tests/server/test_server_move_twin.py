@@ -4,9 +4,9 @@ import asyncio
 from random import Random
 
 import pytest
-from server_moves import cancel, finished, start_move
-from server_twins import CALLS, PARTITIONS, Twin
-from server_world import World
+from support.server_moves import cancel, finished, start_move
+from support.server_twins import CALLS, PARTITIONS, Twin
+from support.server_world import World
 
 from raftq import AsyncClient
 

@@ -1,7 +1,7 @@
 """One user's queues neither constrain another's nor appear in their errors."""
 
 import pytest
-from secured_world import SecuredWorld
+from support.secured_world import SecuredWorld
 
 from raftq import AccessDenied, InvalidArgument, RaftqError
 

@@ -1,10 +1,10 @@
 """Nodes that die, lose what they had, come back, or are not who they were."""
 
-import contextlib
 import random
 
 import pytest
-from server_world import NAMES, World, bodies_of, read_bodies
+from any_node import begun, publish_somewhere
+from support.server_world import NAMES, World, bodies_of, read_bodies
 
 from raftq.errors import (
     Busy,
@@ -13,7 +13,6 @@ from raftq.errors import (
     InvalidArgument,
     ProtocolError,
     QueueNotFound,
-    RaftqError,
 )
 from raftq.host import Member
 from raftq.metadata import ReplicaWork
@@ -27,24 +26,6 @@ from raftq.wire.frames import FrameKind
 def world():
     with World() as world:
         yield world
-
-
-def begun(world, partitions=3):
-    client = world.connect("n1")
-    queue = client.create("q", partitions=partitions)
-    for partition in range(partitions):
-        client.publish(queue, [b"%d" % partition] * 5, partition=partition)
-    return queue
-
-
-def publish_somewhere(world, queue, partition=0):
-    """Publish at whatever node serves it now, as a client would."""
-    for _ in range(100):
-        for name in world.nodes:
-            with contextlib.suppress(RaftqError, NotLeader):
-                return world.connect(name).publish(queue, [b"more"], partition=partition)
-        world.run(0.1)
-    raise AssertionError("nobody serves the partition")
 
 
 @pytest.mark.soak_cases("n2")

@@ -4,9 +4,9 @@ import pickle
 from typing import get_type_hints
 
 import pytest
-from backup_world import back_up, in_new_cluster, new_repository, run
-from secured_world import SecuredWorld
-from server_world import World
+from support.backup_world import back_up, in_new_cluster, new_repository, run
+from support.secured_world import SecuredWorld
+from support.server_world import World
 
 import raftq
 from raftq.backup.restore import restore

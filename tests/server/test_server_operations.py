@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 from raftq import levels
 from raftq.errors import (

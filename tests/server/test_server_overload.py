@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 from overload_world import CAPACITY, OverloadWorld, append, send, send_many, transact
-from server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, World
 
 from raftq.client.client import AsyncClient
 from raftq.errors import Busy, QueueNotFound

@@ -4,8 +4,8 @@ import asyncio
 from itertools import pairwise
 
 import pytest
-from secured_world import SecuredWorld
-from server_world import CLIENT_PORT, World
+from support.secured_world import SecuredWorld
+from support.server_world import CLIENT_PORT, World
 
 from raftq import AsyncClient
 from raftq.errors import Busy

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from secured_world import SecuredWorld
+from support.secured_world import SecuredWorld
 
 from raftq import InvalidArgument
 from raftq.client.transport.paging import fetch_pages, fetch_status

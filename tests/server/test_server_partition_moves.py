@@ -1,8 +1,8 @@
 """A partition's move between groups, on whole nodes in virtual time."""
 
 import pytest
-from server_moves import cancel, finished, groups_of, held_at_fence, move, start_move
-from server_world import World
+from support.server_moves import cancel, finished, groups_of, held_at_fence, move, start_move
+from support.server_world import World
 
 from raftq import AsyncClient
 

@@ -1,8 +1,8 @@
 """Permissions and ownership, on every path that a request can take."""
 
 import pytest
-from secured_world import SecuredWorld, verifier
-from server_world import NAMES, bodies_of, receive_request
+from support.secured_world import SecuredWorld, verifier
+from support.server_world import NAMES, bodies_of, receive_request
 
 from raftq import AccessDenied, InvalidArgument, ProtocolError, QueueNotFound, batch
 from raftq.batch.conditions import Condition

@@ -6,7 +6,7 @@ Method: whole nodes on simulated machines; one of them says nonsense to the boar
 from random import Random
 
 import pytest
-from server_world import NAMES, World, bodies_of
+from support.server_world import NAMES, World, bodies_of
 
 from raftq.presence.library import Engine
 from raftq.wire import presence_messages

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from rich.console import Console
-from server_world import World
+from support.server_world import World
 
 from raftq import AccessDenied, Client, QueueNotFound
 from raftq.cli.queues.top import Snapshot, render

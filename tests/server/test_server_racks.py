@@ -1,7 +1,7 @@
 """The status warnings about racks, and a cluster that gains racks in a rolling restart."""
 
 import pytest
-from test_server_scaling import Growing
+from support.growing_world import Growing
 
 from raftq.cli.cluster.commands import unavailable
 from raftq.gateway.ui.health import problems

@@ -4,10 +4,10 @@ import asyncio
 import random
 
 import pytest
-from backup_world import back_up, drain, in_new_cluster, new_repository, run
-from server_moves import move
-from server_world import World
-from standby_world import Sites
+from support.backup_world import back_up, drain, in_new_cluster, new_repository, run
+from support.server_moves import move
+from support.server_world import World
+from support.standby_world import Sites
 
 import raftq
 from raftq.batch import Batch, builder, read_header, with_queue
@@ -402,7 +402,7 @@ def test_settled_messages_behind_a_dead_letter_cost_no_pages_and_no_rows(monkeyp
 
 
 def test_a_mirror_stores_no_message_where_its_key_would_not_find_it(monkeypatch):
-    monkeypatch.setattr("standby_world.AsyncClient", ClusterClient)
+    monkeypatch.setattr("support.standby_world.AsyncClient", ClusterClient)
 
     async def scenario(a, b):
         keys = [b"%d" % n for n in range(12)]

@@ -3,7 +3,7 @@
 import logging
 
 import pytest
-from server_world import NAMES, World
+from support.server_world import NAMES, World
 
 from raftq.embedded.readiness import not_ready
 

@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from server_world import SECOND, World, bodies_of, read_bodies
+from support.server_world import SECOND, World, bodies_of, read_bodies
 
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotFound
 from raftq.host.tuning import Tuning

@@ -6,8 +6,8 @@ from unittest.mock import patch
 
 import pytest
 from moving_world import Moving
-from recovery_world import Disaster
-from test_server_scaling import BODIES, Growing
+from support.growing_world import BODIES, Growing
+from support.recovery_world import Disaster
 
 from raftq.embedded.metrics import NodeCollector
 from raftq.errors import (

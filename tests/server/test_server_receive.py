@@ -1,7 +1,7 @@
 """Waiting receives, sessions, and what goes back when a client goes."""
 
 import pytest
-from server_world import World, bodies_of, receive_request
+from support.server_world import World, bodies_of, receive_request
 
 from raftq.errors import InvalidArgument, SessionExpired
 from raftq.wire import requests

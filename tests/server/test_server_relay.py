@@ -1,10 +1,10 @@
 """Sessions keep working in their own group while their partitions move to others."""
 
 import pytest
-import server_moves
 from relay_world import Caller, fenced, move
-from secured_world import SecuredWorld
-from server_world import Session, World, bodies_of, read_bodies
+from support import server_moves
+from support.secured_world import SecuredWorld
+from support.server_world import Session, World, bodies_of, read_bodies
 
 from raftq.errors import AccessDenied, Busy, QueueNotFound, SessionExpired, TransactionAborted
 from raftq.queue.moving.guests import guest_id, origin_of

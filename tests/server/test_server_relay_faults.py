@@ -5,8 +5,8 @@ import random
 from itertools import product
 
 import pytest
-from server_moves import finished, groups_of, start_move
-from server_world import World
+from support.server_moves import finished, groups_of, start_move
+from support.server_world import World
 
 from raftq import AsyncClient
 from raftq.client.transport import pool

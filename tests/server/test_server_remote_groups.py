@@ -1,6 +1,6 @@
 """Diagnostics through a node that has no replica of the group in question."""
 
-from test_server_scaling import Growing
+from support.growing_world import Growing
 
 from raftq import AsyncClient
 from raftq.cli.cluster.commands import unavailable

@@ -4,9 +4,9 @@ import asyncio
 from unittest.mock import patch
 
 import pytest
-from server_moves import call
-from server_world import CLIENT_PORT, NAMES, read_bodies
-from sparse_world import LOG, SparseWorld, fill, offsets_of
+from support.server_moves import call
+from support.server_world import CLIENT_PORT, NAMES, read_bodies
+from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, offsets_of
 
 from raftq import AsyncClient
 from raftq.client.browse import FINISHED, WAITING, Browser, Position
@@ -21,14 +21,6 @@ from raftq.server.stats.logs import cursor_lags, log_status
 from raftq.storage.group_log import GroupLog
 from raftq.wire import operations as ops
 from raftq.wire.handshake import REMOVED
-
-SIZES = (2, 4, 4, 1, 1, 1, 4, 2)
-"""The batches begin at 0, 2, 6, 10, 11, 12, 13 and 17."""
-WHOLE = (0, 1, 11, 17, 18)
-"""These are whole batches: the log's first, one in its middle, and its last."""
-GONE = (*WHOLE, 2, 7, 8, 15, 16)
-END = sum(SIZES)
-LEFT = [offset for offset in range(END) if offset not in GONE]
 
 
 @pytest.fixture

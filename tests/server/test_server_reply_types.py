@@ -14,11 +14,11 @@ from typing import (
 )
 
 import pytest
-from backup_world import new_repository
 from relay_world import move
-from secured_world import PASSWORD, SecuredWorld
-from server_world import PEER_PORT
-from standby_world import Site, sync
+from support.backup_world import new_repository
+from support.secured_world import PASSWORD, SecuredWorld
+from support.server_world import PEER_PORT
+from support.standby_world import Site, sync
 
 from raftq import AsyncClient, batch
 from raftq.backup.create import create

@@ -3,8 +3,8 @@
 import sys
 
 import pytest
-from server_world import World
-from test_server_metrics import Scraper
+from scraping import Scraper
+from support.server_world import World
 
 from raftq.embedded import metrics
 from raftq.errors import ProtocolError, QueueNotFound

@@ -5,9 +5,9 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from recovery_world import Disaster
-from test_server_replace import restore
-from test_server_scaling import Growing
+from support.growing_world import Growing
+from support.recovery_world import Disaster
+from support.replacing import restore
 
 from raftq import AsyncClient
 from raftq.errors import InvalidArgument

@@ -4,7 +4,7 @@ import asyncio
 import random
 
 import pytest
-from server_world import SHORT_LOGS
+from support.server_world import SHORT_LOGS
 
 from raftq.cli.cluster.commands import waiting_replacements
 from raftq.embedded.readiness import not_ready

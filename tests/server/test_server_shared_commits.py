@@ -8,7 +8,7 @@ from copy import copy
 from functools import partial
 
 import pytest
-from secured_world import SecuredWorld
+from support.secured_world import SecuredWorld
 
 from raftq import (
     AccessDenied,

@@ -1,7 +1,7 @@
 """Between two leaders: requests that wait for the next one, a planned stop, a full disk."""
 
 import pytest
-from server_world import NAMES, World, read_bodies
+from support.server_world import NAMES, World, read_bodies
 
 from raftq.limits import DISK_RESERVE_BYTES, MIB
 from raftq.raft import Role

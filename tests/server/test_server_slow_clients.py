@@ -4,8 +4,8 @@ import asyncio
 import random
 
 import pytest
-from secured_world import SecuredWorld
-from server_world import World
+from support.secured_world import SecuredWorld
+from support.server_world import World
 
 from raftq.errors import NoQuorum, Timeout
 from raftq.limits import CLIENT_BYTES_PER_SECOND_MIN, MIB

@@ -1,7 +1,7 @@
 """One peer's slow links lengthen only the waits that depend on that peer."""
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 from raftq.errors import Busy
 from raftq.ids import METADATA_GROUP

@@ -1,7 +1,7 @@
 """A link that passes only small packets is a cut link, and one that is only slow is not."""
 
 import pytest
-from server_world import NAMES, SECOND, World, read_bodies
+from support.server_world import NAMES, SECOND, World, read_bodies
 
 from raftq.embedded.readiness import not_ready
 from raftq.host.transport.peers import Peers

@@ -6,8 +6,8 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from server_moves import groups_of, move
-from server_world import CLIENT_PORT, SECOND, World
+from support.server_moves import groups_of, move
+from support.server_world import CLIENT_PORT, SECOND, World
 
 from raftq.host.history import History
 from raftq.host.snapshots import keeper

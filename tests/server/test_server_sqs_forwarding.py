@@ -6,7 +6,7 @@ from collections import Counter
 from itertools import count
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 SEEDS = [
     0,

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, World
 
 from raftq import AsyncClient
 from raftq.client.producing.identity import Identity

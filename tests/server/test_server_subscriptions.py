@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import CLIENT_PORT, NAMES
+from support.server_world import CLIENT_PORT, NAMES
 
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueNotFound

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 
 import pytest
-from server_world import CLIENT_PORT, NAMES, World
+from support.server_world import CLIENT_PORT, NAMES, World
 
 from raftq import AsyncClient
 from raftq.queue.machine import QueueMachine

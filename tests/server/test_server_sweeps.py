@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from server_world import QUIET, World
+from support.server_world import QUIET, World
 
 from raftq import levels
 from raftq.client.administration.queues import Administration

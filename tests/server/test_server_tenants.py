@@ -5,8 +5,8 @@ import random
 from contextlib import suppress
 
 import pytest
-from secured_world import SecuredWorld
-from server_world import NAMES
+from support.secured_world import SecuredWorld
+from support.server_world import NAMES
 
 from raftq import AccessDenied, InvalidArgument, QueueFull, Quota, Throttled, UnsupportedVersion
 from raftq.embedded.metrics import NodeCollector

@@ -1,6 +1,6 @@
 """A node that has closed leaves nothing behind that would wake up later."""
 
-from server_world import World
+from support.server_world import World
 
 from raftq.server.controller.reconcile import Reconciler
 from raftq.wire import cbor, reading

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from server_world import QUIET, SHORT_LOGS, World
+from support.server_world import QUIET, SHORT_LOGS, World
 
 from raftq import InvalidArgument
 from raftq.host.tuning import DEFAULT_TUNING, read_tuning

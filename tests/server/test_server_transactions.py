@@ -1,7 +1,7 @@
 """COMMIT over real nodes: by hand, byte for byte as any client might send it."""
 
 import pytest
-from server_world import bodies_of, read_bodies
+from support.server_world import bodies_of, read_bodies
 
 from raftq import batch
 from raftq.errors import (

@@ -1,8 +1,8 @@
 """A request that changes nothing writes nothing, and is never answered from stale metadata."""
 
 import pytest
-from secured_world import SecuredWorld, verifier
-from server_world import RETRIABLE, World
+from support.secured_world import SecuredWorld, verifier
+from support.server_world import RETRIABLE, World
 
 from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
 from raftq.metadata import RegisterNode, encode

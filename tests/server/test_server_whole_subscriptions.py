@@ -4,7 +4,7 @@ import asyncio
 from contextlib import nullcontext
 
 import pytest
-from server_world import World
+from support.server_world import World
 
 from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, Timeout
 from raftq.limits import LOG_LEVEL, MAX_CURSORS

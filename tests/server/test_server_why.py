@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 
 import pytest
-from server_world import CLIENT_PORT, NAMES, SECOND, World
+from support.server_world import CLIENT_PORT, NAMES, SECOND, World
 
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueNotFound

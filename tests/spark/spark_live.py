@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import count
 from unittest import mock
 
-from waiting import until
+from support.waiting import until
 
 import raftq
 from raftq.embedded import Cluster

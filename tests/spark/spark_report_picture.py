@@ -1,4 +1,4 @@
-"""Makes docs/images/analyze.png: `python tests/spark/spark_report_picture.py`. It needs Chromium."""
+"""Makes docs/images/analyze.png: `PYTHONPATH=tests python tests/spark/spark_report_picture.py`. It needs Chromium."""
 
 import os
 import shutil

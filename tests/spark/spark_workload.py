@@ -8,14 +8,10 @@ orders      healthy, with two subscriptions and delayed messages
 
 import asyncio
 import random
-import sys
 from collections import defaultdict
 from dataclasses import dataclass, field
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[1] / "server"))
-
-from server_world import CLIENT_PORT, World
+from support.server_world import CLIENT_PORT, World
 
 from raftq.client.client import AsyncClient
 

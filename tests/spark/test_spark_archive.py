@@ -7,9 +7,9 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from both_engines import on_both_engines
 from spark_compacted import Leader
 from spark_replicas import LOG_TIME, QUEUE, Author
+from support.both_engines import on_both_engines
 
 from raftq.archive.format import Listing, Origin
 from raftq.archive.journal import Journal, Pace

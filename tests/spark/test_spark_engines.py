@@ -12,7 +12,6 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from both_engines import on_both_engines
 from spark_replicas import (
     PRODUCER,
     build_author,
@@ -23,6 +22,7 @@ from spark_replicas import (
     write_ledger,
     write_replica,
 )
+from support.both_engines import on_both_engines
 
 from raftq.errors import InvalidArgument
 from raftq.spark import engines, run

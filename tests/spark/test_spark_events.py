@@ -12,9 +12,9 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from replication import replicated
 from spark_compacted import Leader, Replica
 from spark_replicas import QUEUE, Author, rows, write_replica
+from support.replication import replicated
 
 import raftq
 from raftq.batch import encode_stamp

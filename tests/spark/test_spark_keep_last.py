@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 

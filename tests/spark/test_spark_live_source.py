@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 

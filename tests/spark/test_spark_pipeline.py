@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 

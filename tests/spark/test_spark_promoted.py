@@ -1,18 +1,15 @@
 """Every Spark job finds the one history of a promoted log. The tasks run in this process."""
 
 import asyncio
-import sys
 from contextlib import nullcontext
-from pathlib import Path
 
 import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
-sys.path.append(str(Path(__file__).parents[1] / "server"))
 
 import pyarrow.dataset
-from promotion_world import INDEXED, promote_beyond_cut, replace_subscriptions
 from spark_live import InProcess, live_cluster, read, rows_of
+from support.promotion_world import INDEXED, promote_beyond_cut, replace_subscriptions
 from typer.testing import CliRunner
 
 from raftq.backup.create import create

@@ -13,8 +13,8 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_live import KEY, InProcess, TaskKilled, live_cluster, shipped
+from support.waiting import until
 from typer.testing import CliRunner
-from waiting import until
 
 import raftq
 from raftq.cli.main import app

@@ -15,7 +15,7 @@ from contextlib import nullcontext
 from itertools import count, pairwise
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 

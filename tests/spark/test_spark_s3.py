@@ -13,8 +13,8 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow.parquet as pq
-import seaweed
 from spark_live import InProcess, live_cluster, rows_of
+from support import seaweed
 from typer.testing import CliRunner
 
 from raftq.cli.main import app

@@ -11,7 +11,7 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
-from waiting import until
+from support.waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 

@@ -1,7 +1,7 @@
 """A damaged log with batches in it, and a peer that has everything."""
 
+from storage_files import units_of
 from storage_world import World, publish
-from test_storage_safety import units_of
 
 from raftq.batch import encode
 from raftq.errors import Corrupted

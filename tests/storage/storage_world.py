@@ -4,6 +4,7 @@ import heapq
 import random
 from collections.abc import Callable
 
+from raftq import batch
 from raftq.batch import encode_stamp
 from raftq.ids import Micros
 from raftq.raft.entry import GENESIS, Command, Entry, build
@@ -268,3 +269,9 @@ class World:
 
 def publish(queue: int, partition: int, base: int, data: bytes, count: int) -> Command:
     return Command(encode_stamp(queue, partition, base, count), data)
+
+
+def make_batch(base: int, count: int = 3, *, queue: int = 5, partition: int = 2) -> Command:
+    bodies = [b"message %d" % (base + n) * 20 for n in range(count)]
+    data = batch.encode(bodies, queue=queue, partition=partition)
+    return publish(queue, partition, base, data, count)

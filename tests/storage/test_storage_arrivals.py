@@ -1,10 +1,10 @@
 """A log that holds a partition's offsets more than once, because the partition moved in again."""
 
 import pytest
+from compaction_world import SMALL, open_again, snapshot
 from repair_world import heal
+from storage_files import directory_of
 from storage_world import World
-from test_storage_compaction import SMALL, open_again, snapshot
-from test_storage_reader import directory_of
 
 from raftq.batch import IMPORTED, encode, encode_stamp
 from raftq.errors import Corrupted

@@ -5,8 +5,8 @@ from collections import Counter
 from typing import NamedTuple
 
 import pytest
-from allocations import traced
 from storage_world import Writer, publish
+from support.allocations import traced
 
 from raftq.batch import encode, encode_stamp
 from raftq.raft import Command

@@ -1,8 +1,8 @@
 """Every unit of every file is damaged in every way: judged by the rules, never served, never deleted."""
 
 import pytest
+from storage_files import find_unit, units_of
 from storage_world import INCARNATION, MEMBERS, World
-from test_storage_safety import find_unit, units_of
 
 from raftq.errors import Corrupted
 from raftq.raft.ready import SnapshotMeta

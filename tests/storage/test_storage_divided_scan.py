@@ -5,10 +5,10 @@ import random
 from collections import Counter
 
 import pytest
+from compaction_world import append, make, run_pass
 from repair_world import CLASSES, batch
+from storage_files import units_of
 from storage_world import INCARNATION, MEMBERS, World
-from test_storage_compaction import append, make, run_pass
-from test_storage_safety import units_of
 
 from raftq.past import steps
 from raftq.past.inventory import NodeFiles, scan, scan_all

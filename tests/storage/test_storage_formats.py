@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-import seeds
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from storage_world import INCARNATION, MEMBERS, VirtualTime, World, Writer, publish
+from support import seeds
 
 from raftq import batch
 from raftq.errors import Corrupted

@@ -4,8 +4,8 @@ from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
+from storage_files import units_of
 from storage_world import MEMBERS, World
-from test_storage_safety import units_of
 
 from raftq.limits import STALLED_SYNC_MICROS
 from raftq.raft.ready import SnapshotMeta

@@ -1,6 +1,6 @@
 """What a pass over the log looks at, and how often it asks."""
 
-from test_storage_compaction import judge_by, make
+from compaction_world import judge_by, make
 
 from raftq.storage.index import PATCH
 

@@ -3,9 +3,9 @@
 import json
 
 import pytest
+from compaction_world import make, run_pass
 from repair_world import batch
 from storage_world import World
-from test_storage_compaction import make, run_pass
 from typer.testing import CliRunner
 
 from raftq.cli.main import app

@@ -1,8 +1,8 @@
 """The offline walker: live ranges, the commit mark, and every entry once."""
 
 import pytest
+from storage_files import directory_of, find_unit, read_all
 from storage_world import MEMBERS, World
-from test_storage_safety import find_unit
 
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.group_log import Condition, Sizes
@@ -11,26 +11,6 @@ from raftq.storage.reader import entries_in, read_replica
 from raftq.storage.unit import UNIT_HEADER_BYTES
 
 SMALL = Sizes(2_048, 4_096, 0)
-
-
-def directory_of(world: World, tmp_path):
-    """The simulated disk's files on a real one."""
-    for path in world.disk.paths():
-        (tmp_path / path.rpartition("/")[2]).write_bytes(world.disk.contents(path))
-    return open_directory(tmp_path)
-
-
-def read_all(replica, open_file) -> list:
-    found = []
-    for live in replica.ranges:
-        file = open_file(live.name)
-        entries = list(entries_in(file, live))
-        assert [entry.entry.index for entry in entries] == list(
-            range(live.first_index, live.last_index + 1)
-        )
-        found += entries
-        file.close()
-    return found
 
 
 @pytest.fixture

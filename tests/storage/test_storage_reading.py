@@ -3,13 +3,13 @@
 import errno
 
 import pytest
-from storage_world import MEMBERS, World, publish
-from test_storage_safety import units_of
+from storage_files import units_of
+from storage_world import MEMBERS, World, make_batch
 
 from raftq import batch
 from raftq.errors import Corrupted
 from raftq.limits import STALLED_SYNC_MICROS
-from raftq.raft.entry import BODY_IS_DIGEST, HEADER, Command
+from raftq.raft.entry import BODY_IS_DIGEST, HEADER
 from raftq.raft.ready import SnapshotMeta
 from raftq.storage.batch_index import BatchIndex
 from raftq.storage.group_log import Condition, Sizes
@@ -23,12 +23,6 @@ def world() -> World:
     world = World(1)
     world.create()
     return world
-
-
-def make_batch(base: int, count: int = 3, *, queue: int = 5, partition: int = 2) -> Command:
-    bodies = [b"message %d" % (base + n) * 20 for n in range(count)]
-    data = batch.encode(bodies, queue=queue, partition=partition)
-    return publish(queue, partition, base, data, count)
 
 
 # --- Reading -----------------------------------------------------------------------------------

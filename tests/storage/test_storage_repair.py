@@ -15,9 +15,8 @@ from repair_world import (
     piece,
     served,
 )
+from storage_files import directory_of, read_all, units_of
 from storage_world import MEMBERS, World, publish
-from test_storage_reader import directory_of, read_all
-from test_storage_safety import units_of
 
 from raftq.errors import Corrupted
 from raftq.raft.entry import without_bodies

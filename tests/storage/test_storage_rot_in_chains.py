@@ -5,18 +5,10 @@ back to life. Method: one bit, or one segment, then a restart.
 """
 
 import pytest
+from compaction_world import SMALL, append, judge_by, make, open_again, run_pass, snapshot
 from repair_world import batch, open_with_hole, piece
 from repair_world import make as make_without_snapshots
 from storage_world import World, publish
-from test_storage_compaction import (
-    SMALL,
-    append,
-    judge_by,
-    make,
-    open_again,
-    run_pass,
-    snapshot,
-)
 
 from raftq.errors import Corrupted
 from raftq.raft.entry import ENTRY_HEADER_BYTES, without_bodies

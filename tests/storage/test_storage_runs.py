@@ -4,8 +4,7 @@ import random
 
 import pytest
 from repair_world import heal
-from storage_world import World, publish
-from test_storage_reading import make_batch
+from storage_world import World, make_batch, publish
 
 from raftq.batch import IMPORTED, encode, encode_stamp
 from raftq.errors import Corrupted

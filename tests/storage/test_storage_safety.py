@@ -3,38 +3,16 @@
 import itertools
 
 import pytest
-from storage_world import INCARNATION, World
-from test_storage_power_cut import (
-    crash,
-    play,
-    recovering_a_tail,
-    rolling,
-    run_to_the_end,
-)
+from power_cuts import crash, play, recovering_a_tail, rolling, run_to_the_end
+from storage_files import find_unit, units_of
+from storage_world import World
 
 from raftq.errors import Corrupted
 from raftq.ids import NEVER
 from raftq.sim.environment.disk import SimulatedCrash
 from raftq.sim.faults.mutations import planted
 from raftq.storage.group_log import Condition, Sizes
-from raftq.storage.segment import SEGMENT_HEADER_BYTES, Scanner
-from raftq.storage.unit import UNIT_HEADER_BYTES, UnitHeader, seed_of
-
-
-def units_of(world: World, path: str) -> list[UnitHeader]:
-    sequence = int(path.rpartition("-")[2].removesuffix(".log"))
-    file = world.disk.open(path)
-    seed = seed_of(INCARNATION, sequence)
-    return [found.header for found in Scanner(file, seed, start=SEGMENT_HEADER_BYTES, stop=None)]
-
-
-def find_unit(world: World, write_seq: int) -> tuple[str, UnitHeader]:
-    """The newest copy of the unit of a write."""
-    for path in reversed(world.segments()):
-        for header in units_of(world, path):
-            if header.write_seq == write_seq and not header.flags:
-                return path, header
-    raise AssertionError(f"no unit of write {write_seq}")
+from raftq.storage.unit import UNIT_HEADER_BYTES
 
 
 def rot(world: World, write_seq: int) -> None:

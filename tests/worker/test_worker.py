@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 
 import pytest
-import waiting
+from support import waiting
 from typer.testing import CliRunner
 
 import raftq

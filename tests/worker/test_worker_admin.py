@@ -8,8 +8,8 @@ from contextlib import closing, contextmanager
 from functools import partial
 
 import pytest
-import waiting
 from prometheus_client.parser import text_string_to_metric_families
+from support import waiting
 
 import raftq
 from raftq.worker import health

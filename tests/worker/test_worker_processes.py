@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-import waiting
+from support import waiting
 
 import raftq
 from raftq.worker import watchdog

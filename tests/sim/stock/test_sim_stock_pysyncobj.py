@@ -14,9 +14,9 @@ import sys
 
 import pysyncobj.journal
 import pytest
-import seeds
 import stock_run
 from stock_run import MODES, NODES, simulate
+from support import seeds
 
 SEEDS = {"truncation": 3, "snapshot": 3, "power": 16, "votes": 16}
 """So many, from 1 on, that a change elsewhere in the simulator hardly makes all of them miss."""

@@ -1,0 +1,24 @@
+"""Audits a simulated cluster's log archive without a JVM."""
+
+from raftq.archive.repository import ArchiveRepository
+from raftq.spark.archives.audit import ArchiveAudit
+from raftq.spark.archives.expectations import Expectations
+from raftq.spark.report import AUDITS
+from raftq.spark.tasks import IN_PROCESS, no_progress
+
+
+def planned(store, now=2**62, **options):
+    """The simulated clocks are not the real one."""
+    expected = {name: options.pop(name) for name in Expectations._fields if name in options}
+    job = ArchiveAudit(
+        ArchiveRepository(store),
+        list(AUDITS),
+        expectations=Expectations(**expected),
+        now=now,
+        **options,
+    )
+    return lambda: job.run(IN_PROCESS, no_progress, allow_partial=False)
+
+
+def audit(store, **options):
+    return planned(store, **options)()

@@ -1,0 +1,130 @@
+"""The checker of copies rejects a queue that breaks one of its rules."""
+
+import pytest
+from support.backup_world import run
+from support.promotion_world import send
+from support.server_world import World
+
+from raftq.sim.checks.copies import CopyCheck, Expected, Record
+from raftq.sim.checks.replication import ViolationError
+
+SETTLED, READY = Record(0, 0, b"k", b"settled"), Record(0, 1, b"k", b"ready")
+LOG = {"retain": "log"}
+
+
+@pytest.mark.parametrize(
+    ("options", "expected", "problem"),
+    [
+        ({}, Expected(owed={READY}, settled={SETTLED}, least_ends={0: 2}, configs=[{}]), None),
+        ({}, Expected(configs=[{"fair": True}]), "has the options"),
+        ({}, Expected(least_ends={0: 3}), "ends at offset 2"),
+        ({}, Expected(least_ends={0: 0}, most_ends={0: 1}), "ends at offset 2"),
+        ({}, Expected(least_ends={1: 1}), "partition 1 .* ends at offset 0"),
+        ({}, Expected(owed={SETTLED}), "a subscription lacks .*settled"),
+        ({}, Expected(settled={READY}), "which it had settled"),
+        ({}, Expected(not_due={READY}), "before it was due"),
+        ({}, Expected(dead={SETTLED}), "dead letters lacks"),
+        (LOG, Expected(trimmed={0: 1}), None),
+        (LOG, Expected(trimmed={0: 0}), "was trimmed only to 0"),
+    ],
+)
+def test_a_broken_rule_is_a_violation(options, expected, problem):
+    async def check(client):
+        await client.create_queue("q", **options)
+        committed = await send(client, "q", SETTLED[2:], READY[2:])
+        await client.ack(await client.receive("q", wait=5))
+        if options:
+            await client.trim("q", before=1)
+        copy = CopyCheck(client, "q", committed, expected=expected)
+        if problem is None:
+            await copy.check(consumes=True)
+            assert copy.delivered == [READY]
+        else:
+            with pytest.raises(ViolationError, match=problem):
+                await copy.check(consumes=True)
+
+    with World("n1") as world:
+        run(world, check)
+
+
+@pytest.mark.parametrize(
+    ("options", "key", "is_stalled"),
+    [({}, b"k", True), ({"ordering": "key"}, b"other", True), ({"ordering": "key"}, b"k", False)],
+)
+def test_a_delayed_message_excuses_only_those_that_must_wait_for_it(
+    monkeypatch, options, key, is_stalled
+):
+    async def receive_nothing(*_args, **_options):
+        return []
+
+    async def check(client):
+        await client.create_queue("q", partitions=1, **options)
+        await client.send("q", b"delayed", key=b"k", delay=3_600)
+        await client.send("q", b"ready", key=key)
+        committed = [Record(0, 0, b"k", b"delayed"), Record(0, 1, key, b"ready")]
+        copy = CopyCheck(client, "q", committed, expected=Expected(owed=set(committed)))
+        if is_stalled:
+            monkeypatch.setattr(type(client), "receive", receive_nothing)
+            with pytest.raises(ViolationError, match="a subscription does not deliver"):
+                await copy.check(consumes=True)
+        else:
+            await copy.check(consumes=True)
+            assert (copy.delivered, (await client.describe_queue("q")).ready) == ([], 1)
+
+    with World("n1") as world:
+        run(world, check)
+
+
+@pytest.mark.parametrize(
+    "limit", ["max_in_flight", "max_in_flight_per_key", "delivery_rate", "delivery_rate_per_key"]
+)
+def test_a_copy_must_enforce_its_delivery_limits(monkeypatch, limit):
+    async def check(client):
+        for name in "sound", "lax":
+            await client.create_queue(name, partitions=1, **{limit: 1})
+            committed = await send(client, name, SETTLED[2:], READY[2:])
+        expected = Expected(knows_all_keys=True)
+        sound = CopyCheck(client, "sound", committed, expected=expected)
+        await sound.check()
+        assert (sound.has_reached_limit, sound.delivered) == (True, committed)
+        subscribe = type(client).subscribe
+
+        async def lose_limit(self, queue, *args, **options):
+            await self.update_queue(queue, **{limit: None})
+            return await subscribe(self, queue, *args, **options)
+
+        monkeypatch.setattr(type(client), "subscribe", lose_limit)
+        with pytest.raises(ViolationError, match=r"delivered 2 messages .* limits allow 1"):
+            await CopyCheck(client, "lax", committed, expected=expected).check()
+
+    with World("n1") as world:
+        run(world, check)
+
+
+@pytest.mark.parametrize(
+    ("expected", "problem"),
+    [
+        (Expected(removed={SETTLED}), None),
+        (Expected(removed_from_end={SETTLED: 2}), None),
+        (Expected(keep_last=1), None),
+        (Expected(trimmed={0: 0}), "was trimmed only to 0|a reader lacks"),
+        (Expected(trimmed={0: 0}, keep_last=2), "was trimmed only to 0|a reader lacks"),
+        (Expected(trimmed={0: 0}, removed_from_end={SETTLED: 3}), "trimmed only to 0|reader lacks"),
+        (Expected(removed={SETTLED, READY}), "a removed message has returned"),
+    ],
+)
+def test_a_copy_lacks_just_what_may_have_been_removed(expected, problem):
+    async def check(client):
+        await client.create_queue("q", index_keys=True, **LOG)
+        committed = await send(client, "q", SETTLED[2:], READY[2:])
+        await client.delete_key("q", b"k", before=1)
+        copy = CopyCheck(client, "q", committed, expected=expected)
+        if problem is None:
+            await copy.check()
+            assert copy.delivered == [READY]
+        else:
+            with pytest.raises(ViolationError, match=problem):
+                await copy.check()
+
+    with World("n1") as world:
+        run(world, check)

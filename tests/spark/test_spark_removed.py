@@ -1,0 +1,254 @@
+"""Spark's live source, exports, replays and the mirror audit, on logs with removed offsets."""
+
+import json
+from contextlib import nullcontext
+from itertools import chain
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+import pyarrow as pa
+from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill
+
+from raftq.client.reading import requests
+from raftq.client.reading.skipped import Skipped
+from raftq.errors import OffsetOutOfRange
+from raftq.federation.mirrors.comparison import Comparison, CopiedRun
+from raftq.federation.mirrors.mirror import Mirror, producer_name
+from raftq.spark.client import PipelineClient, producer_id
+from raftq.spark.connection import Connection
+from raftq.spark.pipeline import blocks, export, live, mirror_audit
+from raftq.spark.pipeline.recordings import export_files
+from raftq.spark.pipeline.recordings.recording import Cursor, Recording
+from raftq.spark.pipeline.recordings.sources import _open_cluster
+from raftq.spark.pipeline.writing import sink, stored_rows
+from raftq.spark.pipeline.writing.fencing import take_token
+from raftq.spark.pipeline.writing.write_history import WriteRun
+from raftq.storage.group_log import GroupLog
+
+KEY = ("log", 0)
+AUDITED_LOG = LOG | {"audit_retention": 3_600}
+"""Its removed messages stay stored."""
+
+
+@pytest.fixture
+def world():
+    with SparseWorld() as world:
+        yield world
+
+
+async def query(world, client, **options):
+    """The offsets of each record batch of a batch read."""
+    reader = live.LiveReader({"servers": world.url, "queue": "log", **options}, live.SCHEMA)
+    [task] = await reader._plan(client)
+    batches = [rows async for rows in reader._read_range(client, task)]
+    for rows in batches:
+        assert list(map(int, rows["body"].to_pylist())) == rows["offset"].to_pylist()
+    return [rows["offset"].to_pylist() for rows in batches]
+
+
+def at(offset):
+    return json.dumps({"log": {"0": offset}})
+
+
+def test_a_query_has_any_bounds(world, monkeypatch):
+    async def check(client):
+        for start in range(END + 1):
+            for stop in min(start + 3, END), END:
+                rows = await query(world, client, startingOffsets=at(start), endingOffsets=at(stop))
+                assert list(chain(*rows)) == [offset for offset in LEFT if start <= offset < stop]
+
+    async def scenario(client):
+        await client.create_queue("log", compression="zstd", **LOG)
+        await fill(client, *SIZES, body_bytes=200)
+        await world.remove(GONE)
+        assert await query(world, client) == [LEFT]
+        await world.compact(client, WHOLE)
+        assert await query(world, client) == [LEFT]
+        await check(client)
+        monkeypatch.setattr(requests, "READ_BYTES", 1)
+        await check(client)
+
+    world.play(scenario, PipelineClient)
+
+
+def test_a_query_reports_a_loss_beside_removed_offsets(world):
+    batches = GroupLog.batches
+
+    def without_offset_2(*arguments, **options):
+        return [each for each in batches(*arguments, **options) if each.base_offset != 2]
+
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await fill(client, 2, 1, 2)
+        await world.remove([1, 3])
+        with patch.object(GroupLog, "batches", without_offset_2):
+            with pytest.raises(OffsetOutOfRange, match="2 to 2"):
+                await query(world, client, startingOffsets=at(0))
+            assert await query(world, client) == [[0], [4]]  # The gap is older than the query.
+
+    world.play(scenario, PipelineClient)
+
+
+async def offsets_in(recording, client=None):
+    cursor = Cursor(recording, client)
+    windows = [window async for window in cursor.read(*recording.shards)]
+    assert cursor.skipped == 0
+    return [at for window in windows for block in window[KEY] for at in blocks.offsets_of(block)]
+
+
+async def run_export(root, recording, client):
+    """Do what `export` does, with one task in this event loop. Returns the queue's summary."""
+    failures = {}
+    manifest = export._prepare(root, recording, (), failures)
+    before = {part for each in export._partitions(root, recording) for part in each.parts}
+    with patch.object(Recording, "client", lambda _: nullcontext(client)):
+        result = await export._export(root, failures, recording)
+    executors = SimpleNamespace(slots=1, map=lambda *_: [result])
+    assert export._export_in_order(executors, root, manifest, recording, failures) == 0
+    assert not failures
+    export_files.write_manifest(root, manifest)
+    after = export._partitions(root, recording)
+    return export._summary("log", manifest, after, before)
+
+
+def test_an_export_continues_across_removed_offsets_in_one_file(world, tmp_path):
+    first, second = tmp_path / "first", tmp_path / "second"
+
+    def opened(root):
+        return export_files.open_export(root, [], allow_gaps=False)
+
+    async def scenario(client):
+        async def cluster():
+            return await _open_cluster(client, Connection(world.url), ["log"], None)
+
+        await client.create_queue("log", **LOG)
+        await fill(client, *SIZES)
+        await world.remove(GONE)
+        await world.compact(client, WHOLE)
+        assert await offsets_in(await cluster(), client) == LEFT
+        summary = await run_export(first, await cluster(), client)
+        assert (summary.messages, summary.files) == (len(LEFT), 1)
+        assert await offsets_in(opened(first)) == LEFT
+
+        # What is exported stays. What is removed after the opening is left out, and is no gap.
+        await world.remove([LEFT[0]])
+        await fill(client, 1, 3, 1, 1)
+        recording = await cluster()
+        await world.remove([END, END + 2, END + 5])
+        replay = Cursor(recording, client)
+        assert [window async for window in replay.read(*recording.shards)]
+        assert replay.overtaken == {KEY}
+        summary = await run_export(first, recording, client)
+        everything = [*LEFT, END + 1, END + 3, END + 4]
+        assert (summary.messages, summary.total_messages) == (3, len(everything))
+        assert opened(first).messages == len(everything)
+        assert await offsets_in(opened(first)) == everything
+
+        assert (await run_export(second, opened(first), None)).files == 1
+        assert await offsets_in(opened(second)) == everything
+
+    first.mkdir()
+    second.mkdir()
+    world.play(scenario, PipelineClient)
+    assert export_files.read_manifest(first).format == 3
+    min(export_files.parquet_files(first, "log")).unlink()
+    with pytest.raises(OffsetOutOfRange, match="offsets 3 to 6"):
+        opened(first)
+
+
+def coverage(source, target, runs, holes):
+    """Each side is its end, and the ranges that are removed there."""
+    sides = [mirror_audit._Side(range(end), Skipped(ranges)) for end, ranges in (source, target)]
+    return mirror_audit.check_partition(*sides, runs, holes=holes, complete_from=0)
+
+
+def test_the_mirror_audit_leaves_out_what_either_side_has_removed(world):
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await fill(client, *SIZES)
+        await world.remove(GONE)
+        await Mirror(client, client, "log", "copy").run(once=True)
+        await world.remove([LEFT[1], LEFT[2]])
+        await world.remove([2, 5], name="copy")
+        sides = [(client, await client.queue_info(name)) for name in ("log", "copy")]
+        producer = producer_id(await producer_name(*sides[0]))
+        found, runs = await Comparison(*sides, partition=0, producer=producer).run(range(len(LEFT)))
+        assert found == {"matched": len(LEFT) - 3, "unverified": 1}
+        source = END, (await client.removed(sides[0][1], 0, range(END))).ranges
+        target = len(LEFT), [(2, 3), (5, 6)]
+        assert coverage(source, target, runs, holes=2) == {"unverified": 1}
+
+    world.play(scenario)
+
+
+def test_superseded_copies_do_not_hide_a_missing_message():
+    runs = [CopiedRun(range(5, 7), range(5, 7)), CopiedRun(range(8, 10), range(7, 9))]
+    assert coverage((11, [(0, 5)]), (9, [(0, 5)]), runs, holes=5) == {"missing": 1, "behind": 1}
+
+
+async def run_write(client, *tasks):
+    """Run one version of a write, with a list of bodies for each task. Returns how many rows they publish."""
+    queue = await client.queue_info("log")
+    ends = ((await client.held(queue, 0)).stop,)
+    write = WriteRun("job", 0, None, ends, await take_token(client, queue))
+    results = []
+    for number, bodies in enumerate(tasks):
+        attempt = sink._Attempt(client, queue, write, number)
+        await attempt.open(is_idempotent=True)
+        for body in bodies:
+            columns = [pa.array([value], pa.binary()) for value in (b"key", body, None)]
+            await attempt.write(pa.record_batch(columns, names=blocks.CONTENT))
+        results.append(await attempt.finish())
+    matched = stored_rows.from_runs([run for result in results for run in result.matched])
+    if len(set(matched)) < len(matched):
+        results.append(await sink._publish_surplus(client, queue, write, matched))
+    return sum(result.published for result in results)
+
+
+def test_a_repeated_write_never_brings_a_removed_value_back(world):
+    async def scenario(client):
+        await client.create_queue("log", **AUDITED_LOG)
+        assert await run_write(client, [b"a"], [b"b", b"c"]) == 3
+        await world.remove([1])
+        assert await run_write(client, [b"a"], [b"b", b"c"]) == 0
+        assert await run_write(client, [b"a", b"b", b"c"]) == 0
+        await client.update_queue("log", audit_retention=0)
+        await world.compact(client, [1])
+        for tasks in [[b"a"], [b"b", b"c"]], [[b"a", b"b", b"c"]]:
+            with pytest.raises(OffsetOutOfRange, match="keep_last or delete_key has removed"):
+                await run_write(client, *tasks)
+        assert world.stored() == {0, 2}
+
+    world.play(scenario, PipelineClient)
+
+
+def test_a_repeated_write_publishes_a_new_row_that_equals_a_removed_one(world):
+    async def scenario(client):
+        await client.create_queue("log", **AUDITED_LOG)
+        assert await run_write(client, [b"a", b"b"]) == 2
+        await world.remove([0])
+        assert await run_write(client, [b"a", b"b"], [b"a"]) == 1
+
+    world.play(scenario, PipelineClient)
+
+
+def test_removed_offsets_that_span_two_responses_are_left_out(world, monkeypatch):
+    monkeypatch.setattr(requests, "READ_BYTES", 1)  # Each response has one batch.
+
+    async def scenario(client):
+        await client.create_queue("log", **AUDITED_LOG)
+        await fill(client, 3, 3, 3)
+        await Mirror(client, client, "log", "copy").run(once=True)
+        await world.remove([2, 3])
+        await world.remove([5, 6], name="copy")
+        sides = [(client, await client.queue_info(name)) for name in ("log", "copy")]
+        producer = producer_id(await producer_name(*sides[0]))
+        found, _ = await Comparison(*sides, partition=0, producer=producer).run(range(9))
+        rows = await query(world, client)
+        assert (rows, found) == ([[0, 1], [4, 5], [6, 7, 8]], {"matched": 5, "unverified": 2})
+
+    world.play(scenario)

@@ -1,0 +1,66 @@
+"""Exports and replays without a JVM."""
+
+import asyncio
+import pickle
+from contextlib import nullcontext
+
+from raftq.spark import tasks as spark_tasks
+from raftq.spark.pipeline.recordings import export_files
+from raftq.spark.pipeline.recordings.recording import Cursor
+from raftq.spark.pipeline.recordings.sources import open_recording
+from raftq.spark.pipeline.replaying.dedup_ids import DuplicateMarker
+
+
+class Backwards:
+    """Executors that run the last task first, each twice, and fail after `limit` tasks."""
+
+    slots = 1
+    limit = None
+    tasks = 0
+
+    def map(self, task, items):
+        self.tasks = len(items)
+        results = []
+        for item in reversed(items):
+            if len(results) == self.limit:
+                raise OSError("killed")
+            for _attempt in range(2):
+                result = asyncio.run(task(pickle.loads(pickle.dumps(item))))
+            results.append(pickle.loads(pickle.dumps(result)))
+        return results
+
+
+def run_backwards(monkeypatch):
+    """Put `Backwards` in the place of Spark's executors, and return it."""
+    running = Backwards()
+    monkeypatch.setattr(spark_tasks, "executors", lambda *_: nullcontext(running))
+    monkeypatch.setattr(export_files, "_sync", lambda _path: None)
+    return running
+
+
+def played(source, **options):
+    """By partition, the messages in the order in which a replay gets them, with its verdict on duplicates."""
+    recording = pickle.loads(pickle.dumps(open_recording(source, **options)))
+    messages = {}
+    markers = {}
+
+    async def play():
+        for shard in recording.shards:
+            async for window in Cursor(recording, None).read(shard):
+                for (name, number), blocks in window.items():
+                    queue = recording.queues[name]
+                    new = DuplicateMarker(
+                        queue.config.get("dedup_window_us", 0),
+                        None,
+                        queue.repeats.get(number),
+                        has_one_window=queue.has_one_window,
+                    )
+                    marker = markers.setdefault((name, number), new)
+                    for block in blocks:
+                        messages.setdefault((name, number), []).extend(
+                            marker.mark(block).to_pylist()
+                        )
+
+    asyncio.run(play())
+    assert not any(marker.is_doubtful for marker in markers.values())
+    return messages
