@@ -605,6 +605,7 @@ class ClientConnection(BufferedProtocol):
                 handshake.PROGRESS,
                 handshake.SKIPPED,
                 handshake.ROOM,
+                handshake.SPARSE,
             ),
             cluster=self._context.host.identity.cluster,
             node=self._context.config.name,

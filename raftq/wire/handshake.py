@@ -41,6 +41,8 @@ SKIPPED: Final = "skipped"
 """The feature of nodes that know `skipped_offsets`, and of clients that accept the NOTHING_SKIPPED flag."""
 REMOVED: Final = "removed"
 """The feature of clients that accept the removed offsets in a BATCHES (`reading.py`)."""
+SPARSE: Final = "sparse"
+"""The feature of nodes that accept `omits_removed` in a READ."""
 GROWTH: Final = "growth"
 """The feature of clients whose consumers notice partitions that are added to a queue."""
 

@@ -2,7 +2,7 @@
 
 All integers little-endian, times in microseconds.
 
-    READ       queue u32 | partition u32 | offset u64 | max_bytes u32 | wait i64
+    READ       queue u32 | partition u32 | offset u64 | max_bytes u32 | wait i64 | flags u8?
     BATCHES    first_offset u64 | end_offset u64 | batches u32 | removed? | rows | the batches
     removed    ranges u32 | ranges x { start u64 | stop u64 }
     rows       batches x { partition u32 | base_offset u64 | log_time i64 | length u32 }
@@ -25,6 +25,8 @@ LATEST: Final = Offset((1 << 64) - 1)
 """A READ offset past the end, whose reply gives the end offset and no batch."""
 
 _READ: Final = Struct("<IIQIq")
+_OMITS_REMOVED: Final = b"\x01"
+"""The only valid `flags`. A READ without that flag has no such byte."""
 _BATCHES: Final = Struct("<QQI")
 _BATCH: Final = Struct("<IQqI")
 _HAS_REMOVED: Final = 1 << 31
@@ -91,6 +93,8 @@ class Read(NamedTuple):
     offset: Offset
     max_bytes: int
     wait_us: int
+    omits_removed: bool = False
+    """Asks the node not to send removed messages. Only a node with the feature `sparse` accepts it."""
 
 
 class Batches(NamedTuple):
@@ -107,13 +111,16 @@ class Batches(NamedTuple):
 
 
 def encode_read(request: Read) -> list[Buffer]:
-    return [_READ.pack(*request)]
+    *fields, omits_removed = request
+    flags = _OMITS_REMOVED if omits_removed else b""
+    return [_READ.pack(*fields) + flags]
 
 
 def decode_read(body: memoryview) -> Read:
-    if len(body) != _READ.size:
+    omits_removed = body[_READ.size :] == _OMITS_REMOVED
+    if len(body) != _READ.size and not omits_removed:
         raise ProtocolError(f"a READ has {_READ.size} bytes, not {len(body)}")
-    request = Read._make(_READ.unpack_from(body))
+    request = Read._make((*_READ.unpack_from(body), omits_removed))
     if request.wait_us < 0:
         raise ProtocolError("a READ has a negative time")
     return request

@@ -6,6 +6,7 @@ want another offset, its result is dropped and an ordinary request is sent.
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from raftq.batch import read_header
@@ -26,7 +27,7 @@ class ReadAhead:
 
     def __init__(self, reads: QueueReads, partition: Partition) -> None:
         self._reads = reads
-        self._partition = partition
+        self._read = partial(reads.read, partition, omits_removed=True)
         self._has_read = False
         self._early_request: asyncio.Task[None] | None = None
         self._early_reply: dict[Offset, Batches] = {}
@@ -44,9 +45,7 @@ class ReadAhead:
         reply = self._early_reply.get(offset)
         self._early_reply = {}
         if reply is None:
-            reply = await self._reads.read(
-                self._partition, offset, wait_us=wait_us, share=share, deadline=deadline
-            )
+            reply = await self._read(offset, wait_us=wait_us, share=share, deadline=deadline)
         # The first reply starts no early request, so that a short read costs only one request.
         # Neither does one of several partitions that are read at once: those share a bounded buffer.
         if self._has_read and share == 1 and reply.batches:
@@ -62,4 +61,4 @@ class ReadAhead:
         return reply
 
     async def _read_early(self, offset: Offset) -> None:
-        self._early_reply = {offset: await self._reads.read(self._partition, offset)}
+        self._early_reply = {offset: await self._read(offset)}

@@ -101,16 +101,22 @@ class QueueReads:
         share: int = 1,
         max_bytes: int | None = None,
         deadline: RetryDeadline | None = None,
+        omits_removed: bool = False,
     ) -> Batches:
-        """Send one READ to the partition's leader. `share` is the number of reads that run at once."""
+        """Send one READ to the partition's leader. `share` is the number of reads that run at once.
+
+        `omits_removed` saves bytes. The reply may still have removed messages, which the caller must leave out.
+        """
         router = self._router
         info = self.info
         group = self._group_of(partition)
         max_bytes = min(READ_BYTES if max_bytes is None else max_bytes, _BUFFER_BYTES // share)
-        parts = reading.encode_read(Read(info.id, partition, offset, max_bytes, wait_us))
+        may_have_removed = bool(info.config.get("index_keys"))
 
         async def attempt(deadline: RetryDeadline) -> Batches:
             leader = await router.to_leader(group, deadline.left())
+            omits = omits_removed and may_have_removed and handshake.SPARSE in leader.features
+            parts = reading.encode_read(Read(info.id, partition, offset, max_bytes, wait_us, omits))
             frame = await leader.request(FrameKind.READ, parts, deadline.left(), is_patient=True)
             if frame.was_forwarded:  # Another node leads the group, or the partition has moved.
                 router.find_leader_later(group)

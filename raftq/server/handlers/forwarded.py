@@ -14,6 +14,7 @@ an hour, and a node may forward thousands. So:
 from collections.abc import Callable
 from functools import partial
 
+from raftq.errors import ProtocolError
 from raftq.ids import GroupId
 from raftq.machine import Buffer
 from raftq.queue.structures.message_bytes import SMALL_BATCH_BYTES
@@ -25,6 +26,7 @@ from raftq.server.routing.request import Request
 from raftq.server.routing.response_sizes import remote_delivery_need, remote_need
 from raftq.server.routing.router import Router
 from raftq.wire import reading, requests
+from raftq.wire.errors import decode_error
 from raftq.wire.frames import FrameKind
 
 _EMPTY_DELIVERED = b"".join(NOTHING)
@@ -129,6 +131,14 @@ def forward_read(router: Router, request: Request, read: reading.Read, group: Gr
             return
 
     def answered(kind: int, parts: tuple[Buffer, ...]) -> None:
+        error = decode_error(b"".join(parts)) if kind == FrameKind.ERROR else None
+        if read.omits_removed and isinstance(error, ProtocolError):
+            # The leader is of a release that lacks the flag. The client leaves the messages out itself.
+            plain = read._replace(omits_removed=False)
+            request.free_memory()
+            request.body = memoryview(b"".join(reading.encode_read(plain)))
+            router.handle(request)
+            return
         size = sum(map(len, parts))
         # The quarter is for the response's own fields, which `max_bytes` does not count.
         if size > max(reserved * 5 // 4, SMALL_REQUEST_BYTES):

@@ -9,6 +9,7 @@ A wait that runs out is exempt: its reader asks again, and an idle group can sta
 
 from asyncio import TimerHandle
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from raftq.errors import QueueNotFound, RaftqError, ReplicaDamaged
 from raftq.host import Group
@@ -17,7 +18,7 @@ from raftq.limits import MAX_RECEIVE_BYTES, MAX_WAIT_MICROS
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.forwarded import forward_read
-from raftq.server.handlers.removed import before_removed, with_removed
+from raftq.server.handlers.removed import before_removed, retained_batches, with_removed
 from raftq.server.routing.request import Request
 from raftq.server.routing.response_sizes import read_need
 from raftq.server.routing.router import Router
@@ -160,8 +161,12 @@ class ReadHandler:
             if not (granted := self._router.reserve(request, need)):
                 return
             limit = min(asked, granted)
+            read_stored = partial(group.log.batches, read.queue, read.partition)
             try:
-                found = group.log.batches(read.queue, read.partition, start, end, limit)
+                if removed and read.omits_removed:
+                    found = retained_batches(read_stored, removed, range(start, end), limit)
+                else:
+                    found = read_stored(start, end, limit)
             except (RaftqError, OSError) as error:
                 raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error
             if removed:

@@ -4,19 +4,32 @@ A replica may store a removed message for longer than a newer one of its key, so
 whatever is stored could bring a deleted key back. Nor could it tell a removed message that is no longer
 stored from a lost one. The list is part of the response, so that both describe the same moment.
 
-The response still has the stored batches of removed messages. A Spark task that is repeated needs them to
-recognize its own rows, and readers without the feature `removed` would report them as a gap.
+A reader can ask not to be sent the removed messages. Any other response has whatever is stored. A Spark task that
+is repeated needs that to recognize its own rows, and readers without the feature `removed` would report a gap.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from raftq.batch import Batch, read_header, singles_size
+from raftq.errors import RaftqError
+from raftq.ids import Offset
+from raftq.limits import KIB
 from raftq.queue.structures.ranges import RangeSet
 from raftq.storage.reading import StoredBatch
 from raftq.wire.reading import RANGE_BYTES
 
 _SHARE_OF_RANGES: Final = 8
 """The ranges may add an eighth to the bytes that a READ has reserved for batches."""
+_STEP_BYTES: Final = 256 * KIB
+"""The disk is read in steps of this size, and removed offsets between two steps cost nothing."""
+_WORK_FACTOR: Final = 8
+"""A response may cost as much as reading this many times its size. More would stall the node's other clients."""
+_SINGLE_WORK_BYTES: Final = 4 * KIB
+"""Encoding a single counts as reading this much."""
+
+ReadStored = Callable[[Offset, Offset, int], Sequence[StoredBatch]]
+"""Returns the batches that overlap [start, stop): up to a number of bytes, but at least one."""
 
 
 class SparseBatches(NamedTuple):
@@ -24,6 +37,72 @@ class SparseBatches(NamedTuple):
 
     batches: Sequence[StoredBatch]
     removed: list[tuple[int, int]]
+
+
+def retained_batches(
+    read: ReadStored, removed: RangeSet, offsets: range, max_bytes: int
+) -> list[StoredBatch]:
+    """Return the first messages in `offsets` that are not removed: up to `max_bytes`, but at least one batch."""
+    found: list[StoredBatch] = []
+    room = max_bytes
+    work_left = _WORK_FACTOR * max_bytes
+    for stored in _stored_batches(read, removed, offsets, min(max_bytes, _STEP_BYTES)):
+        parts, work = _retained_parts(stored, removed, offsets.start)
+        work_left -= work
+        for part in parts:
+            room -= len(part.data)
+            if found and room < 0:
+                return found
+            found.append(part)
+        if found and (room <= 0 or work_left <= 0):
+            break
+    return found
+
+
+def _stored_batches(
+    read: ReadStored, removed: RangeSet, offsets: range, step_bytes: int
+) -> Iterator[StoredBatch]:
+    start = offsets.start
+    while batches := read(Offset(removed.first_missing(start)), Offset(offsets.stop), step_bytes):
+        yield from batches
+        start = _end_of(batches[-1])
+
+
+def _retained_parts(
+    stored: StoredBatch, removed: RangeSet, start: int
+) -> tuple[Iterable[StoredBatch], int]:
+    """Return what to send of a batch from the offset `start` on, and the work for that in bytes.
+
+    That is a single for each retained message if this saves half of the bytes, and otherwise the whole batch.
+    """
+    base = stored.base_offset
+    size = len(stored.data)
+    if not removed.overlaps(base, _end_of(stored)):
+        return [_copied(stored)], size
+    positions: list[int] = []
+    for low, high in removed.missing(max(base, start), _end_of(stored)):
+        positions += range(low - base, high - base)
+    if not positions:
+        return [], size
+    header = read_header(stored.data)
+    if 2 * singles_size(stored.data, header, positions) > size:
+        return [_copied(stored)], size
+    try:
+        batch = Batch(stored.data, header)
+    except RaftqError:
+        # The client may have a codec that this node lacks, and reports an invalid payload itself.
+        return [_copied(stored)], size
+    singles = (
+        stored._replace(base_offset=Offset(base + position), count=1, data=batch.single(position))
+        for position in positions
+    )
+    return singles, len(batch.data) + len(positions) * _SINGLE_WORK_BYTES
+
+
+def _copied(stored: StoredBatch) -> StoredBatch:
+    """A view would keep the removed batches around it in memory, beyond what the READ has reserved."""
+    base_offset, count, index, log_time, data = stored
+    return StoredBatch(base_offset, count, index, log_time, bytes(data))
 
 
 def with_removed(
