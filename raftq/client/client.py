@@ -519,7 +519,7 @@ class BaseClient(
                 `async with` or the first read.
             cursor: Resume from the last `commit` under this name; `start` applies if there is none.
             follow: Wait for new messages at the end. With False, each loop over the reader stops
-                at the end that it saw when it began.
+                at the end that it saw when it began, or reads on for keys that are overwritten meanwhile.
             skip_duplicates: Leave out the messages that would have `duplicate` set.
             reconnect: Wait through an outage of any length instead of raising after the client's
                 timeout. Warnings go to the logger `raftq.consumer`.

@@ -5,18 +5,20 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from raftq.batch import EncodedHeaders, encode, read_header
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
-from raftq.client.options import Shared
+from raftq.client.options import OFFSET_MAX, Shared
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import Identity
 from raftq.client.producing.outbox import Outbox
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.client.reading.requests import QueueReads, removed_in
+from raftq.client.reading.catch_up import CatchUp
+from raftq.client.reading.requests import QueueReads, Stretch, removed_in
 from raftq.client.reading.skipped import Skipped
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
@@ -28,7 +30,7 @@ from raftq.limits import PRODUCER_WINDOW
 from raftq.placement.partitioner import partition_for
 from raftq.tasks import cancel_all, together
 from raftq.wire import operations as ops
-from raftq.wire.reading import LATEST, Batches, BatchFields, StoredBatch, fields_of
+from raftq.wire.reading import BatchFields, StoredBatch, fields_of
 from raftq.wire.requests import ACKS_QUORUM
 
 __all__ = [
@@ -64,21 +66,6 @@ class Columns(NamedTuple):
     due: list[int] | None = None
     expire: list[int] | None = None
     ttl_us: int = 0
-
-
-class Stretch(NamedTuple):
-    """What one response says about a range of offsets.
-
-    Its first and last batch may reach beyond them. The caller must not use those messages, because
-    `removed` does not say whether they are removed.
-    """
-
-    offsets: range
-    batches: Sequence[StoredBatch]
-    removed: Skipped
-    """These messages must be left out even if one of the batches has them. Otherwise they are not missing."""
-    log_end: int
-    """Where the log ended. Each message that has superseded a removed one is below it."""
 
 
 class PartitionClient(AsyncClient):
@@ -121,8 +108,7 @@ class PartitionClient(AsyncClient):
 
     async def held(self, queue: QueueInfo, partition: int) -> range:
         """The readable offsets of one partition."""
-        reply = await self._fetch(queue, partition, LATEST)
-        return range(reply.first_offset, reply.end_offset)
+        return await self.reads(queue).held(Partition(partition))
 
     async def skipped(self, queue: QueueInfo, partition: int) -> Skipped:
         """The offsets that promotions have skipped. No batch is returned for them, and none is missing."""
@@ -169,48 +155,82 @@ class PartitionClient(AsyncClient):
     def stretches(
         self, queue: QueueInfo, partition: int, offsets: range
     ) -> AsyncGenerator[Stretch, None]:
-        """As `responses`, without the batches that are wholly removed. The stretches add up to `offsets`."""
+        """As `responses`, without most removed messages. The stretches add up to `offsets`."""
         return self._stretches(queue, partition, offsets, skips_removed=True)
+
+    async def stretches_of_pass(
+        self, queue: QueueInfo, partition: int, offsets: range
+    ) -> AsyncGenerator[Stretch, None]:
+        """As `stretches`, and then as many more as it takes to miss no key that is overwritten meanwhile."""
+
+        async def fetch(left: range, max_bytes: int) -> tuple[Stretch, None]:
+            onward = range(left.start, OFFSET_MAX)
+            stretch = await self._stretch(queue, partition, onward, max_bytes, skips_removed=True)
+            stop = min(stretch.offsets.stop, max(left.stop, stretch.log_end))
+            return stretch._replace(offsets=range(left.start, stop)), None
+
+        end = offsets.stop
+        async with aclosing(self.stretches(queue, partition, offsets)) as stretches:
+            async for stretch in stretches:
+                # Removed offsets that have expired before the first response are not listed.
+                if stretch.removed or stretch.offsets.start == offsets.start:
+                    end = max(end, stretch.log_end)
+                yield stretch
+        catch_up = CatchUp[None](f"{queue.name!r}/{partition}", range(offsets.stop, end))
+        while not catch_up.is_done:
+            stretch, _ = await catch_up.take(fetch)
+            yield stretch
 
     async def _stretches(
         self, queue: QueueInfo, partition: int, offsets: range, *, skips_removed: bool
     ) -> AsyncGenerator[Stretch, None]:
         if not offsets:
             return
-        start = offsets.start
-        ahead = asyncio.create_task(self._fetch(queue, partition, start))
+        fetch = partial(self._stretch, queue, partition, skips_removed=skips_removed)
+        ahead = asyncio.create_task(fetch(offsets))
         try:
-            while start < offsets.stop:
-                reply = await ahead
-                wanted = bisect_left(reply.batches, offsets.stop, key=attrgetter("base_offset"))
-                batches = reply.batches[:wanted]
-                stop = offsets.stop
-                if batches and wanted == len(reply.batches):
-                    stop = batches[-1].base_offset + read_header(batches[-1].data).count
-                if batches and (skipped := await self.skipped(queue, partition)):
-                    stop = skipped.first_from(stop)
-                    batches = [
-                        one for one in batches if not skipped.has_batch(one.base_offset, one.data)
-                    ]
-                removed = removed_in(reply).offsets
-                if removed and skips_removed:
-                    stop = removed.first_from(stop)
-                    batches = [
-                        one
-                        for one in batches
-                        if not removed.covers_batch(one.base_offset, one.data)
-                    ]
-                if stop < offsets.stop:
-                    ahead = asyncio.create_task(self._fetch(queue, partition, stop))
+            while offsets:
+                stretch = await ahead
+                offsets = range(stretch.offsets.stop, offsets.stop)
+                if offsets:
+                    ahead = asyncio.create_task(fetch(offsets))
                     await asyncio.sleep(0)  # Sends the request before the caller decodes.
-                spanned = range(start, min(stop, offsets.stop))
-                yield Stretch(spanned, batches, removed.overlapping(spanned), reply.end_offset)
-                start = stop
+                yield stretch
         finally:
             await cancel_all([ahead])
 
-    async def _fetch(self, queue: QueueInfo, partition: int, offset: int) -> Batches:
-        return await self.reads(queue).read(Partition(partition), Offset(offset))
+    async def _stretch(
+        self,
+        queue: QueueInfo,
+        partition: int,
+        offsets: range,
+        max_bytes: int | None = None,
+        *,
+        skips_removed: bool,
+    ) -> Stretch:
+        """The first stretch of `offsets`."""
+        reply = await self.reads(queue).read(
+            Partition(partition),
+            Offset(offsets.start),
+            max_bytes=max_bytes,
+            omits_removed=skips_removed,
+        )
+        wanted = bisect_left(reply.batches, offsets.stop, key=attrgetter("base_offset"))
+        batches = reply.batches[:wanted]
+        stop = offsets.stop
+        if batches and wanted == len(reply.batches):
+            stop = batches[-1].base_offset + read_header(batches[-1].data).count
+        if batches and (skipped := await self.skipped(queue, partition)):
+            stop = skipped.first_from(stop)
+            batches = [one for one in batches if not skipped.has_batch(one.base_offset, one.data)]
+        removed = removed_in(reply).offsets
+        if removed and skips_removed:
+            stop = removed.first_from(stop)
+            batches = [
+                one for one in batches if not removed.covers_batch(one.base_offset, one.data)
+            ]
+        spanned = range(offsets.start, min(stop, offsets.stop))
+        return Stretch(spanned, batches, removed.overlapping(spanned), reply.end_offset)
 
     async def writer(
         self, queue: QueueInfo, partition: int, name: str | None, *, min_sequence: int = 0

@@ -259,12 +259,16 @@ async def _of_key(
         skip_duplicates=True,
         reconnect=reconnect,
     ) as reader:
+        first_version = None
         while uses_index:
-            page = (await client.read_key(queue, key, after, RECEIVE_MESSAGES)).messages
-            for message in page:
+            page = await client.read_key(queue, key, after, RECEIVE_MESSAGES)
+            if first_version is None:
+                first_version = page.version or 0
+            for message in page.messages:
                 yield message
                 after = message.offset
-            uses_index = len(page) == RECEIVE_MESSAGES
+            # The reader has the later messages. Pages would never end if the writers are faster.
+            uses_index = len(page.messages) == RECEIVE_MESSAGES and after < first_version
         async for message in reader:
             if message.key == key and message.offset > after:
                 yield message

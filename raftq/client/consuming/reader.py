@@ -8,7 +8,7 @@ Rules:
    `keep_last` or `delete_key` has removed are no gap.
 3. With `follow=False`, each loop is a *pass*. It asks for the ends first, and then reads the
    partitions up to them in ascending order, which is the direction in which growth moves keys.
-   A partition's end moves on whenever the pass meets removed offsets there.
+   A partition's end moves on whenever the pass meets removed offsets there (`reading/catch_up.py`).
 4. A cursor is a position that the cluster stores: after the last message yielded before `commit`.
    It does not delay retention, so messages removed meanwhile are a gap.
 """
@@ -130,6 +130,8 @@ class Reader(Generic[AnyMessage]):
         """End the iteration, also one that waits in another task or thread. `commit` still works."""
         self._is_closed, self._reconnect.enabled = True, False
         self._ready = deque()
+        for partition in self._partitions.values():
+            partition.drop_spool()
         for wait, loop in list(self._waits.items()):
             loop.call_soon_threadsafe(self._interrupt, wait)
         for poll in list(self._polls.values()):

@@ -21,10 +21,12 @@ Rules:
    before `_next` moves past them. Otherwise that thread could commit a position after unread messages.
 5. When the reader passes removed offsets, its `end` moves to where the log ended when they were listed.
    Otherwise it would miss a key that was overwritten while it read, because the new value is beyond `end`.
+   A catch-up (`catch_up.py`) fetches that added part, or a slow reader would never reach its `end`.
 """
 
 from collections import deque
 from collections.abc import Sequence
+from copy import copy
 from itertools import repeat
 from typing import Generic, NamedTuple
 
@@ -33,13 +35,14 @@ from raftq.client.encryption import Open
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, Settler, SinglesSource, Source, Target, messages_of
 from raftq.client.reading.ahead import ReadAhead
+from raftq.client.reading.catch_up import CatchUp
 from raftq.client.reading.duplicates import Duplicates
-from raftq.client.reading.requests import NOTHING_REMOVED, QueueReads, removed_in
+from raftq.client.reading.requests import NOTHING_REMOVED, QueueReads, Removed, Stretch, removed_in
 from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, SessionId
-from raftq.wire.reading import LATEST, BatchFields, fields_of
+from raftq.wire.reading import LATEST, Batches, BatchFields, fields_of
 
 
 class Unpacking(NamedTuple, Generic[AnyMessage]):
@@ -59,6 +62,13 @@ class Beginning(NamedTuple):
     """None means "earliest": the first message that is retained when the reader first asks."""
     is_complete: bool = True
     """False if the reader begins at a time, and messages since that time may be gone."""
+
+
+class _Records(NamedTuple):
+    """What unpacking a stretch needs besides. It is collected with the stretch, because a removal ends records."""
+
+    retained_from: int
+    duplicates: Duplicates
 
 
 class _ReadSource(Source):
@@ -92,6 +102,9 @@ class PartitionReader(Generic[AnyMessage]):
         self.ready: deque[AnyMessage] = deque()
         self.end: int = LATEST
         """The offset at which the reader stops. The partition once ended there, so no batch crosses it."""
+        self._planned = range(LATEST)
+        """The offsets that were retained when the pass began."""
+        self._catch_up: CatchUp[_Records] | None = None
         self._reads = reads
         self._ahead = ReadAhead(reads, number)
         self._unpacking = unpacking
@@ -138,16 +151,25 @@ class PartitionReader(Generic[AnyMessage]):
     async def find_end(self) -> None:
         """Make the reader stop at the partition's present end."""
         reply = await self._reads.read(self.number, LATEST)
-        self._check_exists(reply.end_offset)
+        self._check_exists(self._next, reply.end_offset)
         self.end = reply.end_offset
+        self._planned = range(reply.first_offset, reply.end_offset)
+        self.drop_spool()
         if reply.removed is not None:
             # What an earlier pass has fetched may have been removed since.
+            if self.position >= reply.first_offset:
+                self._next = self.position
+                self.ready.clear()
             self._batches.clear()
             self._ahead = ReadAhead(self._reads, self.number)
         if reply.first_offset >= reply.end_offset:
             # No message is retained, so a fetch would only wait for a new one. `unpack` can reach
             # the end, and report any gap, without it.
             self._note_retained(reply.end_offset)
+
+    def drop_spool(self) -> None:
+        """Free what a catch-up has fetched. The position stays."""
+        self._catch_up = None
 
     async def fetch(self, *, wait_us: int, share: int = 1, max_bytes: int | None = None) -> None:
         """Get the next batches, once `unpack` has returned False.
@@ -157,16 +179,54 @@ class PartitionReader(Generic[AnyMessage]):
         """
         start = Offset(self._next)
         self._decrypt = await self._reads.opener()
+        if start >= self._planned.stop:
+            self._keep(*await self._next_of_catch_up(wait_us))
+            return
         if max_bytes is None:
-            reply = await self._ahead.read(start, self.end, wait_us=wait_us, share=share)
+            end = min(self.end, self._planned.stop)
+            reply = await self._ahead.read(start, end, wait_us=wait_us, share=share)
         else:
-            reply = await self._reads.read(self.number, start, wait_us=wait_us, max_bytes=max_bytes)
-        self._check_exists(reply.end_offset)
-        batches = fields_of(reply.batches)
+            reply = await self._read(start, wait_us=wait_us, max_bytes=max_bytes)
+        stretch, records = await self._examine(start, reply, self._duplicates)
+        # The reader may begin after superseded offsets (rule 5). The reply does not list those that have expired.
+        is_compacted = stretch.removed or self._reads.info.config.get("keep_last")
+        if is_compacted and self._seeks_earliest and records.retained_from > self._planned.start:
+            self.end = max(self.end, stretch.log_end)
+        self._keep(stretch, records)
+
+    async def _read(self, start: int, *, wait_us: int, max_bytes: int) -> Batches:
+        return await self._reads.read(
+            self.number, Offset(start), wait_us=wait_us, max_bytes=max_bytes, omits_removed=True
+        )
+
+    async def _next_of_catch_up(self, wait_us: int) -> tuple[Stretch, _Records]:
+        duplicates = self._duplicates
+
+        async def fetch(left: range, max_bytes: int) -> tuple[Stretch, _Records]:
+            nonlocal duplicates
+            reply = await self._read(left.start, wait_us=wait_us, max_bytes=max_bytes)
+            stretch, records = await self._examine(left.start, reply, duplicates)
+            duplicates = records.duplicates
+            return stretch, records
+
+        catch_up = self._catch_up
+        # It is past the reader if a batch could not be unpacked, and must be fetched again.
+        if catch_up is None or catch_up.is_done or catch_up.position > self._next:
+            catch_up = CatchUp(self._name, range(self._next, self.end))
+            self._catch_up = catch_up
+        return await catch_up.take(fetch)
+
+    async def _examine(
+        self, start: int, reply: Batches, duplicates: Duplicates
+    ) -> tuple[Stretch, _Records]:
+        """Drop the unwanted batches of a reply, and get the records of the others unless `duplicates` has them."""
+        self._check_exists(start, reply.end_offset)
+        batches = reply.batches
         # A node sends the first batch that it has from `start` on. So the offsets before that batch are
         # gone or removed, and if it sends none, so are all up to the partition's end.
         first_sent = _base_offset(batches[0]) if batches else reply.end_offset
         retained_from: int = max(reply.first_offset, first_sent)
+        stop = _end_offset(batches[-1]) if batches else reply.end_offset
 
         # This follows the READ, whose reply usually says that nothing is skipped and so saves a request.
         if start < reply.end_offset:
@@ -177,28 +237,36 @@ class PartitionReader(Generic[AnyMessage]):
         if removed.offsets:
             batches = [stored for stored in batches if not _is_removed(stored, removed.offsets)]
 
-        dedup_end = _end_of_dedup_ids(batches)
-        if dedup_end > self._duplicates.known_until:
+        dedup_end = _end_of_dedup_ids(fields_of(batches))
+        if dedup_end > duplicates.known_until:
+            duplicates = copy(duplicates)  # Spooled stretches still need the earlier records.
             # Retention or folding may have removed the records of fetched messages. Those messages
             # become a gap, because a duplicate among them would pass for a new message.
-            records_from = await self._duplicates.learn(start, dedup_end)
-            retained_from = self._duplicates.folded.first_outside(max(retained_from, records_from))
-            if self._duplicates.removed.offsets:
+            records_from = await duplicates.learn(start, dedup_end)
+            retained_from = duplicates.folded.first_outside(max(retained_from, records_from))
+            if duplicates.removed.offsets:
                 # An early reply is older than the records, and may not list a removal that has ended one.
                 self._ahead = ReadAhead(self._reads, self.number)
-        removed = removed.union(self._duplicates.removed)
+        removed = removed.union(duplicates.removed)
+        stretch = Stretch(
+            offsets=range(start, removed.offsets.first_from(stop)),
+            batches=batches,
+            removed=removed.offsets,
+            log_end=max(reply.end_offset, removed.end),
+        )
+        return stretch, _Records(retained_from, duplicates)
 
-        # The batches are kept only after the last await, so none is unpacked without its records.
-        if self._seeks_earliest and removed.offsets.overlapping(range(retained_from)):
-            self.end = max(self.end, removed.end)  # The reader begins after them (rule 5).
-        self._note_retained(retained_from)
-        self._removed = removed
-        self._batches.extend(batches)
+    def _keep(self, stretch: Stretch, records: _Records) -> None:
+        """This follows the last await of a fetch, so no batch is unpacked without its records."""
+        self._note_retained(records.retained_from)
+        self._duplicates = records.duplicates
+        self._removed = Removed(offsets=stretch.removed, end=stretch.log_end)
+        self._batches.extend(fields_of(stretch.batches))
 
-    def _check_exists(self, end: int) -> None:
-        if self._next > end:
+    def _check_exists(self, offset: int, end: int) -> None:
+        if offset > end:
             raise OffsetOutOfRange(
-                f"offset {self._next} of {self._name} does not exist yet; the log ends at {end}"
+                f"offset {offset} of {self._name} does not exist yet; the log ends at {end}"
             )
 
     def _note_retained(self, first: int) -> None:
@@ -352,6 +420,14 @@ class PartitionReader(Generic[AnyMessage]):
 def _base_offset(stored: BatchFields) -> Offset:
     _, base_offset, _, _ = stored
     return base_offset
+
+
+def _end_offset(stored: BatchFields) -> int:
+    _, base_offset, _, data = stored
+    try:
+        return base_offset + read_header(data).count
+    except RaftqError:  # A damaged batch is reported when the reader unpacks it.
+        return base_offset + 1
 
 
 def _is_skipped(stored: BatchFields, skipped: Skipped) -> bool:

@@ -14,7 +14,7 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -31,7 +31,7 @@ from raftq.ids import GroupId, Offset, Partition
 from raftq.wire import frames, handshake, reading
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
-from raftq.wire.reading import LATEST, Batches, Read
+from raftq.wire.reading import LATEST, Batches, Read, StoredBatch
 
 Result = TypeVar("Result")
 
@@ -69,6 +69,21 @@ def removed_in(reply: Batches) -> Removed:
     if not reply.removed:
         return NOTHING_REMOVED
     return Removed(offsets=Skipped(reply.removed), end=reply.end_offset)
+
+
+class Stretch(NamedTuple):
+    """What one response says about a range of offsets.
+
+    Its first and last batch may reach beyond them. The caller must not use those messages, because
+    `removed` does not say whether they are removed.
+    """
+
+    offsets: range
+    batches: Sequence[StoredBatch]
+    removed: Skipped
+    """These messages must be left out even if one of the batches has them. Otherwise they are not missing."""
+    log_end: int
+    """Where the log ended. Each message that has superseded a removed one is below it."""
 
 
 class QueueReads:

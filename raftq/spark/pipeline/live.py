@@ -5,6 +5,10 @@ Spark plans a batch DataFrame once for all its queries, so the tasks resolve the
 options themselves, and the plan only divides each partition's offsets among them. Only tasks
 are told the session's time zone, so a stream, whose driver resolves its start, has to assume one.
 
+A batch read to the end of a log with `index_keys` is a *pass*, which reads on for keys that are overwritten
+meanwhile (`client/reading/catch_up.py`). Its tasks divide a partition's keys instead of its offsets. Otherwise a
+key could leave the range of a task that has not run yet, or is repeated, for that of one that has finished.
+
 A stream's offset is `{queue: {"id": ..., "origin": [...], "next": [...]}}`, one number per partition.
 `id` tells a queue from a later one of the same name. `origin` is where the stream began: Spark does
 not store the initial offset of a Python source, so a repeated first micro-batch takes it from here
@@ -14,6 +18,7 @@ instead of resolving "latest" again. `since` is the starting timestamp, if any, 
 import json
 import time
 import warnings
+import zlib
 from collections.abc import AsyncGenerator, Container, Iterator, Mapping
 from contextlib import ExitStack, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -21,6 +26,7 @@ from datetime import UTC, tzinfo
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 from pyspark.sql import types
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
@@ -77,8 +83,23 @@ _IDLE_SECONDS: Final = 0.1
 _STALE_LEADER_SECONDS: Final = 2.0
 """Longer than a deposed leader keeps serving reads."""
 _NO_END: Final = (1 << 63) - 1
+_KEY_SHARES_MAX: Final = 8
+"""Each task of a pass fetches its whole partition, so more of them would only load the leader."""
 
 StreamOffset = dict[str, Any]
+
+
+class KeyShare(NamedTuple):
+    """One of `total` parts of a partition's keys. Messages without a key are divided by their offsets."""
+
+    number: int
+    total: int
+
+    def of(self, block: pa.RecordBatch) -> pa.RecordBatch:
+        rows = zip(blocks.to_list(block["key"]), blocks.to_list(block["offset"]), strict=True)
+        # The partitioner's hash would not do: the keys of a partition may all have one remainder.
+        hashes = np.array([zlib.crc32(key) if key else offset for key, offset in rows], np.int64)
+        return block.take(np.flatnonzero(hashes % self.total == self.number))
 
 
 @dataclass
@@ -91,6 +112,20 @@ class OffsetRange(InputPartition):
     from_earliest: bool = False
     since_us: int | None = None
     """Messages with an earlier log time are left out."""
+    until_us: int | None = None
+    """A pass leaves out messages with this log time or a later one."""
+    is_pass: bool = False
+    keys: KeyShare | None = None
+
+    def wanted_in(self, block: pa.RecordBatch) -> pa.RecordBatch:
+        if self.since_us is not None:
+            is_early = blocks.micros(block["log_time"]) < self.since_us
+            block = block[int(is_early.sum()) :]
+        if self.is_pass and self.until_us is not None:
+            is_planned = block["offset"].to_numpy() < self.offsets.stop
+            is_in_time = blocks.micros(block["log_time"]) < self.until_us
+            block = block[: int((is_planned | is_in_time).sum())]
+        return block if self.keys is None else self.keys.of(block)
 
 
 class _Queue(NamedTuple):
@@ -280,19 +315,21 @@ class _Source:
                 for gap in skipped.around(range(position, offsets.start)):
                     self._data_loss(blocks.missing(task.queue.name, task.partition, gap, _ADVICE))
 
-        old_gaps = blocks.OldGaps(client, task.queue, task.partition, end := task.offsets.stop)
+        end = task.offsets.stop
+        old_gaps = blocks.OldGaps(
+            client, task.queue, task.partition, _NO_END if task.is_pass else end
+        )
         position = None if task.from_earliest else task.offsets.start
-        runs = blocks.fetch_runs(client, task.queue, task.partition, task.offsets)
+        runs = blocks.fetch_runs(
+            client, task.queue, task.partition, task.offsets, is_pass=task.is_pass
+        )
         async with aclosing(runs):
             async for run in runs:
                 await check(run.offsets)
                 position = run.offsets.stop
-                for block in run.blocks:
-                    if task.since_us is not None:
-                        is_early = blocks.micros(block["log_time"]) < task.since_us
-                        block = block[int(is_early.sum()) :]
-                        if not len(block):
-                            continue
+                for block in map(task.wanted_in, run.blocks):
+                    if not len(block):
+                        continue
                     if "body" in self._schema.names:
                         block = blocks.decrypt(block, client.keyring, task.queue)
                     arrays = [_column(field, block, task) for field in self._schema]
@@ -320,8 +357,7 @@ class LiveReader(_Source, DataSourceReader):
         ranges = self._connection.call(self._plan)
         tasks: list[InputPartition] = []
         for whole, pieces in zip(ranges, self._split(ranges), strict=True):
-            cuts = [0, *(each.offsets.start for each in pieces[1:]), _NO_END]
-            tasks += [replace(whole, offsets=range(*bounds)) for bounds in pairwise(cuts)]
+            tasks += _tasks_for(whole, pieces)
         return tasks
 
     async def _plan(self, client: PipelineClient) -> list[OffsetRange]:
@@ -342,7 +378,11 @@ class LiveReader(_Source, DataSourceReader):
             found = await client.offsets_at(queue, given.micros(self._zone))
             bounds[side] = [found[partition][0] for partition in range(len(held))]
         offsets = map(range, bounds["starting"], bounds["ending"])
-        return [OffsetRange(queue, partition, each) for partition, each in enumerate(offsets)]
+        is_pass = bool(queue.config.get("index_keys"))
+        return [
+            OffsetRange(queue, partition, each, is_pass=is_pass)
+            for partition, each in enumerate(offsets)
+        ]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         if self._has_local_time:
@@ -362,9 +402,22 @@ class LiveReader(_Source, DataSourceReader):
         partitions = range(task.partition, len(queue.groups), len(task.queue.groups))
         low, high = task.offsets.start, task.offsets.stop
         return [
-            replace(each, offsets=range(max(each.offsets.start, low), min(each.offsets.stop, high)))
+            replace(
+                each,
+                offsets=range(max(each.offsets.start, low), min(each.offsets.stop, high)),
+                is_pass=each.is_pass and high == _NO_END,
+                keys=task.keys,
+            )
             for each in await self._requested(client, queue, partitions)
         ]
+
+    def _has_open_end(self, queue: QueueInfo, partition: int) -> bool:
+        """Whether keys can be overwritten in the queue, and the options name no ending offset."""
+        if not queue.config.get("index_keys"):
+            return False
+        if "ending" in self._times:
+            return True
+        return self._wanted(queue.name, len(queue.groups), "ending")[partition] == LATEST
 
     def _names_positions(self, queue: QueueInfo) -> bool:
         return "starting" in self._times or any(
@@ -402,10 +455,22 @@ class LiveReader(_Source, DataSourceReader):
                     partition,
                     range(start, stop),
                     from_earliest[partition],
-                    self._time_us("starting"),
+                    since_us=self._time_us("starting"),
+                    until_us=self._time_us("ending"),
+                    is_pass=self._has_open_end(queue, partition) and stop >= later[partition].stop,
                 )
             )
         return ranges
+
+
+def _tasks_for(whole: OffsetRange, pieces: list[OffsetRange]) -> list[OffsetRange]:
+    """The tasks of a batch read for one partition, which `minPartitions` has divided into `pieces`."""
+    if whole.is_pass and len(pieces) > 1:
+        total = min(len(pieces), _KEY_SHARES_MAX)
+        shares = [KeyShare(number, total) for number in range(total)]
+        return [replace(whole, offsets=range(_NO_END), keys=share) for share in shares]
+    cuts = [0, *(each.offsets.start for each in pieces[1:]), _NO_END]
+    return [replace(whole, offsets=range(*bounds)) for bounds in pairwise(cuts)]
 
 
 class LiveStreamReader(_Source, DataSourceStreamReader, SupportsTriggerAvailableNow):

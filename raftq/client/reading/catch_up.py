@@ -1,0 +1,86 @@
+"""The last part of a pass over a compacted log: what was appended since the pass began.
+
+A pass that meets removed offsets must read on to where the log ended when they were listed, because the
+messages that have superseded them may be anywhere below that. On its way it can meet further removed offsets.
+Reaching an end that has moved on meanwhile is a *lap*. At the pace of a slow application the laps would never
+stop. So a *catch-up* fetches them all into a spool, and only then hands them out.
+
+Rules:
+
+1. The caller waits for the fetching. A background task would starve while the application blocks the event loop.
+2. A spooled stretch keeps its own list of removed offsets. Applying a later one would need another lap.
+3. Each lap asks for larger responses, so that a long round trip does not keep the pass behind the writers.
+4. After `_LAPS_MAX` laps the spool is handed out before the catch-up goes on. Otherwise a connection that is
+   slower than the writers would fill the disk.
+"""
+
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Final, Generic, TypeVar
+
+from raftq.client.reading import requests
+from raftq.client.reading.requests import Stretch
+from raftq.client.reading.skipped import Skipped
+from raftq.env.spool import Spool
+from raftq.ids import Offset
+from raftq.wire.reading import decode_batches, encode_batches, fields_of
+
+Note = TypeVar("Note")
+
+_LAPS_MAX: Final = 8
+
+_log = logging.getLogger("raftq.client")
+
+
+class CatchUp(Generic[Note]):
+    """Reads at least `offsets` of the partition called `name`. The caller keeps a small note with each stretch."""
+
+    def __init__(self, name: str, offsets: range) -> None:
+        self.position = offsets.start
+        """Where the next stretch that `take` returns begins."""
+        self._name = name
+        self._unfetched = offsets
+        self._lap_end = offsets.stop
+        self._laps = 0
+        self._spool = Spool()
+        self._spooled: deque[tuple[range, Note]] = deque()
+
+    @property
+    def is_done(self) -> bool:
+        return not (self._spooled or self._unfetched)
+
+    async def take(
+        self, fetch: Callable[[range, int], Awaitable[tuple[Stretch, Note]]]
+    ) -> tuple[Stretch, Note]:
+        """Return the next stretch. A call that fails or is cancelled loses nothing.
+
+        `fetch` gets the offsets that are left and a number of bytes. Its stretch may reach beyond the offsets.
+        """
+        if not self._spooled and self._laps == _LAPS_MAX:
+            self._laps = 0
+            _log.warning(
+                "keys of %s are overwritten faster than this client can fetch them, "
+                "so its pass goes on until the writers slow down",
+                self._name,
+            )
+        while self._unfetched and self._laps < _LAPS_MAX:
+            stretch, note = await fetch(self._unfetched, requests.READ_BYTES << self._laps)
+            self._put(stretch, note)
+        reply = decode_batches(memoryview(self._spool.take()))
+        offsets, note = self._spooled.popleft()
+        self.position = offsets.stop
+        return Stretch(offsets, reply.batches, Skipped(reply.removed or ()), reply.end_offset), note
+
+    def _put(self, stretch: Stretch, note: Note) -> None:
+        offsets, batches, removed, log_end = stretch
+        reply = (Offset(offsets.start), Offset(log_end), fields_of(batches), removed.ranges)
+        self._spool.put(b"".join(encode_batches(reply)))
+        self._spooled.append((offsets, note))
+        end = self._unfetched.stop
+        if removed.overlapping(offsets):
+            end = max(end, log_end)
+        self._unfetched = range(offsets.stop, end)
+        if offsets.stop >= self._lap_end:
+            self._laps += 1
+            self._lap_end = end
