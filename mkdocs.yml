@@ -39,6 +39,7 @@ nav:
       - Use raftq as a log: guide/log.md
       - Connect, fork and close: guide/clients.md
       - Users, permissions and encryption: guide/security.md
+      - Erase a customer's data: guide/erasure.md
   - Integrate:
       - Embed a node: guide/embedding.md
       - Run Django tasks: guide/django.md
@@ -95,6 +96,7 @@ nav:
       - Audits, tables and history: reference/audit.md
       - Log archives: reference/archive.md
       - Access control and connection limits: reference/security.md
+      - Erasure: reference/erasure.md
       - Cluster behavior: reference/cluster.md
       - Memory, disk and other resources: reference/resources.md
       - Backup and standby behavior: reference/backup.md

@@ -79,8 +79,29 @@ class Reason:
     facts: Mapping[str, Any]
 
 
+@dataclass(frozen=True, slots=True)
+class DeletedData:
+    """One reason why messages are still stored that `delete_key`, `keep_last`, a trim or retention has taken.
+
+    Attributes:
+        reason: "dead_letters", "unsettled", "mirror", "audit_retention", "erasure" or "compaction".
+        text: An explanation for people. Its wording may change.
+        until: When this reason ends, in seconds since 1970; None if no time is set.
+    """
+
+    reason: str
+    text: str
+    until: float | None
+
+
 @added_fields(
-    "history_since", "keys", "removed", "erase_within", "erased_before", "erasure_blocker"
+    "history_since",
+    "keys",
+    "removed",
+    "erase_within",
+    "erased_before",
+    "erasure_blocker",
+    "deleted_data",
 )
 @dataclass(frozen=True, slots=True)
 class PartitionDescription:
@@ -101,7 +122,9 @@ class PartitionDescription:
         erase_within: The lowest `--erase-within` of its group's nodes, in seconds; None if none has it.
         erased_before: Messages that were due for erasure before this time, in seconds since 1970, have
             left the files of all its replicas. None if unknown.
-        erasure_blocker: What keeps `erased_before` from advancing, if anything does. Its wording may change.
+        erasure_blocker: What keeps `erased_before` from advancing, or else deleted messages from being erased.
+            Its wording may change.
+        deleted_data: Why deleted messages are still stored; None if none are. It needs `index_keys` or erasure.
     """
 
     partition: int
@@ -118,6 +141,7 @@ class PartitionDescription:
     erase_within: float | None = field(default=None, kw_only=True)
     erased_before: float | None = field(default=None, kw_only=True, compare=False)
     erasure_blocker: str | None = field(default=None, kw_only=True, compare=False)
+    deleted_data: tuple[DeletedData, ...] | None = field(default=None, kw_only=True, compare=False)
 
 
 @added_fields("restoring_from", "is_standby", "standby_lag")
@@ -158,6 +182,13 @@ class QueueDescription:
         """The lowest `erased_before` of the partitions; None unless each has one."""
         times = [partition.erased_before for partition in self.partitions]
         return min(filter(None, times), default=None) if all(times) else None
+
+    @property
+    def deleted_data(self) -> list[DeletedData]:
+        """The partitions' `deleted_data`: each reason once, with its latest end."""
+        reasons = [each for partition in self.partitions for each in partition.deleted_data or ()]
+        reasons.sort(key=lambda each: each.until or float("inf"))
+        return list({each.reason: each for each in reasons}.values())
 
     @property
     def subscriptions(self) -> dict[str, SubscriptionCounts]:

@@ -17,6 +17,7 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     controller/          reconciles replicas, membership and leadership with the metadata
     dead_letters/        reads dead letters and forwards them to another queue
     erasure.py           runs the rounds of `--erase-within`, and carries their reports
+    deleted_data.py      tells why deleted messages are still stored
     handlers/            the data path: publish, receive, settle, transaction, read
     keys/                the key index of each replica, and reads by key
     subscriptions/       creates, deletes and expires a subscription in all its partitions

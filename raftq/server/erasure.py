@@ -26,8 +26,10 @@ from raftq.ids import METADATA_GROUP, GroupId, Micros, Partition, QueueId, Repli
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
 from raftq.queue.config import QueueConfig
+from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.transit import GONE, Transit
 from raftq.server.context import NodeContext, machine_of
+from raftq.server.deleted_data import DueTimes
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
@@ -75,6 +77,7 @@ class _Replica:
         self.is_sending = False
         self.reports = Reports()
         """Those of all replicas, while this one leads."""
+        self.due_times = DueTimes(group)
         self.is_proposing = False
 
 
@@ -106,6 +109,14 @@ class Erasure:
         if group.retention.paused_by and replica.eraser.is_busy:
             return status._replace(blocker="a backup or a standby is reading the group")
         return status
+
+    def due_since(self, group: Group, partition: PartitionState) -> Micros | None:
+        """Return `DueTimes.of`, for a group that has a `status`."""
+        return self._replica_of(group).due_times.of(partition)
+
+    def note_deletion(self, group: Group, partition: PartitionState) -> None:
+        if self._period(group):
+            self._replica_of(group).due_times.note_deletion(partition)
 
     def replicas(self) -> list[ReplicaErasure]:
         now = self._context.now()
@@ -152,6 +163,7 @@ class Erasure:
     def _deposed(self, group: Group) -> None:
         if (replica := self._replicas.get(group.group)) is not None:
             replica.reports = Reports()
+            replica.due_times = DueTimes(group)
 
     def _link_lost(self, node: str) -> None:
         for replica in self._replicas.values():  # Rule 3.
@@ -280,6 +292,7 @@ class Erasure:
         lead_micros = group.raft.lead_micros()
         if fields["begins_round"]:
             await call.read()  # Rule 2.
+            replica.due_times.note_round(Micros(cutoff - lead_micros))
         return {
             "cutoff": cutoff,
             "lead_us": lead_micros,

@@ -238,7 +238,8 @@ class Node:
         indexer = KeyIndexer(context)
         add(ReadKeyOperation(indexer, self._skipped_offsets.of))
         planner = Planner(context, indexer, self._skipped_offsets.of)
-        add(DeleteKeyOperation(planner))
+        self.erasure = add(Erasure(context, calls))
+        add(DeleteKeyOperation(planner, self.erasure.note_deletion))
         KeyUpkeep(context, calls, planner)
         disconnects = add(DisconnectHandler(context, calls, relay))
         upkeep = self.receive_handler.upkeep
@@ -293,7 +294,6 @@ class Node:
         add(AbandonOperation(controller, survey))
         self.join = add(JoinOperation(context, router, members))
         add(DescribeOperation(stats))
-        self.erasure = add(Erasure(context, calls))
         add(GroupDescription(stats, self.receive_handler, self.dead_letter_forwarder, self.erasure))
         add(QueueStatsOperation(stats))
         add(WhyOperation(stats, health))

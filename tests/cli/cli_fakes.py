@@ -1,5 +1,7 @@
 """A client that remembers what it was asked, and answers what it was told to."""
 
+import logging
+
 from raftq.batch import Batch, encode
 from raftq.client.message import Message, Source, Target, messages_of
 from raftq.client.producing.receipts import Receipt
@@ -181,12 +183,11 @@ class FakeClient:
     async def trim(self, name, before, **options):
         self._asked("trim", name, before, **options)
 
-    async def delete_key(self, name, key, before):
+    async def delete_key(self, name, key, before, *, dead_letters):
         self._asked("delete_key", name, key, before)
+        if not dead_letters:
+            logging.getLogger("raftq.client").warning("it has left 2 dead letters")
         return 4
-
-    async def partition_of(self, _name, _key):
-        return 0
 
     async def purge_queue(self, name, *, subscription):
         self._asked("purge_queue", name, subscription=subscription)

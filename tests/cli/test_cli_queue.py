@@ -10,7 +10,6 @@ import pytest
 from cli_fakes import STATUS
 
 from raftq.cli.framework import connect
-from raftq.client.results import SubscriptionCounts
 from raftq.errors import Timeout
 from raftq.wire.control import REASONS
 
@@ -178,14 +177,13 @@ def test_describe_shows_the_number_of_keys(client, objects, run, monkeypatch):
     assert "7 keys; the fullest partition has 4" in run("queue", "describe", "orders").stdout
 
 
-def test_delete_key(client, objects, run, monkeypatch):
-    printed = objects("queue", "delete-key", "orders", "zoë", "--before", "7")
+def test_delete_key(client, objects, run):
+    printed = objects("queue", "delete-key", "orders", "zoë", "--before", "7", "--dead-letters")
     assert printed == [{"name": "orders", "removed": 4}]
     assert client.calls[0] == ("delete_key", ("orders", "zoë".encode(), 7), {})
-    assert run("queue", "delete-key", "orders", "ada").stderr == ""
-    [partition] = cli_fakes.DESCRIPTION.partitions
-    monkeypatch.setitem(partition.subscriptions, "billing", SubscriptionCounts(dead=2))
-    assert "has 2 dead letters" in run("queue", "delete-key", "orders", "ada").stderr
+    assert run("queue", "delete-key", "orders", "ada", "--dead-letters").stderr == ""
+    warned = run("queue", "delete-key", "orders", "ada", "--json")
+    assert warned.stderr == '{"warning": "it has left 2 dead letters"}\n'
 
 
 def test_dead_letters(client, objects, run):

@@ -1,18 +1,23 @@
 """Once `erased_before` has passed a deletion, no file of a real node holds the message, and audits still pass."""
 
 import asyncio
+import os
+import re
 import sys
 import time
 from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
 
 import pytest
 from support.waiting import until_async
 
 from raftq.launcher.processes import Processes
 
-pytestmark = [pytest.mark.cluster, pytest.mark.soak]
+pytestmark = pytest.mark.cluster
 
 PERIOD_SECONDS = 3
+GUIDE = Path(__file__).resolve().parents[2] / "docs/guide/erasure.md"
 
 
 def holders(directory, marker):
@@ -42,6 +47,7 @@ async def check_erasure(processes, client, name, end, **options):
     assert holders(processes.data, marker) == []
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_dead_messages_leave_every_file(tmp_path, nodes):
     async def main():
@@ -79,5 +85,51 @@ def test_dead_messages_leave_every_file(tmp_path, nodes):
             command = ["raftq", "audit", "--url", processes.url, "--engine", "in-process"]
             audit = await asyncio.create_subprocess_exec(sys.executable, "-m", *command)
             assert await audit.wait() == 0
+
+    asyncio.run(main())
+
+
+def test_the_guides_steps_erase_a_customer_from_the_node_and_its_backups(tmp_path):
+    guide = GUIDE.read_text().replace("/backups/raftq", str(tmp_path / "backups"))
+    delete, describe, back_up = re.findall(r"```sh\n(.*?)\s*```", guide, re.DOTALL)
+
+    async def run(url, commands):
+        for command in commands.splitlines():
+            process = await asyncio.create_subprocess_exec(
+                sys.executable,
+                "-m",
+                *command.split(),
+                env=os.environ | {"RAFTQ_URL": url},
+                stdout=asyncio.subprocess.PIPE,
+            )
+            output, _ = await process.communicate()
+            assert process.returncode == 0, command
+        return output.decode()
+
+    async def is_erased(url, deleted_at):
+        output = await run(url, describe)
+        shown = re.search(r"erased before: (\d\S+)", output)
+        has_passed = shown and datetime.fromisoformat(shown[1]).timestamp() > deleted_at
+        return has_passed and "deleted data is still stored" not in output
+
+    async def main():
+        async with (
+            Processes(1, data=tmp_path / "nodes", erase_within=PERIOD_SECONDS) as processes,
+            processes.client() as client,
+        ):
+            url = processes.url
+            await client.create_queue("customers", retain="log", index_keys=True)
+            await client.send_many(
+                "customers", [b"PRIVATE", b"neighbour"] * 2, keys=[b"customer-17", b"other"] * 2
+            )
+            await client.nack(await client.receive("customers", max_messages=2), reject=True)
+            await run(url, back_up.splitlines()[0])
+            assert holders(tmp_path / "backups", b"PRIVATE")
+            await run(url, delete)
+            deleted_at = time.time()
+            await until_async(lambda: is_erased(url, deleted_at), every=1)
+            await run(url, back_up)
+            assert holders(tmp_path, b"PRIVATE") == holders(tmp_path, b"customer-17") == []
+            assert holders(tmp_path / "backups", b"neighbour")
 
     asyncio.run(main())

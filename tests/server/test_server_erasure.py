@@ -660,3 +660,59 @@ def test_a_cluster_below_its_feature_level_says_so():
     with World("n1", tuning=ERASING, max_feature_level=5) as world:
         world.carry_out(scenario)
         assert world.group("n1", 1).machine.erase_within_us == 0
+
+
+# --- Deleted data that is still stored ------------------------------------------------------------
+
+
+def reasons(world):
+    return [stored.reason for stored in describe(world).deleted_data]
+
+
+def check_reported_until_erased(world):
+    deadline = wall_seconds(world) + PERIOD
+    assert reasons(world) == ["erasure"]
+    while reasons(world):
+        assert wall_seconds(world) < deadline
+        world.run(0.05)
+    assert holders(world) == []
+    assert describe(world).partitions[0].erasure_blocker is None
+
+
+@pytest.mark.parametrize("ending", ["delete_key", "trim"])
+def test_the_description_says_until_when_audits_keep_deleted_data(world, ending):
+    options, end = ENDINGS[ending]
+    send_secret(world, audit_retention=3_600, **options)
+    sent_at = wall_seconds(world)
+    assert reasons(world) == []
+    world.carry_out(end)
+    world.run(PERIOD)
+    [partition] = describe(world).partitions
+    [stored] = partition.deleted_data
+    assert stored.reason == "audit_retention"
+    assert stored.until == pytest.approx(sent_at + 3_600, abs=1)
+    assert partition.erasure_blocker == stored.text
+    world.carry_out(lambda client: client.update_queue("q", audit_retention=0))
+    check_reported_until_erased(world)
+
+
+def test_the_description_names_a_dead_letter_of_a_deleted_key(world):
+    async def reject_and_delete(client):
+        await client.nack(await client.receive("q", max_messages=1, wait=5), reject=True)
+        await client.delete_key("q", SECRET["key"])
+
+    send_secret(world, **INDEXED)
+    world.carry_out(reject_and_delete)
+    world.run(PERIOD)
+    assert reasons(world) == ["dead_letters"]
+    world.carry_out(lambda client: client.delete_key("q", SECRET["key"], dead_letters=True))
+    check_reported_until_erased(world)
+
+
+def test_the_description_reports_a_deletion_that_follows_an_erased_one(world):
+    send_secret(world, **INDEXED)
+    world.carry_out(lambda client: client.delete_key("q", b"other"))
+    world.run(PERIOD)
+    assert reasons(world) == []
+    world.carry_out(lambda client: client.delete_key("q", SECRET["key"]))
+    check_reported_until_erased(world)

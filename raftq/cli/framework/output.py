@@ -7,10 +7,12 @@ This one does not import rich, which takes longer to load than a send takes to r
 import base64
 import errno
 import json
+import logging
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
@@ -106,6 +108,23 @@ def print_warning(text: str, *, as_json: bool) -> None:
         sys.stderr.write(json.dumps({"warning": text}) + "\n")
     else:
         _print_line(sys.stderr, f"warning: {text}", _YELLOW)
+
+
+@contextmanager
+def printing_client_warnings(*, as_json: bool) -> Iterator[None]:
+    """Pass the warnings that the client logs to `print_warning`."""
+
+    class Printer(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            print_warning(record.getMessage(), as_json=as_json)
+
+    logger = logging.getLogger("raftq.client")
+    printer = Printer(logging.WARNING)
+    logger.addHandler(printer)
+    try:
+        yield
+    finally:
+        logger.removeHandler(printer)
 
 
 def print_error(name: str, message: str) -> None:

@@ -1,7 +1,6 @@
 """`raftq queue`: create, inspect, update and delete queues."""
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict
 from typing import Annotated, Any
 
@@ -18,7 +17,13 @@ from raftq.cli.framework.options import (
     SubscriptionOption,
     YesOption,
 )
-from raftq.cli.framework.output import iso, print_json, print_result, print_text, print_warning
+from raftq.cli.framework.output import (
+    iso,
+    print_json,
+    print_result,
+    print_text,
+    printing_client_warnings,
+)
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues import (
     deletion,
@@ -33,9 +38,10 @@ from raftq.cli.queues import (
 from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
 from raftq.client.client import AsyncClient
 from raftq.client.results import Outlook, PartitionDescription, QueueDescription, QueueSummary
-from raftq.errors import QueueExists, QueueNotEmpty, RaftqError
+from raftq.errors import QueueExists, QueueNotEmpty
 from raftq.limits import MAX_INDEXED_KEYS
 from raftq.parsing import exact_duration, exact_size
+from raftq.queue_options import DEFAULTS
 from raftq.wire import operations as ops
 
 app = App(help="Create, inspect, update, pause, move, promote and delete queues.")
@@ -194,6 +200,9 @@ def describe(
         since = max(filter(None, times)) + 0.001  # Rounded up, so that `queue at` accepts it.
         print_text(f"  history reaches back to {iso(since)}")
     _show_erasure(found)
+    for stored in found.deleted_data:
+        until = "" if stored.until is None else f" until {iso(stored.until)}"
+        print_text(f"  deleted data is still stored{until}: {stored.text}")
     for option, value in sorted(found.config.items()):
         print_text(f"  {_setting(option, value)}")
     print_table(
@@ -212,11 +221,15 @@ def _show_erasure(queue: QueueDescription) -> None:
     erased_before = "unknown" if queue.erased_before is None else iso(queue.erased_before)
     print_text(f"  erased before: {erased_before} (erasure within {exact_duration(max(periods))})")
     notes = []
+    if audit_micros := queue.config.get("audit_retention_us", DEFAULTS["audit_retention_us"]):
+        retention = exact_duration(audit_micros / 1e6)
+        notes.append(f"  no message is erased within {retention} of its send (audit_retention)")
+    shown_later = {stored.text for stored in queue.deleted_data}
     for partition in sorted(queue.partitions, key=lambda partition: partition.group):
         group = partition.group
         if partition.erase_within is None:
             notes.append(f"  group {group} erases nothing: none of its nodes has --erase-within")
-        elif partition.erasure_blocker:
+        elif partition.erasure_blocker and partition.erasure_blocker not in shown_later:
             notes.append(f"  erasure in group {group} waits: {partition.erasure_blocker}")
     for note in dict.fromkeys(notes):  # The partitions of a group mostly have the same one.
         print_text(note)
@@ -382,34 +395,29 @@ def delete_key(
     before: Annotated[
         int | None, typer.Option(min=0, help="The first offset to keep; by default none is kept.")
     ] = None,
+    dead_letters: Annotated[
+        bool,
+        typer.Option(
+            "--dead-letters", help="Also purge the key's dead letters, in every subscription."
+        ),
+    ] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Permanently remove a key's messages from a queue with --index-keys.
 
     ```
-    raftq queue delete-key customers ada
+    raftq queue delete-key customers ada --dead-letters
     ```
     """
     key_bytes = key.encode("utf-8", "surrogateescape")
 
-    async def work(client: AsyncClient) -> tuple[int, int]:
-        removed = await client.delete_key(name, key_bytes, before)
-        number = await client.partition_of(name, key_bytes)
-        # The key is deleted, so another group that is down must not make this look like a failure.
-        with suppress(RaftqError):
-            partition = (await client.describe_queue(name)).partitions[number]
-            return removed, sum(counts.dead for counts in partition.subscriptions.values())
-        return removed, 0
+    async def work(client: AsyncClient) -> int:
+        return await client.delete_key(name, key_bytes, before, dead_letters=dead_letters)
 
-    removed, dead = with_client(servers, work)
+    with printing_client_warnings(as_json=as_json):
+        removed = with_client(servers, work)
     print_result(as_json, f"removed {removed} messages of {name}", name=name, removed=removed)
-    if dead:
-        print_warning(
-            f"the key's partition has {dead} dead letters, and any with this key stay until they "
-            f"are purged; see `raftq dead list {name}`",
-            as_json=as_json,
-        )
 
 
 def _show_subscription_status(outlook: Outlook) -> None:
@@ -450,6 +458,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
         "open_partitions": found.open_partitions,
         **({} if found.key_count is None else {"keys": found.key_count}),
         "erased_before": found.erased_before,
+        "deleted_data": [asdict(stored) for stored in found.deleted_data],
         "partitions": [
             {
                 "partition": partition.partition,

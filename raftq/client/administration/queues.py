@@ -2,9 +2,11 @@
 replacement.
 """
 
+import asyncio
+import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Unpack
+from typing import Any, Final, Unpack
 
 from raftq import levels
 from raftq.batch import Batch
@@ -42,6 +44,7 @@ from raftq.client.reading.by_key import KeyDeletion
 from raftq.client.results import (
     DEFAULT_SUBSCRIPTION,
     DeadLetter,
+    DeletedData,
     KeyBacklog,
     MessageStatus,
     Outlook,
@@ -75,6 +78,10 @@ from raftq.wire.operations import Status
 
 Place = tuple[int, int]
 """Partition and offset of a message."""
+
+_log = logging.getLogger("raftq.client")
+_WARNING_SECONDS: Final = 2.0
+"""How long `delete_key` waits for an older node's count of dead letters."""
 
 
 class Administration:
@@ -312,6 +319,7 @@ class Administration:
                 row.get("released", 0), row.get("not_forwarded", {}),
                 history_since=row.get("history_since", 0) / 1e6 or None,
                 keys=row.get("keys"), removed=row.get("removed"),
+                deleted_data=tuple(map(_deleted_data, row.get("deleted_data", ()))) or None,
                 **_erasure_fields(row.get("erasure")),
             )
             for page in pages
@@ -451,11 +459,14 @@ class Administration:
                 raise older_nodes.too_old("trimming needs raftq 0.5") from error
             raise
 
-    async def delete_key(self, log: str, key: bytes, before: int | None = None) -> int:
-        """Remove a key's messages, and return how many there were.
+    async def delete_key(
+        self, log: str, key: bytes, before: int | None = None, *, dead_letters: bool = False
+    ) -> int:
+        """Remove a key's messages, and return how many the queue had retained.
 
-        When it returns, `read_key` and new readers of a log no longer give them. Subscriptions lose them as they do
-        by retention, and dead letters stay. The key keeps its version, unless the queue has `forget_keys`.
+        When it returns, `read_key` and new readers no longer give them. Subscriptions lose them as they do
+        by retention. If any stay as dead letters or in flight, it warns through the logger `raftq.client`.
+        The key keeps its version, unless the queue has `forget_keys`.
         A call that fails may have removed the oldest messages, so repeat it. The result may be too low if
         the client had to retry a request.
 
@@ -463,14 +474,36 @@ class Administration:
             log: The name of a queue with `index_keys=True`.
             key: A key, as for `send`.
             before: The first offset to keep. Messages that are sent after the call began may stay too.
+            dead_letters: Also purge the key's dead letters in every subscription of this queue, including
+                those that an earlier deletion has left. Otherwise a redrive delivers them.
 
         Raises:
             InvalidArgument: An argument is invalid, or the queue does not index its keys.
             QueueNotFound: The queue does not exist.
-            UnsupportedVersion: The cluster is below feature level 6.
+            UnsupportedVersion: The cluster is below feature level 6, or a node is too old for `dead_letters`.
         """
         check_queue_name(log)
-        return await KeyDeletion(key, before).run(self._router, log, self._seconds)
+        deletion = KeyDeletion(key, before, dead_letters)
+        deleted = await deletion.run(self._router, log, self._seconds)
+        for warning in deletion.warnings(log, deleted):
+            _log.warning("%s", warning)
+        if deleted.uncounted_partition is not None:
+            await self._warn_of_dead_letters(log, deleted.uncounted_partition)
+        return deleted.removed
+
+    async def _warn_of_dead_letters(self, log: str, partition: int) -> None:
+        # The key is deleted, so another group that is down must not make this look like a failure.
+        with suppress(RaftqError, TimeoutError):
+            async with asyncio.timeout(_WARNING_SECONDS):
+                queue = await self.describe_queue(log)
+            subscriptions = queue.partitions[partition].subscriptions.values()
+            if dead := sum(counts.dead for counts in subscriptions):
+                _log.warning(
+                    "queue %r has %d dead letters in the deleted key's partition, and any with that "
+                    "key stay until they are purged",
+                    log,
+                    dead,
+                )
 
     async def cancel(
         self, name: str, receipts: Receipt | Iterable[Receipt | Place], *, ready: bool = False
@@ -793,6 +826,11 @@ def _erasure_fields(erasure: ops.ErasureStatus | None) -> dict[str, Any]:
         "erased_before": None if erased_before is None else erased_before / 1e6,
         "erasure_blocker": erasure["blocker"] or None,
     }
+
+
+def _deleted_data(row: ops.DeletedData) -> DeletedData:
+    until = row["until"]
+    return DeletedData(row["reason"], row["text"], None if until is None else until / 1e6)
 
 
 def _counts(row: ops.Counts) -> SubscriptionCounts:

@@ -159,23 +159,58 @@ class KeyRead(Generic[AnyMessage]):
                 yield from messages_of(source, unpacking.kind)
 
 
+@dataclass(slots=True)
+class Deleted:
+    """How many messages a deletion has removed, and how many subscriptions still have."""
+
+    removed: int = 0
+    dead: int = 0
+    unsettled: int = 0
+    uncounted_partition: int | None = None
+    """The key's partition, if its leader is too old to count what it leaves."""
+
+
 @dataclass(frozen=True, slots=True)
 class KeyDeletion:
     """One call of `delete_key`."""
 
     key: bytes
     before: int | None
+    dead_letters: bool
 
     def __post_init__(self) -> None:
         _check_key(self.key)
         _check_optional_number("before", self.before, lowest=0)
+        if not isinstance(self.dead_letters, bool):
+            raise InvalidArgument(
+                f"dead_letters must be True or False, not {shown(self.dead_letters)}"
+            )
 
-    async def run(self, router: Router, log: str, seconds: float) -> int:
+    def warnings(self, log: str, deleted: Deleted) -> Iterator[str]:
+        """Describe what the call has left. The key is not named, because a log line would store it again."""
+        has_left = f"deleting a key of queue {log!r} has left"
+        if deleted.dead and self.dead_letters:
+            yield (
+                f"{has_left} {deleted.dead} dead letters that are new or are being forwarded; "
+                "repeat the deletion, also in any dead-letter queue"
+            )
+        elif deleted.dead:
+            yield (
+                f"{has_left} {deleted.dead} dead letters, which a redrive would deliver; "
+                "to purge them, repeat it with dead_letters=True or --dead-letters"
+            )
+        if deleted.unsettled:
+            yield (
+                f"{has_left} {deleted.unsettled} messages that are in flight or were redriven; "
+                "they can become dead letters, so repeat the deletion once they are handled"
+            )
+
+    async def run(self, router: Router, log: str, seconds: float) -> Deleted:
         # Only the first request may change to a new queue of this name, because the bound is an offset.
         reads, bound = await _in_current_queue(router, log, seconds, self._begin, verb="delete")
         before = bound["before"]
         start = bound["next"]
-        removed = 0
+        deleted = Deleted()
         while start < before:
             try:
                 page = await self._request(reads, before=before, start=start)
@@ -183,10 +218,14 @@ class KeyDeletion:
                 # A request takes several commands, and some may be applied.
                 error.outcome = "unknown"
                 raise
-            removed += page["removed"]
+            deleted.removed += page["removed"]
+            deleted.dead += page.get("dead", 0)
+            deleted.unsettled += page.get("unsettled", 0)
+            if "dead" not in page:
+                deleted.uncounted_partition = partition_for(self.key, len(reads.info.groups))
             start = page["next"]
             before = page["before"]  # A forced recovery may have shortened the log.
-        return removed
+        return deleted
 
     async def _begin(self, reads: QueueReads) -> tuple[QueueReads, ops.KeyDeleted]:
         before = OFFSET_MAX if self.before is None else self.before
@@ -197,7 +236,7 @@ class KeyDeletion:
     ) -> ops.KeyDeleted:
         info = reads.info
         partition = partition_for(self.key, len(info.groups))
-        request = ops.DELETE_KEY(
+        fields = ops.DeleteKey(
             name=info.name,
             id=info.id,
             partition=partition,
@@ -206,7 +245,14 @@ class KeyDeletion:
             before=before,
             start=start,
         )
-        return await reads.key_page(partition, request)
+        if self.dead_letters:
+            fields["dead_letters"] = True
+        try:
+            return await reads.key_page(partition, ops.DELETE_KEY(**fields))
+        except InvalidArgument as error:
+            if older_nodes.lacks_field(error, "dead_letters"):
+                raise older_nodes.too_old("purging a key's dead letters needs raftq 0.7") from error
+            raise
 
 
 async def _in_current_queue(

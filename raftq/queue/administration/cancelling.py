@@ -37,7 +37,7 @@ def cancel(state: State, _: Meta, command: Cancel) -> Result[Purged]:
         for start, stop in list(partition.scheduled.waiting.covered(*part)):
             _discard(state, partition, start, stop)
     if command.ready:
-        for start, stop in _waiting_everywhere(partition, union(command.ranges)):
+        for start, stop in waiting_everywhere(partition, union(command.ranges)):
             if _discard(state, partition, start, stop):
                 partition.cursors[READY_CANCELS_MARKER] = _MARKER_OFFSET
     cancelled = RangeSet()
@@ -61,7 +61,7 @@ def _discard(state: State, partition: Partition, start: int, stop: int) -> bool:
     return has_discarded
 
 
-def _waiting_everywhere(partition: Partition, chosen: RangeSet) -> list[tuple[int, int]]:
+def waiting_everywhere(partition: Partition, chosen: RangeSet) -> list[tuple[int, int]]:
     """The chosen offsets that no subscription has in flight or has finished.
 
     A message that one subscription has in flight must stay in all of them. Annulling it would make it

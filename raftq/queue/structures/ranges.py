@@ -217,6 +217,11 @@ class RangeSet:
         elif block:
             self._firsts[block - 1] = self._blocks[block][0]
 
+    @property
+    def end(self) -> int:
+        """The number after the highest member, or 0 if there is none."""
+        return self._blocks[-1][-1] if self else 0
+
     def first_missing(self, start: int) -> int:
         """The lowest integer from `start` on that is not a member."""
         edges = self._blocks[bisect_right(self._firsts, start)]

@@ -10,6 +10,7 @@ from raftq.server.admin.moved_erasure import add_groups_of_moves
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.queues import stored_config
 from raftq.server.admin.subscription_status import joined_by_name
+from raftq.server.deleted_data import add_pending_erasure
 from raftq.server.metadata_view import is_arriving
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.fan_out import by_group
@@ -42,6 +43,8 @@ class DescribeOperation:
             replies = await call.cluster.gather(parts)
         rows = {row["partition"]: row for reply in replies for row in reply["partitions"]}
         await add_groups_of_moves(call, queue.queue, rows)
+        for row in rows.values():
+            add_pending_erasure(row)
         described: ops.Described = {
             "name": queue.name,
             "id": queue.queue,

@@ -12,6 +12,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.subscription_status import subscription_statuses
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
+from raftq.server.deleted_data import add_deleted_data
 from raftq.server.erasure import Erasure
 from raftq.server.handlers.receive import ReceiveHandler
 from raftq.server.routing.dispatcher import serves
@@ -83,12 +84,16 @@ class GroupDescription:
             for row in rows.values():
                 row["erasure"] = erasure.copy()
         for partition in hosted(call.machine, found[0].queue, rows) if found else ():
+            row = rows[partition.number]
             if partition.config.is_log:
                 name = call.context.metadata.name_of(partition.queue) or ""
-                rows[partition.number]["log"] = log_status(partition, name)
+                row["log"] = log_status(partition, name)
             if partition.versions is not None:
-                rows[partition.number]["keys"] = len(partition.versions)
-                rows[partition.number]["removed"] = removed_messages(partition)
+                row["keys"] = len(partition.versions)
+                row["removed"] = removed_messages(partition)
+            if erasure is not None:
+                row["erasure"]["due_since"] = self.erasure.due_since(call.group, partition)
+            add_deleted_data(row, call.group, partition)
         return list(rows.values())
 
     def _erasure_status(self, group: Group) -> ops.ErasureStatus | None:

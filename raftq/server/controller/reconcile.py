@@ -51,6 +51,7 @@ from raftq.server.controller.offers import RecoveryOffers
 from raftq.server.controller.placement_repair import may_have_arrived
 from raftq.server.controller.restart import GroupRestarts
 from raftq.server.controller.work_backlog import WorkBacklog
+from raftq.server.handlers.withheld import withholding_command
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.router import Router
@@ -345,10 +346,18 @@ class Reconciler:
                 if config.index_keys:
                     rule = levels.REMOVAL if config.removes_keys else levels.KEY_INDEX
                     self._activate_rule(group, rule)
+                    if not config.is_log:
+                        self._withhold_expired(group, work)
                 header = commands.encode_configure(
                     *partition, work.version, config, sealed=isinstance(work, Seal)
                 )
                 self._execute(group, work, header, ready)
+
+    def _withhold_expired(self, group: Group, work: Configure | Seal) -> None:
+        """Keep a log's expired messages from readers when it becomes a queue. They may have a deleted key."""
+        partition = machine_of(group).partition_state(work.queue, work.partition)
+        if partition is not None and (header := withholding_command(partition, partition.floor)):
+            self._propose(group, ("withhold", work.queue, work.partition), header, lambda _: None)
 
     def _activate_rule(self, group: Group, rule: levels.Rule) -> None:
         """Raise a group's log for an option. The metadata has this level, or it would not have the option."""

@@ -19,6 +19,7 @@ from raftq.queue.state.partition import Partition as PartitionState
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.forwarded import forward_read
 from raftq.server.handlers.removed import before_removed, retained_batches, with_removed
+from raftq.server.handlers.withheld import readable_batches, skip_withheld
 from raftq.server.routing.request import Request
 from raftq.server.routing.response_sizes import read_need
 from raftq.server.routing.router import Router
@@ -161,7 +162,7 @@ class ReadHandler:
             if not (granted := self._router.reserve(request, need)):
                 return
             limit = min(asked, granted)
-            read_stored = partial(group.log.batches, read.queue, read.partition)
+            read_stored = partial(readable_batches, group.log, partition)
             try:
                 if removed and read.omits_removed:
                     found = retained_batches(read_stored, removed, range(start, end), limit)
@@ -183,7 +184,8 @@ def first_readable(group: Group, partition: PartitionState) -> Offset:
     """
     end = partition.next_offset
     held = group.log.first_offset(partition.queue, partition.number)
-    first = before_removed(partition.removed, end if held is None else min(held, end))
+    first = end if held is None else min(skip_withheld(partition, held), end)
+    first = before_removed(partition.removed, first)
     return Offset(max(first, machine_of(group).readable_from(partition.queue, partition.number)))
 
 

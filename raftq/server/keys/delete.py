@@ -8,31 +8,35 @@ Rules:
    has skipped can lie above the version, and their bodies must go too.
 3. If a message that may have the key cannot be read, the request fails, since success would be a false claim.
 4. The key appears in no command, error or log line. Deleting it would otherwise store it again.
+5. Settled messages are removed too, because readers get those that are stored. The index leaves them out, so
+   their batches are scanned. They do not count in the result.
+6. The key's *leftovers*, which subscriptions still have, are found from the subscriptions. The index has
+   dropped those that expired or were removed earlier.
+7. A leftover that was redriven is cancelled, because a removal ignores what is removed already.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftq.errors import Corrupted, ReplicaDamaged
+from raftq.host import Group
 from raftq.limits import SECOND
+from raftq.queue.administration.leftovers import Leftovers, has_dead_letter, next_leftovers
+from raftq.queue.state.partition import Partition
 from raftq.server.handlers.standbys import check_in_service
-from raftq.server.keys.lookup import KeyLookup
+from raftq.server.keys.lookup import KeyLookup, Scanned
 from raftq.server.keys.pacing import Search
-from raftq.server.keys.proposing import Planner
+from raftq.server.keys.proposing import Plan, Planner
 from raftq.server.keys.read import indexed_partition
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.wire import operations as ops
 
-_PAGE_MICROS: Final = SECOND
-"""A page ends after this time, so that the client does not give up on the response."""
-
-
-class _Page(NamedTuple):
-    """The key's retained offsets from the requested start up to `stop`."""
-
-    offsets: list[int]
-    stop: int
+_SEARCH_MICROS: Final = SECOND
+"""Each search for a page ends after this time, so that the client does not give up on the response."""
+_PAGE_MESSAGES: Final = 1_000
+"""It also ends once it has found this many."""
 
 
 @dataclass
@@ -40,6 +44,7 @@ class DeleteKeyOperation:
     """Handles `delete_key`."""
 
     planner: Planner
+    note_deletion: Callable[[Group, Partition], None]
 
     @serves(ops.DELETE_KEY)
     async def _delete_key(self, call: ServerCall, fields: ops.DeleteKey) -> ops.KeyDeleted:
@@ -49,31 +54,95 @@ class DeleteKeyOperation:
         before = min(fields["before"], partition.next_offset)
         start = fields.get("start")
         if start is None:  # Rule 1.
-            return {"before": before, "removed": 0, "next": min(partition.earliest, before)}
+            return {"before": before, "removed": 0, "next": min(partition.released, before)}
         try:
             plan = self.planner.begin(call.group, partition)
-            page = await plan.run(_find_page(call, plan.lookup, fields, range(start, before)))
+            return await self._delete_page(call, plan, fields, range(start, before))
         except (Corrupted, OSError) as problem:
             raise ReplicaDamaged(f"the key cannot be deleted here: {problem}") from problem
+
+    async def _delete_page(
+        self, call: ServerCall, plan: Plan, fields: ops.DeleteKey, searched: range
+    ) -> ops.KeyDeleted:
+        partition = plan.lookup.partition
+        search = _KeySearch(plan.lookup, fields["key"], fields["key_hash"], call.context.now)
+        page = await plan.run(search.messages(searched.start, searched.stop))
+        retained = plan.lookup.retained_among(page.offsets)
+        await plan.withhold_settled(page.compacted_below)
         removed = await plan.delete(page.offsets)
-        return {"before": before, "removed": removed, "next": page.stop}
+        leftovers = await plan.run(search.leftovers(searched.start, page.stop))
+        if fields.get("dead_letters"):
+            await plan.purge_dead(leftovers.offsets)
+        if leftovers.offsets:
+            await plan.cancel(leftovers.offsets)  # Rule 7.
+        if page.offsets or leftovers.offsets:
+            self.note_deletion(call.group, partition)
+        left = [offset for offset in leftovers.offsets if not partition.is_gone(offset, offset + 1)]
+        dead = sum(has_dead_letter(partition, offset, offset + 1) for offset in left)
+        return {
+            "before": searched.stop,
+            "removed": min(removed, len(retained)),
+            "next": leftovers.stop,
+            "dead": dead,
+            "unsettled": len(left) - dead,
+        }
 
 
-def _find_page(
-    call: ServerCall, lookup: KeyLookup, fields: ops.DeleteKey, searched: range
-) -> Search[_Page]:
-    deadline = call.context.now() + _PAGE_MICROS
-    # While the index is being built, pages are empty. The client goes on for as long as that takes.
-    for _ in lookup.index_up_to(searched.stop):
-        if call.context.now() > deadline:
-            return _Page(offsets=[], stop=searched.start)
-        yield
-    candidates, stop = lookup.next_offsets(fields["key_hash"], searched.start, searched.stop)
-    offsets: list[int] = []
-    for stored in lookup.keys_at(candidates):
-        keys = zip(stored.offsets, stored.keys, strict=True)
-        offsets += [offset for offset, key in keys if key == fields["key"]]
-        if call.context.now() > deadline:
-            return _Page(offsets=offsets, stop=stored.offsets[-1] + 1)
-        yield
-    return _Page(offsets=offsets, stop=stop)
+@dataclass(frozen=True)
+class _KeySearch:
+    """The searches for one page of a key. Each begins at `start`, and may end before `stop`."""
+
+    lookup: KeyLookup
+    key: bytes
+    key_hash: int
+    now: Callable[[], int]
+
+    def messages(self, start: int, stop: int) -> Search[Scanned]:
+        lookup = self.lookup
+        partition = lookup.partition
+        deadline = self.now() + _SEARCH_MICROS
+        offsets: list[int] = []
+        compacted_below = 0
+        while start < stop and len(offsets) < _PAGE_MESSAGES:
+            # While the index is being built, pages are empty. The client goes on for as long as that takes.
+            for _ in lookup.index_up_to(stop):
+                if self.now() > deadline:
+                    return Scanned(offsets, start, compacted_below)
+                yield
+            start = partition.removed.first_missing(max(start, partition.floor, partition.released))
+            settled_from = lookup.first_settled(start, stop)
+            if start < settled_from:
+                step = yield from self._in_index(start, settled_from, deadline)
+            else:
+                step = lookup.scan(self.key, self.key_hash, start, stop)  # Rule 5.
+            offsets += step.offsets
+            start = step.stop
+            compacted_below = max(compacted_below, step.compacted_below)
+            if self.now() > deadline:
+                break
+            yield
+        return Scanned(offsets, min(start, stop), compacted_below)
+
+    def _in_index(self, start: int, stop: int, deadline: int) -> Search[Scanned]:
+        candidates, stop = self.lookup.next_offsets(self.key_hash, start, stop)
+        offsets: list[int] = []
+        for stored in self.lookup.keys_at(candidates):
+            offsets += stored.offsets_of(self.key, self.key_hash)
+            if self.now() > deadline:
+                stop = stored.offsets[-1] + 1
+                break
+            yield
+        return Scanned(offsets, stop, compacted_below=0)
+
+    def leftovers(self, start: int, stop: int) -> Search[Leftovers]:
+        deadline = self.now() + _SEARCH_MICROS
+        offsets: list[int] = []
+        while start < stop and len(offsets) < _PAGE_MESSAGES:
+            candidates, start = next_leftovers(self.lookup.partition, start, stop)
+            for stored in self.lookup.stored_keys_at(candidates):
+                offsets += stored.offsets_of(self.key, self.key_hash)
+                yield
+            if self.now() > deadline:
+                break
+            yield
+        return Leftovers(offsets, min(start, stop))

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
-from raftq.batch import KEYS, Batch, read_header
+from raftq.batch import KEYS, Batch, column, read_header
 from raftq.errors import Corrupted, ProtocolError
 from raftq.queue.administration.unsettled import is_duplicate
 from raftq.queue.state.partition import Partition
@@ -45,6 +45,20 @@ class StoredKeys(NamedTuple):
     offsets: Sequence[int]
     hashes: list[int]
     keys: list[bytes | None]
+
+    def offsets_of(self, key: bytes, key_hash: int) -> list[int]:
+        """Return the offsets that belong to a key (rule 1)."""
+        rows = zip(self.offsets, self.hashes, self.keys, strict=True)
+        return [offset for offset, hashed, stored in rows if hashed == key_hash and stored == key]
+
+
+class Scanned(NamedTuple):
+    """A key's unremoved offsets from the start of a scan up to `stop`."""
+
+    offsets: list[int]
+    stop: int
+    compacted_below: int
+    """The offset after the last settled message there that this replica no longer stores, or 0."""
 
 
 @dataclass(frozen=True)
@@ -158,11 +172,61 @@ class KeyLookup:
             except DamagedRun as damage:
                 rebuild(index, damage)
 
+    # --- Settled messages, which the index leaves out -------------------------------------------
+
+    def first_settled(self, start: int, stop: int) -> int:
+        """Return the first offset in [start, stop) that may be settled and outside a log, or else `stop`."""
+        for subscription in self.partition.subscriptions.values():
+            if start >= max(subscription.start, self.partition.needed_from):
+                start, _ = next(subscription.finished.covered(start, stop), (stop, stop))
+        return start if start < self.partition.keep_from else stop
+
+    def scan(self, key: bytes, key_hash: int, start: int, stop: int) -> Scanned:
+        """Search the first stored batches in [start, stop) for a key, without the index."""
+        removed = self.partition.removed
+        batches = self.indexes.batches(self.partition, start, stop)
+        if not batches:
+            return Scanned([], stop, self._end_of_compacted(start, stop))
+        offsets: list[int] = []
+        compacted_below = 0
+        for batch in batches:
+            base = batch.base_offset
+            if start < base:
+                compacted_below = max(compacted_below, self._end_of_compacted(start, base))
+            in_batch = range(max(start, base), min(base + batch.count, stop))
+            start = in_batch.stop
+            hashes = column(batch.data, read_header(batch.data), "key_hash")
+            if hashes is None or key_hash not in hashes:
+                continue
+            candidates = [
+                offset
+                for offset in in_batch
+                if hashes[offset - base] == key_hash and not removed.overlaps(offset, offset + 1)
+            ]
+            if candidates and (stored := _keys_in(batch, candidates)):
+                offsets += stored.offsets_of(key, key_hash)
+        return Scanned(offsets, start, compacted_below)
+
+    def _end_of_compacted(self, start: int, stop: int) -> int:
+        """Return the offset after the last one in a gap that another replica could serve, or 0."""
+        partition = self.partition
+        ranges = [(start, stop)]
+        for unserved in partition.removed, partition.lost, self.skipped:
+            ranges = [part for low, high in ranges for part in unserved.missing(low, high)]
+        for low, high in ranges:
+            if not partition.is_gone(low, high):  # Rule 2.
+                raise Corrupted(f"offsets {low} to {high - 1} are missing from this replica")
+        return max((high for _, high in ranges), default=0)
+
     # --- From offsets to keys -------------------------------------------------------------------
 
     def keys_at(self, offsets: Sequence[int]) -> Iterator[StoredKeys]:
         """Yield the keys at those of the ascending offsets that are retained, one step's worth at a time."""
-        remaining = self.retained_among(offsets)
+        return self.stored_keys_at(self.retained_among(offsets))
+
+    def stored_keys_at(self, offsets: Sequence[int]) -> Iterator[StoredKeys]:
+        """Like `keys_at`, but also for messages that are not retained."""
+        remaining = offsets
         while remaining:
             stored = self._read_first(remaining)
             yield stored

@@ -16,24 +16,31 @@ Rules:
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain, starmap
 from typing import Final
 
-from raftq.errors import RETRY_SOON_SECONDS, Busy
+from raftq.backoff import Backoff
+from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument
 from raftq.host import Group
 from raftq.limits import SECOND
 from raftq.queue.administration import removal
+from raftq.queue.administration.cancelling import waiting_everywhere
+from raftq.queue.commands.offsets import encode_cancel
+from raftq.queue.commands.origin import SESSIONLESS
 from raftq.queue.commands.removal import (
     KEY_DELETED,
     SUPERSEDED,
     encode_forget_keys,
     encode_remove_messages,
 )
-from raftq.queue.replies import Removed
+from raftq.queue.commands.sweep import CLOSE, POLL, PURGE_DEAD, Sweep, encode_sweep
+from raftq.queue.replies import Removed, Swept
 from raftq.queue.state.partition import Partition
-from raftq.queue.structures.ranges import RangeSet
+from raftq.queue.structures.ranges import RangeSet, union
 from raftq.server.context import NodeContext, machine_of
+from raftq.server.handlers.withheld import withholding_command
 from raftq.server.keys.indexer import KeyIndexer
 from raftq.server.keys.lookup import KeyLookup
 from raftq.server.keys.pacing import Pacer, Result, Search
@@ -49,6 +56,7 @@ _BUSY_WRITES: Final = 16
 _BUSY_MICROS: Final = SECOND
 """It then does so for this long, which covers the gaps between its batches."""
 _REST_MICROS_MAX: Final = 10_000
+_POLLING: Final = Backoff(first=0.002, limit=0.1)
 
 
 class Plan:
@@ -99,14 +107,67 @@ class Plan:
         """Remove these ascending offsets for `delete_key`, and return how many were not removed before."""
         count = 0
         for ranges in removal.in_steps(self._partition, offsets):
-            activation = machine_of(self._group).enable_removal_command()
-            if activation is not None:
-                await self._propose([activation])
+            await self._activate_level()
             command = encode_remove_messages(*self._place, KEY_DELETED, ranges=ranges)
             (reply,) = await self._propose([command])
             assert isinstance(reply, Removed)
             count += reply.messages
         return count
+
+    async def _activate_level(self) -> None:
+        activation = machine_of(self._group).enable_removal_command()
+        if activation is not None:
+            await self._propose([activation])
+
+    async def withhold_settled(self, below: int) -> None:
+        """Keep the settled messages below an offset from readers, on every replica."""
+        command = withholding_command(self._partition, below)
+        if command is not None:
+            await self._propose([command])
+
+    async def purge_dead(self, offsets: Sequence[int]) -> None:
+        """Purge the dead letters at these offsets in every subscription, unless they are being forwarded."""
+        partition = self._partition
+        for name, subscription in list(partition.subscriptions.items()):
+            dead = [offset for offset in offsets if subscription.dead.any_in(offset, offset + 1)]
+            if not dead:
+                continue
+            sweep = Sweep(
+                queue=partition.queue,
+                partition=partition.number,
+                subscription=name,
+                request=self._context.environment.entropy.bits(64) or 1,
+                action=PURGE_DEAD,
+                ranges=tuple(union((offset, offset + 1) for offset in dead)),
+            )
+            with suppress(InvalidArgument):  # The subscription was deleted meanwhile.
+                await self._run_sweep(sweep)
+
+    async def _run_sweep(self, sweep: Sweep) -> None:
+        for pause in _POLLING.pauses():
+            (reply,) = await self._propose([encode_sweep(sweep)])
+            assert isinstance(reply, Swept)
+            if reply.is_done:
+                break
+            sweep = sweep._replace(phase=POLL, ranges=())
+            await asyncio.sleep(pause)
+        await self._propose([encode_sweep(sweep._replace(phase=CLOSE, ranges=()))])
+
+    async def cancel(self, offsets: Sequence[int]) -> None:
+        """Discard those of the messages that wait in every subscription."""
+        partition = self._partition
+        waiting = waiting_everywhere(partition, union((offset, offset + 1) for offset in offsets))
+        if not waiting:
+            return
+        await self._activate_level()
+        command = encode_cancel(
+            SESSIONLESS,
+            queue=partition.queue,
+            partition=partition.number,
+            offsets=chain.from_iterable(starmap(range, waiting)),
+            ready=True,
+        )
+        await self._propose([command])
 
     async def supersede(self, window: Window) -> None:
         """Remove the superseded messages of a window, and record the progress."""

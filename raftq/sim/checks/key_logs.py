@@ -10,6 +10,7 @@ Rules
 3. A key's messages are removed oldest first. Otherwise an old value would come back.
 4. A key is forgotten only with `forget_keys`, and only if it has no message.
 5. A conditional append is stored only where its key has the expected version, which is None once forgotten.
+6. Chosen dead letters are purged only by a deletion of their key that asks for it, and only below its bound.
 """
 
 import re
@@ -25,6 +26,7 @@ from raftq.queue.commands import layout
 from raftq.queue.commands.reader import decode
 from raftq.queue.commands.removal import KEY_DELETED, ForgetKeys, RemoveMessages
 from raftq.queue.commands.retention import Expire
+from raftq.queue.commands.sweep import PURGE_DEAD, Sweep
 from raftq.queue.config import QueueConfig
 from raftq.raft.entry import Entry
 from raftq.raft.entry import commands as commands_of
@@ -37,7 +39,13 @@ MARK_HEADER: Final = "mark"
 """The header by which a workload recognizes its messages. Unlike a body, it is never encrypted."""
 MARK_PATTERN: Final = re.compile(rb"MARK-\d{6}")
 
-_KINDS: Final = (layout.CONFIGURE, layout.EXPIRE, layout.REMOVE_MESSAGES, layout.FORGET_KEYS)
+_KINDS: Final = (
+    layout.CONFIGURE,
+    layout.EXPIRE,
+    layout.REMOVE_MESSAGES,
+    layout.FORGET_KEYS,
+    layout.SWEEP,
+)
 
 
 class Written(NamedTuple):
@@ -63,6 +71,7 @@ class Deletion:
     key: bytes
     bound: int = NEVER
     """It removes nothing from this offset on."""
+    dead_letters: bool = False
 
 
 class KeyLog:
@@ -181,6 +190,14 @@ class KeyLog:
             )
         return key
 
+    def check_purge(self, command: Sweep) -> None:
+        purging = [call for call in self.deletions if call.dead_letters]
+        for start, stop in command.ranges:
+            for offset in range(start, stop):
+                key = self.messages[offset].key
+                if not any(call.key == key and offset < call.bound for call in purging):
+                    raise ViolationError(f"no call purges the dead letter {offset} of {self.where}")
+
     def forget(self, command: ForgetKeys) -> None:
         self.step += 1
         for hashed, version in command.rows:
@@ -230,5 +247,8 @@ class KeyLogs:
                         log.trim(bound.offset)
             case RemoveMessages() if (command.queue, command.partition) in self.logs:
                 self.logs[command.queue, command.partition].remove(command)
+            case Sweep() if command.action == PURGE_DEAD:
+                if (log := self.logs.get((command.queue, command.partition))) is not None:
+                    log.check_purge(command)
             case ForgetKeys() if (command.queue, command.partition) in self.logs:
                 self.logs[command.queue, command.partition].forget(command)

@@ -132,16 +132,31 @@ class KeyUsers:
         self._counters["key reads beside removal"] += 1
 
     async def delete_key(self, client: AsyncClient, target: Target) -> None:
-        """Half of the deletions have a bound. A read follows at once."""
+        """Half of the deletions have a bound, and half purge dead letters. A read follows at once."""
         offsets = target.log.state(target.key).offsets
         before = self._choose.choice(offsets) if offsets and self._choose.randrange(2) else None
         deletion = Deletion(target.key) if before is None else Deletion(target.key, before)
+        deletion.dead_letters = not self._choose.randrange(2)
+        dead = await self._dead_offsets(client, target) if deletion.dead_letters else set()
+        to_purge = {offset for offset in dead if offset < deletion.bound}
         target.log.deletions.append(deletion)
         call = KeyCall(target.log)
-        count = await client.delete_key(target.name, target.key, before=before)
+        count = await client.delete_key(
+            target.name, target.key, before=before, dead_letters=deletion.dead_letters
+        )
         call.deleted(deletion, count)
         self._counters["deletions of keys"] += 1
         await self.read_key(client, target)
+        if to_purge:
+            if left := to_purge & await self._dead_offsets(client, target):
+                raise ViolationError(f"{deletion} has left the dead letters {sorted(left)}")
+            self._counters["dead letters of deleted keys"] += len(to_purge)
+
+    async def _dead_offsets(self, client: AsyncClient, target: Target) -> set[int]:
+        if target.name != PROFILES:
+            return set()
+        letters = await client.dead_letters(target.name)
+        return {letter.offset for letter in letters if letter.key == target.key}
 
     async def read_from_start(self, client: AsyncClient, target: Target) -> None:
         call = KeyCall(target.log)

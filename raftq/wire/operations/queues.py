@@ -321,12 +321,22 @@ class LogStatus(TypedDict):
 class ErasureStatus(TypedDict):
     """A group with a period for erasure. Messages that were due for erasure before the time
     `erased_before` have left the files of all its replicas; it is null while that is unknown.
-    `blocker` says what holds it back, if anything does.
+    `blocker` says what holds it back or keeps deleted messages, if anything does.
+    `due_since` is the time since which all of a partition's deleted messages are due; null if it is not known.
     """
 
     within_us: int
     erased_before: int | None
     blocker: str
+    due_since: NotRequired[int | None]
+
+
+class DeletedData(TypedDict):
+    """One `reason` why deleted messages are still stored. It ends at the time `until`, if that is known."""
+
+    reason: str
+    text: str
+    until: int | None
 
 
 class PartitionStatus(PartitionRoute):
@@ -350,6 +360,7 @@ class PartitionStatus(PartitionRoute):
     removed: NotRequired[int]
     history_since: NotRequired[int]
     erasure: NotRequired[ErasureStatus]
+    deleted_data: NotRequired[list[DeletedData]]
 
 
 class Describe(QueueRequest, total=False):
@@ -631,12 +642,15 @@ class DeleteKey(KnownQueue):
     key_hash: int
     before: int
     start: NotRequired[int | None]
+    dead_letters: NotRequired[bool]
 
 
 class KeyDeleted(TypedDict):
     before: int
     removed: int
     next: int
+    dead: NotRequired[int]
+    unsettled: NotRequired[int]
 
 
 DELETE_KEY = Operation(
@@ -644,7 +658,9 @@ DELETE_KEY = Operation(
 )
 """Removes the first of the messages in [`start`, `before`) that have this `key` and `key_hash`, and returns how
 many it has `removed`. Without `start` it removes nothing, and only lowers `before` to the log's end. Begin with
-that, and then repeat with the returned `before`, and with `next` as `start`, until `next` has reached `before`."""
+that, and then repeat with the returned `before`, and with `next` as `start`, until `next` has reached `before`.
+With `dead_letters` it also purges the key's dead letters. Of the key's messages in [`start`, `next`), subscriptions
+still have `dead` as dead letters, and `unsettled` in flight or redriven."""
 
 
 class GetSkipped(KnownQueue):

@@ -1,0 +1,139 @@
+"""Tells why a partition's deleted messages are still stored, and until when.
+
+A message counts as *deleted* once `delete_key`, `keep_last`, a trim or a log's retention has taken it.
+It is *due* for erasure once no subscription, mirror or audit retention keeps it. `erased_before` speaks only
+of due messages, so by itself it would suggest that a backup no longer gets a deleted key.
+
+Rule: the data is reported until every replica has finished a round that began when all of it was due.
+Otherwise the report would end when a dead letter is purged or a retention is shortened, which is too early.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain, islice
+from typing import Final
+
+from raftq.errors import Corrupted
+from raftq.host import Group
+from raftq.ids import Micros, Offset, QueueId
+from raftq.ids import Partition as PartitionNumber
+from raftq.queue.administration.leftovers import has_dead_letter, next_leftovers
+from raftq.queue.state.partition import Partition
+from raftq.server.context import machine_of
+from raftq.wire import operations as ops
+
+_EXAMINED_RANGES_MAX: Final = 1_000
+_EXPLANATIONS: Final = {
+    "dead_letters": "dead letters keep deleted messages until they are purged",
+    "unsettled": "deleted messages are in flight or were redriven, and stay until they are settled",
+    "mirror": "a mirror holds deleted messages until it has passed them",
+    "audit_retention": "the queue's audit_retention keeps deleted messages",
+    "erasure": "deleted messages may stay until the next round of erasure ends",
+    "compaction": "deleted messages may stay for ever, because no node has --erase-within",
+}
+
+
+class DueTimes:
+    """A leader's record of the wall-clock time since which each partition's deleted messages are all due."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._times: dict[tuple[QueueId, PartitionNumber], Micros | None] = {}
+
+    def of(self, partition: Partition) -> Micros | None:
+        """Return None if no round has found them due yet, and 0 if there are none."""
+        default = None if _deleted_end(partition) else Micros(0)
+        return self._times.get((partition.queue, partition.number), default)
+
+    def note_deletion(self, partition: Partition) -> None:
+        self._times[partition.queue, partition.number] = None
+
+    def note_round(self, began_at: Micros) -> None:
+        """Examine the partitions when any replica begins a round."""
+        machine = machine_of(self._group)
+        active = [(kept.queue, kept.partition) for kept in machine.kept()]
+        for place in dict.fromkeys(chain(self._times, active)):
+            partition = machine.partition_state(*place)
+            if partition is None:
+                self._times.pop(place, None)
+            elif any(_keepers(self._group, partition)):
+                self._times[place] = None
+            elif self.of(partition) is None:
+                self._times[place] = began_at
+
+
+def add_deleted_data(row: ops.PartitionStatus, group: Group, partition: Partition) -> None:
+    """Add the reasons to a row, which must already have its `erasure`, if any."""
+    has_erasure = "erasure" in row
+    if not (has_erasure or partition.config.index_keys):
+        return  # Any log with a retention has expired messages, and nobody has asked to be rid of them.
+    reasons = list(_keepers(group, partition))
+    if not has_erasure and _deleted_end(partition):
+        reasons.append(_reason("compaction"))
+    if reasons:
+        row["deleted_data"] = reasons
+
+
+def add_pending_erasure(row: ops.PartitionStatus) -> None:
+    """Apply the rule to a row whose `erased_before` is final, and name the first reason as its blocker."""
+    erasure = row.get("erasure")
+    if erasure is None:
+        return
+    erased_before = erasure["erased_before"]
+    due_since = erasure.get("due_since", 0)
+    is_erased = due_since is not None and due_since <= (erased_before or 0)
+    if not is_erased and "deleted_data" not in row:
+        until = None
+        if erased_before is not None and not erasure["blocker"]:
+            until = (due_since or erased_before) + erasure["within_us"]
+        row["deleted_data"] = [_reason("erasure", until)]
+    if "deleted_data" in row and not erasure["blocker"]:
+        erasure["blocker"] = row["deleted_data"][0]["text"]
+
+
+def _reason(name: str, until: int | None = None) -> ops.DeletedData:
+    return {"reason": name, "text": _EXPLANATIONS[name], "until": until}
+
+
+def _deleted_end(partition: Partition) -> int:
+    """Return the offset after the newest deleted message that is not truncated, or else 0."""
+    end = max(partition.floor, partition.removed.end)
+    return end if end > partition.released else 0
+
+
+def _keepers(group: Group, partition: Partition) -> Iterator[ops.DeletedData]:
+    """Yield what keeps deleted messages from being due."""
+    end = _deleted_end(partition)
+    if not end:
+        return
+    # A full search takes many steps. The first covers most partitions, and `deleted_in_use` the deleted keys.
+    first_leftovers = next_leftovers(partition, partition.needed_from, end)
+    ranges = [(offset, offset + 1) for offset in first_leftovers.offsets]
+    ranges += islice(
+        partition.deleted_in_use.covered(first_leftovers.stop, end), _EXAMINED_RANGES_MAX
+    )
+    if any(has_dead_letter(partition, start, stop) for start, stop in ranges):
+        yield _reason("dead_letters")
+    elif not all(partition.is_gone(start, stop) for start, stop in ranges):
+        yield _reason("unsettled")
+    if partition.held_from(end) < end:
+        yield _reason("mirror")
+    if partition.config.audit_retention_us:
+        kept_until = _stored_at(group, partition, end - 1) + partition.config.audit_retention_us
+        if kept_until >= group.raft.log_time():
+            yield _reason("audit_retention", kept_until - group.raft.lead_micros())
+
+
+def _stored_at(group: Group, partition: Partition, offset: int) -> int:
+    """Return the log time from which a message's audit retention runs, or 0 if it is no longer stored."""
+    log = group.log
+    with suppress(Corrupted, OSError):
+        place = (partition.queue, partition.number)
+        batches = log.batches(*place, Offset(offset), Offset(offset + 1), 1)
+        if not batches:
+            return 0
+        batch = batches[0]
+        if partition.arrival and batch.index > log.compaction.base.index:
+            return log.log_time(batch.index) or batch.log_time  # A move has started it again.
+        return batch.log_time
+    return group.raft.log_time()  # It cannot be later than this.
