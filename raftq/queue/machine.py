@@ -40,6 +40,7 @@ from raftq.queue.administration import (
 from raftq.queue.administration.idle_state import IdleScan
 from raftq.queue.administration.owners import Owners, claim, open_as
 from raftq.queue.administration.queries import Outgoing, PartitionStats, Standing
+from raftq.queue.administration.retained import RetainedMessages
 from raftq.queue.administration.unsettled import undelivered, unsettled
 from raftq.queue.commands import layout
 from raftq.queue.commands.activate import encode_activate_level
@@ -323,6 +324,12 @@ class QueueMachine:
 
     def expiring(self) -> Iterator[Kept]:
         return retention.expiring(self._state)
+
+    def retained(self, queue: QueueId, partition: Partition) -> RetainedMessages | None:
+        found = self.partition_state(queue, partition)
+        if found is None:
+            return None
+        return RetainedMessages(found, lambda: self.partition_state(queue, partition))
 
     def moved(self) -> tuple[Moved, ...]:
         return retention.moved(self._state)

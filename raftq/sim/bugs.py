@@ -43,7 +43,7 @@ from raftq.sim.progress.conditions import Conditions
 from raftq.sim.progress.run import run_progress
 from raftq.sim.quiet_scenario import quiet_leader_fails
 from raftq.sim.reader_scenario import reader_stays_with_old_leader
-from raftq.sim.removal_scenario import keys_are_removed
+from raftq.sim.removal_scenario import keys_are_removed, keys_are_removed_under_size_limit
 from raftq.sim.run import Plan, Result, run_plan
 from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads.hogs import SLOW, STALLED, UPLOADING, HogLoad
@@ -51,6 +51,7 @@ from raftq.storage.sizes import Sizes
 
 SMALL_SEGMENTS = Tuning(sizes=Sizes(segment_bytes_first=64 * KIB, segment_bytes_max=64 * KIB))
 QUICK_ERASURE = replace(SMALL_SEGMENTS, erase_within_micros=2 * SECOND)
+QUICK_EXPIRY = replace(QUICK_ERASURE, expire_micros=SECOND // 10)
 SHORT_AGEING = AgeingPlan(("jobs",), rounds=16, rounds_max=16)
 QUEUE_CHURN = SHORT_AGEING._replace(kinds=("queues",), has_old_messages=False)
 
@@ -620,6 +621,10 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     "removes-live-message": Bug(_light(scenario=keys_are_removed), "a live message was removed"),
     "deleted-key-returns": Bug(
         _light(scenario=keys_are_removed), "a removed message has returned: a read of"
+    ),
+    "size-limit-counts-removed": Bug(
+        _light(scenario=keys_are_removed_under_size_limit, nodes=1, groups=1, tuning=QUICK_EXPIRY),
+        "expired too early",
     ),
     "erasure-skips-kept-files": Bug(
         _light(scenario=keys_are_removed, nodes=1, groups=1, tuning=QUICK_ERASURE),

@@ -32,7 +32,7 @@ from raftq.sim.environment.entropy import SimEntropy, generator
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.appending import CRASH_IN_BURSTS, CRASHES, AppendLoad
 from raftq.sim.workloads.pipeline import PACE, PipelineLoad
-from raftq.sim.workloads.removing import RemovalLoad
+from raftq.sim.workloads.removing import SIZE_LIMITS, RemovalLoad
 from raftq.sim.workloads.samples import LINKED, SampleLoad
 from raftq.sim.workloads.side_load import SideLoad, watched
 
@@ -155,7 +155,11 @@ class Crossings:
         twin = None
         effects: Mapping[tuple[str, str], int] = {}
         if crossing.workload == REMOVAL:
-            removal = RemovalLoad(cluster, generator(seed, "removal"), key_logs)
+            # A copy with a limit would expire messages by itself, which `CopyCheck` would have to excuse.
+            size_limits = SIZE_LIMITS if crossing.action is None else ()
+            removal = RemovalLoad(
+                cluster, generator(seed, "removal"), key_logs, size_limits=size_limits
+            )
             self._loads.append(removal)
             effects = removal.effects
         if crossing.workload == APPENDS:

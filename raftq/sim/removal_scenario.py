@@ -1,5 +1,6 @@
 """A scenario in which the checkers of removal and erasure meet many calls in a short time."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from raftq.sim.checks.key_logs import KeyLogs
@@ -7,14 +8,26 @@ from raftq.sim.scenario import ScenarioDriver
 from raftq.sim.workloads.removing import RemovalLoad
 
 _PAUSE_SECONDS: Final = 0.2
+_RETAIN_BYTES: Final = 12_000
 
 
-async def keys_are_removed(driver: ScenarioDriver) -> None:
+async def keys_are_removed(driver: ScenarioDriver, size_limits: Sequence[int] = ()) -> None:
     """Bursts of calls follow each other closely."""
     key_logs = KeyLogs()
     driver.cluster.monitor.on_commit.append(key_logs.committed)
-    load = RemovalLoad(driver.cluster, driver.choose, key_logs, pause_seconds=_PAUSE_SECONDS)
+    load = RemovalLoad(
+        driver.cluster,
+        driver.choose,
+        key_logs,
+        pause_seconds=_PAUSE_SECONDS,
+        size_limits=size_limits,
+    )
     await load.start()
     await driver.pause(4.0, 5.0)
     load.stop()
     await load.check()
+
+
+async def keys_are_removed_under_size_limit(driver: ScenarioDriver) -> None:
+    """Both logs soon store more than their `retain_bytes`."""
+    await keys_are_removed(driver, size_limits=(_RETAIN_BYTES,))

@@ -28,7 +28,7 @@ FIELDS = {
             "messages missing_target needed_from number origins queue released retention_us sealed "
             "lost passed audit_from is_folded folded is_folding fold_from refold_from "
             "sizes unevictable version versions void arrival laggards last_move lease_keys is_fair limits is_untouched saved "
-            "removed removed_bytes examined_to deleted_in_use is_opted_in"
+            "removed removed_bytes examined_to deleted_in_use is_opted_in strongest_codec"
         ),
     ),
     "Subscription": (

@@ -250,6 +250,20 @@ def test_removed_messages_count_against_no_limit_on_stored_bytes(world):
     assert accepted(overwrite, 15) == 15
 
 
+def test_large_removed_messages_beside_small_ones_count_against_no_limit(world):
+    limit(world, "bob", stored_bytes=10_000)
+    world.call(lambda bob: bob.create_queue("bob-log", index_keys=True, keep_last=1), "bob")
+    wire = world.login("bob")
+    queue = wire.control(do="metadata", queue="bob-log")["queues"][0]
+
+    def send(large_key, small_key):
+        world.run(1)
+        wire.publish(queue, [bytes(2_000), b""], keys=[large_key, small_key])
+
+    assert accepted(lambda number: send(b"busy", b"%d" % number), 15) == 15
+    assert 3 <= accepted(lambda number: send(b"new %d" % number, b"0"), 8) <= 7
+
+
 def test_dead_letters_move_between_the_queues_of_a_user_who_is_at_the_limit(world):
     limit(world, "bob", stored_bytes=1_000)
 

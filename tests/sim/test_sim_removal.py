@@ -61,6 +61,22 @@ def test_keep_last_removes_only_superseded_messages(log, offset):
         remove(log, SUPERSEDED, offset)
 
 
+def test_only_retained_bytes_justify_an_expiry():
+    options = {"index_keys": True, "keep_last": 1, "retain_bytes": 1_000}
+    log = KeyLog(WHERE, QueueConfig.from_user(options))
+    log.may_trim_to = 0
+    publish(log, [b"quiet", b"busy"])
+    for offset in range(1, 20):
+        publish(log, [b"busy"])
+        remove(log, SUPERSEDED, offset)
+    assert not list(log.backlog())
+    with pytest.raises(ViolationError, match=r"expired too early: .* \[0\]"):
+        log.trim(10)
+    publish(log, [b"%d" % number for number in range(50)])
+    assert "retains more than" in next(log.backlog())
+    log.trim(10)
+
+
 def test_a_key_is_removed_oldest_first(log):
     with pytest.raises(ViolationError, match="before older ones"):
         remove(log, SUPERSEDED, 2)

@@ -2,60 +2,167 @@
 
 The state machine does not know when each message was published or how large it is. So the leader
 looks that up in its log, and proposes the lowest offset that each partition retains (its *floor*).
-Age is measured in log time, so that a leader with a wrong clock expires nothing early.
+
+Rules:
+
+1. Age is measured in log time, so that a leader with a wrong clock expires nothing early.
+2. A message expires by size only if both the stored and the retained bytes call for that. The first are
+   cheap to look up, but include removed messages and the growth by splitting.
+3. Retained bytes are measured (`retained_size.py`) beside the rounds. That reads batches, and a large log
+   would otherwise delay all expiry by age.
+4. A measurement is dropped if its partition moves or gets new options. It would ignore a raised limit.
 """
 
 from collections.abc import Iterator
 from typing import Final
 
+from raftq.errors import RaftqError
 from raftq.host.history import log_time
 from raftq.host.snapshots.proposer import Proposer
+from raftq.host.snapshots.retained_size import RetainedSize
 from raftq.host.view import ReplicaView
-from raftq.ids import Micros, Offset
+from raftq.ids import Micros, Offset, Partition, QueueId
+from raftq.limits import KIB
 from raftq.machine import Bound, Kept, Retaining
+from raftq.observability.logs import logger
+
+_log = logger("raftq.host")
 
 _PARTITIONS_PER_STEP: Final = 50
 """Each partition costs a search of the log on disk."""
+_STEP_BYTES: Final = 512 * KIB
+_HURRY_MAX: Final = 8
+"""Steps grow by up to this factor while measurements outlast their rounds, so that writers do not outrun them."""
+
+_Place = tuple[QueueId, Partition]
 
 
-def expire(group: ReplicaView, machine: Retaining, proposer: Proposer) -> Iterator[bool]:
-    """Run one round over all partitions that have a limit. Yield True after each step but the last."""
-    floors: list[Bound] = []
-    for visited, needs in enumerate(machine.expiring(), 1):
-        floor = _floor(group, needs)
-        if floor > needs.needed_from:
-            floors.append(Bound(needs.queue, needs.partition, floor))
-        if visited % _PARTITIONS_PER_STEP == 0:
-            _propose(machine, proposer, floors)
-            floors = []
-            yield True
-            while proposer.is_in_flight("expire"):
+class Expiry:
+    """The expiry of one group, for as long as this replica leads it."""
+
+    def __init__(self, group: ReplicaView, machine: Retaining, proposer: Proposer) -> None:
+        self._group = group
+        self._machine = machine
+        self._proposer = proposer
+        self._round: Iterator[bool] | None = None
+        self._sizes: dict[_Place, RetainedSize] = {}
+        self._measuring: dict[_Place, Iterator[int]] = {}
+        """The unfinished measurements, which take turns."""
+        self._hurry = 1
+
+    @property
+    def is_busy(self) -> bool:
+        return self._round is not None or bool(self._measuring)
+
+    def begin_round(self) -> None:
+        """Visit all partitions that have a limit, unless that is under way."""
+        self._hurry = min(2 * self._hurry, _HURRY_MAX) if self._measuring else 1
+        if self._round is None:
+            self._round = self._round_steps()
+
+    def step(self) -> None:
+        if self._round is not None and not next(self._round, False):
+            self._round = None
+        room = self._hurry * _STEP_BYTES
+        while self._measuring and room > 0:
+            place = next(iter(self._measuring))
+            steps = self._measuring.pop(place)
+            room -= self._continue(place, steps, room)
+
+    def _round_steps(self) -> Iterator[bool]:
+        """Yield True after each step but the last."""
+        self._sizes = {place: size for place, size in self._sizes.items() if self._is_valid(place)}
+        floors: list[Bound] = []
+        for visited, needs in enumerate(self._machine.expiring(), 1):
+            floor = _floor_by_age(self._group, needs)
+            by_size = _floor_by_stored_bytes(self._group, needs)
+            if by_size > floor and not self._measures(needs, by_size):
+                floor = by_size
+            if floor > needs.needed_from:
+                floors.append(Bound(needs.queue, needs.partition, floor))
+            if visited % _PARTITIONS_PER_STEP == 0:
+                self._propose(floors)
+                floors = []
                 yield True
-    _propose(machine, proposer, floors)
+                while self._proposer.is_in_flight("expire"):
+                    yield True
+        self._propose(floors)
+
+    def _propose(self, floors: list[Bound]) -> None:
+        # While an earlier round's command is in flight, these floors are dropped, so that commands do not
+        # pile up in a group that cannot commit. The next round finds them again.
+        if floors and not self._proposer.is_in_flight("expire"):
+            self._proposer.propose(self._machine.expire_command(tuple(floors)), "expire")
+
+    # --- Measuring retained bytes -------------------------------------------------------------
+
+    def _measures(self, needs: Kept, stored_floor: Offset) -> bool:
+        """Return whether the partition's stored bytes may mislead. If so, have it measured (rule 2)."""
+        place = (needs.queue, needs.partition)
+        retained = self._machine.retained(*place)
+        if retained is None or not retained.may_have_gaps:
+            return False
+        if stored_floor > retained.span.start and place not in self._measuring:
+            if not self._is_valid(place):
+                self._sizes[place] = RetainedSize(self._group.log, retained)
+            self._measuring[place] = self._expire_by_size(needs, self._sizes[place])
+        return True
+
+    def _is_valid(self, place: _Place) -> bool:
+        """Whether the partition has measurements, which rule 4 has not voided."""
+        size = self._sizes.get(place)
+        return size is not None and size.retained.is_current
+
+    def _continue(self, place: _Place, steps: Iterator[int], room: int) -> int:
+        """Run a measurement until it ends or has used up `room`, and return the cost."""
+        spent = _STEP_BYTES // _PARTITIONS_PER_STEP
+        if not self._is_valid(place):
+            return spent
+        try:
+            for cost in steps:
+                spent += cost
+                if spent >= room:
+                    self._measuring[place] = steps
+                    break
+        except (RaftqError, OSError) as error:
+            queue, partition = place
+            _log.warning(
+                "cannot measure a log, which may exceed retain_bytes",
+                group=self._group.group,
+                queue=queue,
+                partition=partition,
+                reason=str(error),
+            )
+        return spent
+
+    def _expire_by_size(self, needs: Kept, size: RetainedSize) -> Iterator[int]:
+        assert needs.expire_bytes is not None
+        floor = yield from size.floor(needs.expire_bytes)
+        floor = min(floor, _floor_by_stored_bytes(self._group, needs))
+        if floor <= size.retained.span.start:
+            return
+        # Rule 4 is checked again after each wait.
+        while self._proposer.is_in_flight("expire by size"):
+            yield _HURRY_MAX * _STEP_BYTES
+        command = self._machine.expire_command((Bound(needs.queue, needs.partition, floor),))
+        self._proposer.propose(command, "expire by size")
 
 
-def _floor(group: ReplicaView, needs: Kept) -> Offset:
-    """Return the first offset that is within both of a partition's limits."""
-    log = group.log
-    floor = Offset(0)
-    if needs.expire_micros is not None:
-        oldest_time = Micros(log_time(group) - needs.expire_micros)
-        # The result is None if this replica cannot tell, and has no offset if every message is older.
-        since = log.extent.first_offset_since(needs.queue, needs.partition, oldest_time)
-        if since is not None:
-            stored = log.offsets(needs.queue, needs.partition)
-            if since.offset is not None:
-                floor = since.offset
-            elif stored is not None:
-                _, floor = stored
-    if needs.expire_bytes is not None:
-        by_bytes = log.extent.begin_of_newest(needs.queue, needs.partition, needs.expire_bytes)
-        floor = max(floor, by_bytes)
-    return floor
+def _floor_by_age(group: ReplicaView, needs: Kept) -> Offset:
+    if needs.expire_micros is None:
+        return Offset(0)
+    oldest_time = Micros(log_time(group) - needs.expire_micros)
+    since = group.log.extent.first_offset_since(needs.queue, needs.partition, oldest_time)
+    if since is None:  # This replica cannot tell.
+        return Offset(0)
+    if since.offset is not None:
+        return since.offset
+    # Every message is older.
+    _, end = group.log.offsets(needs.queue, needs.partition) or (0, 0)
+    return Offset(end)
 
 
-def _propose(machine: Retaining, proposer: Proposer, floors: list[Bound]) -> None:
-    # While an earlier round's command is in flight, these floors are dropped, so that commands do not
-    # pile up in a group that cannot commit. The next round finds them again.
-    if floors and not proposer.is_in_flight("expire"):
-        proposer.propose(machine.expire_command(tuple(floors)), "expire")
+def _floor_by_stored_bytes(group: ReplicaView, needs: Kept) -> Offset:
+    if needs.expire_bytes is None:
+        return Offset(0)
+    return group.log.extent.begin_of_newest(needs.queue, needs.partition, needs.expire_bytes)

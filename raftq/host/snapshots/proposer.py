@@ -12,7 +12,7 @@ from raftq.observability.logs import logger
 
 _log = logger("raftq.host")
 
-Purpose = Literal["activation", "release", "expire"]
+Purpose = Literal["activation", "release", "expire", "expire by size"]
 """What a command is for, as the log message spells it: "release" is a truncation."""
 
 

@@ -41,7 +41,7 @@ from raftq import levels
 from raftq.env import Clock
 from raftq.host.history import History
 from raftq.host.proposals.acks import Propose
-from raftq.host.snapshots.expiry import expire
+from raftq.host.snapshots.expiry import Expiry
 from raftq.host.snapshots.keeper import CopyTurn, Keeper, KeptErasure
 from raftq.host.snapshots.moved import Leftovers
 from raftq.host.snapshots.proposer import Proposer
@@ -102,7 +102,7 @@ class Retention:
         self._next_pass = Micros(now + tuning.retention_micros)
         self._next_expiry = Micros(now + tuning.expire_micros)
         self._pass: Iterator[int] | None = None
-        self._expiry: Iterator[bool] | None = None
+        self._expiry: Expiry | None = None
         self._pass_bound = group.log.compaction.bound
         """The compaction bound at which the latest pass began."""
         self._erasure_point = Index(0)
@@ -151,7 +151,8 @@ class Retention:
         if self._leftovers.wants_pass_soon:
             self._hasten_next_pass(now)
         next_pass = self._next_pass if self._pass is None else NEVER
-        next_expiry = self._next_expiry if self._expiry is None else Micros(now + _WAIT_MICROS)
+        is_expiring = self._expiry is not None and self._expiry.is_busy
+        next_expiry = Micros(now + _WAIT_MICROS) if is_expiring else self._next_expiry
         self._deadline = min(next_pass, next_expiry, Micros(now + pause))
 
     def resume(self, owner: object) -> None:
@@ -220,17 +221,19 @@ class Retention:
             compaction.release(point, chain)
 
     def _step_expiry(self, machine: Retaining, now: Micros) -> None:
+        if not self._group.leading:
+            self._expiry = None
+        elif self._expiry is None:
+            self._expiry = Expiry(self._group, machine, self._proposer)
         if now >= self._next_expiry:
             self._next_expiry = Micros(now + self._tuning.expire_micros)
             # The same timer notices partitions that have moved, whose space is not to wait for long.
             if self._leftovers.refresh():
                 self._next_pass = now
-            if self._expiry is None:
-                self._expiry = expire(self._group, machine, self._proposer)
+            if self._expiry is not None:
+                self._expiry.begin_round()
         if self._expiry is not None:
-            goes_on = self._group.leading and next(self._expiry, False)
-            if not goes_on:
-                self._expiry = None
+            self._expiry.step()
 
     # --- A compaction pass --------------------------------------------------------------------
 

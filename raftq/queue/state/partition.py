@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
 from typing import Final
 
+from raftq.batch.codecs import CODECS, ZSTD
 from raftq.ids import Partition as PartitionNumber
 from raftq.ids import QueueId
 from raftq.queue.commands.removal import KEY_DELETED, SUPERSEDED
@@ -105,6 +106,7 @@ class Partition:
         "scheduled",
         "sealed",
         "sizes",
+        "strongest_codec",
         "subscriptions",
         "traits",
         "unevictable",
@@ -220,6 +222,11 @@ class Partition:
         """The messages that were in flight or dead when `delete_key` removed them. A requeue needs the reason."""
         self.examined_to = 0
         """`keep_last` has been applied to the key of every message below this offset."""
+        self.strongest_codec = CODECS[config.compression] if self.version <= 1 else ZSTD
+        """The strongest that it may ever have had, which a split batch no longer shows.
+
+        It is derived, and only a leader's proposals depend on it. A snapshot lacks the earlier options.
+        """
 
     def reset_passing(self) -> None:
         """These fields refer to one group's log, so an export does not have them."""
@@ -366,6 +373,7 @@ class Partition:
             self.examined_to = 0
         if config.removes_keys:
             self.is_opted_in = True
+        self.strongest_codec = max(self.strongest_codec, CODECS[config.compression])
         self.version = version
         self.config = config
         self.is_plain = config.is_plain and not self.is_fair

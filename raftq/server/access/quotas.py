@@ -51,7 +51,11 @@ class Quotas:
                 self.buckets[subject] = old[subject] if self._rows.get(subject) == row else new
         self._rows = dict(rows)
         self._stored.configure(
-            {subject.removeprefix("user:") for subject, row in rows.items() if row.stored_bytes}
+            {
+                subject.removeprefix("user:"): row.stored_bytes
+                for subject, row in rows.items()
+                if row.stored_bytes
+            }
         )
 
     def check(self, user: str, queue: str, *, source: str = "") -> None:

@@ -2,13 +2,22 @@
 
 Each group's leader measures the queues that have changed and tells its peers. A node adds what it has
 accepted since, so only what the other nodes accept between two reports can exceed the quota.
+
+The state machine takes the messages of a batch to be equally large. Where the large ones are removed, most of
+their bytes would count for good. So once a user has reached half the quota, leaders *recount* that user's logs
+with removals from their batches.
 """
 
 from collections import Counter
+from collections.abc import Container, Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
+from raftq.errors import RaftqError
+from raftq.host.snapshots.retained_size import RetainedSize
 from raftq.ids import GroupId, QueueId
+from raftq.limits import MIB
 from raftq.metadata import MetadataMachine
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition
@@ -17,6 +26,7 @@ from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import hosted, numbers_in
+from raftq.storage.group_log import GroupLog
 from raftq.wire import operations as ops
 
 _REPORT_ROWS: Final = 2_000
@@ -24,6 +34,7 @@ _PARTITIONS_PER_TICK: Final = 2_000
 """Of one group. Further queues that have changed wait for the next tick."""
 _FULL_REPORT_TICKS: Final = 8
 """Other reports carry only changes, which a peer can miss."""
+_RECOUNT_BYTES_PER_TICK: Final = 2 * MIB
 
 _UserGroup = tuple[str, GroupId]
 """A user and a group."""
@@ -32,18 +43,60 @@ _DeadLetters = dict[tuple[int, str], tuple[int, int]]
 """Their number and bytes in one queue, by partition and subscription."""
 
 
+class _Recount:
+    """The size of one partition of a log, as read from its batches."""
+
+    def __init__(self, size: RetainedSize) -> None:
+        self.size = size
+        self._steps: Iterator[int] | None = None
+        self._counted_state: tuple[range, int] | None = None
+        self._counted_to = 0
+        self._message_bytes = 0
+
+    def advance(self, partition: Partition, room: int) -> int:
+        """Work until the count is up to date or `room` is used up, and return what is left of it."""
+        state = (self.size.retained.span, partition.removed.count())
+        while room > 0 and (self._steps is not None or state != self._counted_state):
+            if self._steps is None:
+                self._counted_state = state
+                self._steps = self._count()
+            cost = next(self._steps, None)
+            if cost is None:
+                self._steps = None
+            else:
+                room -= cost
+        return room
+
+    def _count(self) -> Iterator[int]:
+        with suppress(RaftqError, OSError):  # The previous count is still a bound.
+            self._counted_to, self._message_bytes = yield from self.size.message_bytes()
+
+    def bound(self, partition: Partition) -> int:
+        """The last count, and all that was sent since."""
+        start = max(self._counted_to, partition.earliest)
+        end = partition.next_offset
+        return self._message_bytes + (partition.sizes.between(start, end) if start < end else 0)
+
+
 class _Measured(NamedTuple):
     """A queue's partitions in one group."""
 
     creator: str
     size: int
     dead: _DeadLetters
+    recounts: dict[int, _Recount | None]
+    """By partition."""
 
 
 class _GroupMeter:
     """The stored bytes in a group, for as long as this node leads it."""
 
-    def __init__(self, group: GroupId, machine: QueueMachine, users: set[str]) -> None:
+    def __init__(
+        self, group: GroupId, machine: QueueMachine, log: GroupLog, users: Container[str]
+    ) -> None:
+        self._log = log
+        self._recounted_users: set[str] = set()
+        self._recount_room = 0
         self._group, self._machine, self._users = group, machine, users
         self._queues: dict[QueueId, _Measured] = {}
         self.totals: Counter[str] = Counter()
@@ -52,7 +105,14 @@ class _GroupMeter:
         self.unknown = len(self.due)
         """How many of them `totals` still lacks."""
 
+    def recount(self, users: set[str]) -> None:
+        """Recount the logs of these users too, from now on."""
+        if new := users - self._recounted_users:
+            self._recounted_users |= new
+            self.due |= {queue: None for queue, each in self._queues.items() if each.creator in new}
+
     def measure(self, metadata: MetadataMachine) -> None:
+        self._recount_room = _RECOUNT_BYTES_PER_TICK
         partitions = 0
         for queue in list(islice(self.due, _PARTITIONS_PER_TICK)):
             del self.due[queue]
@@ -70,18 +130,40 @@ class _GroupMeter:
             return 0
         partitions = hosted(self._machine, queue, numbers_in(row, self._group))
         dead: _DeadLetters = {}
-        if size := sum(_size(each, before.dead if before else {}, dead) for each in partitions):
-            self._queues[queue] = _Measured(row.creator, size, dead)
+        recounts: dict[int, _Recount | None] = {}
+        size = 0
+        for each in partitions:
+            is_recounted = row.creator in self._recounted_users and each.config.is_log
+            if is_recounted and each.removed:
+                known = before.recounts.get(each.number) if before else None
+                recounts[each.number] = self._advance_recount(each, known)
+            size += _size(each, before.dead if before else {}, dead, recounts.get(each.number))
+        if size:
+            self._queues[queue] = _Measured(row.creator, size, dead, recounts)
             self.totals[row.creator] += size
         return len(partitions)
 
+    def _advance_recount(self, partition: Partition, recount: _Recount | None) -> _Recount | None:
+        if recount is None or not recount.size.retained.is_current:
+            retained = self._machine.retained(partition.queue, partition.number)
+            if retained is None:
+                return recount  # It is moving, or a standby.
+            recount = _Recount(RetainedSize(self._log, retained))
+        self._recount_room = recount.advance(partition, self._recount_room)
+        if self._recount_room <= 0:
+            self.due[partition.queue] = None
+        return recount
 
-def _size(partition: Partition, known: _DeadLetters, dead: _DeadLetters) -> int:
+
+def _size(
+    partition: Partition, known: _DeadLetters, dead: _DeadLetters, recount: _Recount | None
+) -> int:
     """Unacknowledged messages and dead letters, or all that a log retains if that is more.
 
     It reuses the `known` sizes of dead letters, and adds the current ones to `dead`.
     """
-    sizes, size = partition.sizes, partition.message_bytes
+    sizes = partition.sizes
+    dead_bytes = 0
     for name, subscription in partition.subscriptions.items():
         if count := subscription.dead.messages:
             found = known.get((partition.number, name), (0, 0))
@@ -89,8 +171,9 @@ def _size(partition: Partition, known: _DeadLetters, dead: _DeadLetters) -> int:
                 spans = subscription.dead.chosen("", (), 0)
                 found = (count, sum(sizes.between(each.start, each.stop) for each in spans))
             dead[partition.number, name] = found
-            size += found[1]
-    return max(size, partition.retained_bytes)
+            dead_bytes += found[1]
+    size = max(partition.message_bytes + dead_bytes, partition.retained_bytes)
+    return size if recount is None else min(size, recount.bound(partition) + dead_bytes)
 
 
 class StoredBytes:
@@ -107,12 +190,14 @@ class StoredBytes:
         self._accepted: Counter[str] = Counter()
         self._accepted_before: Counter[str] = Counter()
         """Bytes accepted in the previous tick, which a measurement may not include yet."""
-        self._users: set[str] = set()
+        self._users: dict[str, int] = {}
+        """The quota of each user who has one."""
         context.events.metadata_changed.listen(self._queues_changed)
 
-    def configure(self, users: set[str]) -> None:
-        if users != self._users:
-            self._users, self._meters = users, {}
+    def configure(self, users: dict[str, int]) -> None:
+        if users.keys() != self._users.keys():
+            self._meters = {}
+        self._users = users
 
     def _queues_changed(self) -> None:
         """A queue's row says who created it, and in which group a moving partition counts."""
@@ -140,13 +225,15 @@ class StoredBytes:
         self._ticks += 1
         metadata = self._context.metadata.machine
         meters, self._meters, rows = self._meters, {}, []
+        near_quota = {user for user, quota in self._users.items() if 2 * self.used(user) >= quota}
         for number, group in self._context.host.groups.items() if self._users else ():
             if metadata and group.leading and isinstance(machine := group.machine, QueueMachine):
                 changed, meter = machine.take_changed("stored bytes"), meters.get(machine)
                 if changed is None or meter is None:
-                    meter = _GroupMeter(number, machine, self._users)
+                    meter = _GroupMeter(number, machine, group.log, self._users)
                 self._meters[machine] = meter
                 meter.due |= dict.fromkeys(changed or ())
+                meter.recount(near_quota)
                 meter.measure(metadata)
                 rows += [] if meter.unknown else self._news(number, meter.totals)
         self._measured.update({(user, group): size for user, group, size in rows})

@@ -11,6 +11,7 @@ Rules
 4. A key is forgotten only with `forget_keys`, and only if it has no message.
 5. A conditional append is stored only where its key has the expected version, which is None once forgotten.
 6. Chosen dead letters are purged only by a deletion of their key that asks for it, and only below its bound.
+7. A log loses its oldest messages only to a trim, or once its retained ones exceed `retain_bytes` (`log_size.py`).
 """
 
 import re
@@ -21,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.batch import PUBLISH, Batch, key_hash
 from raftq.errors import RaftqError
+from raftq.ids import Partition
 from raftq.queue import commands
 from raftq.queue.commands import layout
 from raftq.queue.commands.reader import decode
@@ -32,6 +34,7 @@ from raftq.raft.entry import Entry
 from raftq.raft.entry import commands as commands_of
 from raftq.sim.checks import coverage
 from raftq.sim.checks.history import Publish, publish_of
+from raftq.sim.checks.log_size import LogSize
 from raftq.sim.checks.partition_model import NEVER
 from raftq.sim.checks.replication import ViolationError
 
@@ -87,6 +90,11 @@ class KeyLog:
         self.removed_in: dict[int, int] = {}
         """The step in which each offset was removed."""
         self.trimmed = 0
+        self.may_trim_to = NEVER
+        """The highest bound that clients have asked for. A workload that records its trims lowers it first."""
+        self._size = LogSize(self.is_retained)
+        self._may_expire_to = 0
+        """It never falls, because an expiry may be committed after removals that its leader has not seen."""
         self.deletions: list[Deletion] = []
         self.conditions: dict[object, int | None] = {}
         """By mark, the version that a conditional append expects of its key."""
@@ -124,6 +132,21 @@ class KeyLog:
                 yield f"{key!r} of {self.where} has {state}, with keep_last={self.config.keep_last}"
             if self.config.forget_keys and state.version is not None and not self.retained_of(key):
                 yield f"{key!r} of {self.where} has no message, but is not forgotten"
+        if self._size_limit and self._size.clearly_exceeds(self._size_limit):
+            yield f"{self.where} retains more than its {self._size_limit} bytes"
+
+    @property
+    def _size_limit(self) -> int:
+        _, partition = self.where
+        return self.config.retained_bytes_share(Partition(partition))
+
+    def configure(self, config: QueueConfig) -> None:
+        self.config = config
+        self._note_size()
+
+    def _note_size(self) -> None:
+        if self._size_limit:
+            self._may_expire_to = max(self._may_expire_to, self._size.floor(self._size_limit))
 
     def _change(self, key: bytes, offsets: Iterable[int], version: int | None) -> None:
         self._states[key].append(KeyState(self.step, tuple(offsets), version))
@@ -146,8 +169,16 @@ class KeyLog:
                 )
             self._keys_by_hash[key_hash(key)] = key
             self._change(key, (*state.offsets, offset), offset)
+        self._size.add(publish)
+        self._note_size()
 
     def trim(self, before: int) -> None:
+        justified = max(self.may_trim_to, self._may_expire_to)
+        if lost := list(filter(self.is_retained, range(justified, before))):
+            raise ViolationError(
+                f"expired too early: {self.where} has lost the offsets {lost}, "
+                f"which fit in its {self._size_limit} bytes"
+            )
         self.step += 1
         self.trimmed = max(self.trimmed, min(before, len(self.messages)))
         for key in self.keys:
@@ -240,7 +271,7 @@ class KeyLogs:
                 if where not in self.logs:
                     self.logs[where] = KeyLog(where, command.config)
                 elif reply.version == command.version:
-                    self.logs[where].config = command.config
+                    self.logs[where].configure(command.config)
             case Expire():
                 for bound in command.bounds:
                     if (log := self.logs.get((bound.queue, bound.partition))) is not None:

@@ -34,6 +34,7 @@ from raftq.host.proposals.predicted import Candidate
 from raftq.host.quiet import QuietGroups
 from raftq.host.repair.coordinator import RepairCoordinator
 from raftq.host.snapshots import passing
+from raftq.host.snapshots.expiry import Expiry
 from raftq.host.transport.tunnels import Tunnels
 from raftq.ids import Index
 from raftq.machine import DuplicateOf, Meta
@@ -560,6 +561,8 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "removes_live_message": [Wrap(WindowSearch, "_read_window", _keep_one_too_few)],
     # `read_key` returns deleted messages for as long as the index and the files have them.
     "deleted_key_returns": [Wrap(ReadKeyOperation, "_page", _page_with_deleted)],
+    # `retain_bytes` counts what the leader stores, with removed messages and the growth by splitting.
+    "size_limit_counts_removed": [Wrap(Expiry, "_measures", _returns(False))],
     # A round of erasure ends once the old log files are deleted.
     "erasure_skips_kept_files": [Wrap(Eraser, "_rewrite_kept_files", _returns(()))],
     # Readers and `read_key` get the batches that a promotion has skipped.

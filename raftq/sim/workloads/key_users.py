@@ -1,12 +1,12 @@
 """Clients that write, read and delete the keys of two logs from which messages are removed.
 
 `PROFILES` has a few keys and `keep_last`, and also a consumer. `CUSTOMERS` has `forget_keys` and trims, and
-takes new keys throughout. Both get `delete_key`.
+takes new keys throughout. Both get `delete_key`, and may have `retain_bytes`.
 """
 
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq.client.client import AsyncClient
@@ -45,8 +45,13 @@ class KeyUsers:
     """The calls of all clients. Errors that faults or an old feature level explain are left to the caller."""
 
     def __init__(
-        self, messages: MarkedMessages, choose: random.Random, counters: Counter[str]
+        self,
+        messages: MarkedMessages,
+        choose: random.Random,
+        counters: Counter[str],
+        size_limits: Sequence[int],
     ) -> None:
+        self._size_limits = size_limits
         self.logs: dict[str, list[KeyLog]] = {}
         """The partitions of each log that exists by now."""
         self._messages = messages
@@ -56,9 +61,12 @@ class KeyUsers:
 
     def draw_options(self, name: str) -> dict[str, Any]:
         """Draw the options that make the leader remove or forget, for `create_queue` or `update_queue`."""
+        options = {}
+        if self._size_limits:
+            options["retain_bytes"] = self._choose.choice(self._size_limits)
         if name == CUSTOMERS:
-            return {"forget_keys": True}
-        return {"keep_last": self._choose.choice(_KEEP_LAST)}
+            return options | {"forget_keys": True}
+        return options | {"keep_last": self._choose.choice(_KEEP_LAST)}
 
     def draw_target(self) -> Target:
         """Draw the key of the next burst of calls."""
@@ -176,6 +184,7 @@ class KeyUsers:
 
     async def trim(self, client: AsyncClient, target: Target) -> None:
         before = self._choose.randint(0, len(target.log.messages) * 3 // 4)
+        target.log.may_trim_to = max(target.log.may_trim_to, before)
         await client.trim(target.name, before=before, partition=target.partition, force=True)
 
     async def consume(self, client: AsyncClient, target: Target) -> None:

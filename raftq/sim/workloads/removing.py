@@ -5,13 +5,14 @@ Calls to the logs start in bursts on one key, so that few of them are enough to 
 
 import asyncio
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
 from raftq.errors import ReplicaDamaged, UnsupportedVersion
 from raftq.ids import GroupId, Partition, QueueId
+from raftq.limits import EXPIRE_EVERY_MICROS
 from raftq.queue.machine import QueueMachine
 from raftq.queue_options import OPTIONS
 from raftq.sim.checks import coverage
@@ -33,6 +34,8 @@ from raftq.tasks import together
 
 PAUSE_SECONDS: Final = 1.5
 """The longest pause between two bursts."""
+SIZE_LIMITS: Final = (8_000, 16_000, 32_000)
+"""Values of `retain_bytes` that hold a few batches."""
 _JOB_PAUSE_SECONDS: Final = 3.0
 _REPORT_PAUSE_SECONDS: Final = 1.5
 _CALLS_PER_BURST: Final = 4
@@ -60,16 +63,18 @@ class RemovalLoad(SideLoad):
         key_logs: KeyLogs,
         *,
         pause_seconds: float = PAUSE_SECONDS,
+        size_limits: Sequence[int] = (),
     ) -> None:
         super().__init__(cluster, choose)
         self.effects: dict[tuple[str, str], int] = {}
         """By queue and one of `coverage.EFFECTS`, the virtual time at which that was first seen."""
         self._key_logs = key_logs
         self._pause_seconds = pause_seconds
+        self._has_size_limits = bool(size_limits)
         self._ids: dict[str, QueueId] = {}
         messages = MarkedMessages(choose)
         self._jobs = FailingJobs(messages, choose)
-        self._users = KeyUsers(messages, choose, self.counters)
+        self._users = KeyUsers(messages, choose, self.counters, size_limits)
         self._erasure = ErasureCheck(cluster) if cluster.erase_within_micros else None
         self._reports: dict[PartitionKey, float] = {}
         """The last `erased_before` of each partition that was checked."""
@@ -104,6 +109,8 @@ class RemovalLoad(SideLoad):
         if name != FAILURES:
             places = [(self._ids[name], number) for number in range(options["partitions"])]
             self._users.logs[name] = [self._key_logs.logs[place] for place in places]
+            for log in self._users.logs[name]:
+                log.may_trim_to = 0
 
     def _draw_options(self, name: str) -> dict[str, Any]:
         choose = self._choose
@@ -220,6 +227,8 @@ class RemovalLoad(SideLoad):
         client, users = self._client, self._users
         await self._jobs.check_dead_letters(client)
         deadline = self._cluster.loop.now + _CATCH_UP_SECONDS_MAX * MICROS
+        if self._has_size_limits:
+            deadline += 2 * EXPIRE_EVERY_MICROS
         logs = [log for partitions in users.logs.values() for log in partitions]
         while backlog := [problem for log in logs for problem in log.backlog()]:
             if self._cluster.loop.now > deadline:

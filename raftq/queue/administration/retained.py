@@ -1,0 +1,52 @@
+"""Tells the leader which messages of a log count against a limit on its size."""
+
+from collections.abc import Callable
+
+from raftq.queue.state.partition import Partition
+
+
+class RetainedMessages:
+    """A live view of one partition of a log. Implements `raftq.machine.Retained`."""
+
+    def __init__(self, partition: Partition, find_in_service: Callable[[], Partition | None]) -> None:
+        self._find_in_service = find_in_service
+        self._version = partition.version
+        self._partition = partition
+        self.queue = partition.queue
+        self.partition = partition.number
+        self.codec = partition.strongest_codec
+
+    @property
+    def is_current(self) -> bool:
+        in_service = self._find_in_service()
+        return in_service is self._partition and self._partition.version == self._version
+
+    @property
+    def span(self) -> range:
+        partition = self._partition
+        stop = partition.examined_to if partition.config.keep_last else partition.next_offset
+        return range(partition.earliest, stop)
+
+    @property
+    def may_have_gaps(self) -> bool:
+        partition = self._partition
+        return partition.is_opted_in or partition.earliest < partition.keep_from
+
+    def first_from(self, start: int) -> int:
+        partition = self._partition
+        return partition.first_needed(max(start, partition.earliest))
+
+    def ranges(self, start: int, stop: int) -> list[tuple[int, int]]:
+        partition = self._partition
+        start = max(start, partition.earliest)
+        if start >= min(stop, partition.keep_from):
+            return list(partition.removed.missing(start, stop))
+        # What was sent before the queue became a log is retained only until it is settled.
+        unsettled = partition.gone(start, stop).missing(start, stop)
+        return [part for each in unsettled for part in partition.removed.missing(*each)]
+
+    def count(self, start: int, stop: int) -> int:
+        partition = self._partition
+        if start < partition.keep_from:
+            return sum(high - low for low, high in self.ranges(start, stop))
+        return stop - start - partition.removed.count_between(start, stop)

@@ -1,0 +1,196 @@
+"""Only what a log retains counts against `retain_bytes`, however a replica stores it."""
+
+import asyncio
+import random
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+
+from raftq.errors import Busy
+from raftq.host.snapshots.retained_size import RetainedSize
+from raftq.server.keys.superseded import WindowSearch
+from support.server_world import SECOND, SHORT_LOGS, World
+
+EXPIRING = replace(SHORT_LOGS, expire_micros=SECOND // 2)
+ERASING = replace(EXPIRING, erase_within_micros=2 * SECOND)
+LOG = {"retain": "log", "index_keys": True}
+BATCHES = 8
+EVENTS = 50
+
+
+@pytest.fixture
+def world():
+    with World("n1", tuning=EXPIRING) as world:
+        yield world
+
+
+async def offsets_after_expiry(client):
+    await asyncio.sleep(2)
+    return [message.offset async for message in client.reader("q", follow=False)]
+
+
+async def stored_bytes(world, client):
+    queue = await client.describe_queue("q")
+    log = world.group(world.names[0], 1).log
+    return sum(len(each.data) for each in log.batches(queue.id, 0, 0, BATCHES * EVENTS, 1 << 30))
+
+
+async def send_events(client, batches=BATCHES):
+    """Each batch has one event of the customer `erased`."""
+    keys = [b"erased" if number == 7 else b"other" for number in range(EVENTS)]
+    for _ in range(batches):
+        await client.send_many("q", [b"event %d " % n * 10 for n in range(EVENTS)], keys=keys)
+
+
+@pytest.mark.parametrize("compression", ["none", "zstd"])
+def test_large_removed_values_do_not_count_for_their_neighbours(world, compression):
+    """The neighbours are short, or else as long as the removed values but far more compressible."""
+    choose = random.Random(1)
+    setting = bytes(10 if compression == "none" else 5_000)
+
+    async def scenario(client):
+        await client.create_queue(
+            "q", **LOG, keep_last=1, retain_bytes=12_000, compression=compression
+        )
+        for number in range(20):
+            bodies = [setting, choose.randbytes(5_000)]
+            await client.send_many("q", bodies, keys=[b"%d" % number, b"busy"])
+        assert await offsets_after_expiry(client) == [*range(0, 40, 2), 39]
+
+    world.carry_out(scenario)
+
+
+def test_large_retained_values_count_in_full_beside_small_removed_ones(world):
+    async def scenario(client):
+        await client.create_queue("q", **LOG, keep_last=1, retain_bytes=12_000)
+        for number in range(6):
+            keys = [b"%d" % number, *[b"busy"] * 9]
+            await client.send_many("q", [bytes(5_000), *[b""] * 9], keys=keys)
+        assert await offsets_after_expiry(client) == [40, 50, 59]
+
+    world.carry_out(scenario)
+
+
+def test_overwrites_expire_nothing_while_keep_last_is_behind(world):
+    read_window = WindowSearch._read_window
+    caught_up = asyncio.Event()
+
+    def lagging(search, *arguments):
+        if not caught_up.is_set():
+            raise Busy("the search is behind")
+        return read_window(search, *arguments)
+
+    async def scenario(client):
+        await client.create_queue("q", **LOG, keep_last=1, retain_bytes=5_000)
+        await client.send("q", b"value", key=b"quiet")
+        await client.send_many("q", [bytes(1_000)] * 20, keys=b"busy")
+        assert len(await offsets_after_expiry(client)) == 21
+        caught_up.set()
+        await asyncio.sleep(10)
+        assert await offsets_after_expiry(client) == [0, 20]
+
+    with patch.object(WindowSearch, "_read_window", lagging):
+        world.carry_out(scenario)
+
+
+@pytest.mark.parametrize(
+    ("sent_with", "changed_to"), [("none", "none"), ("lz4", "lz4"), ("zstd", "none")]
+)
+def test_erasure_expires_nothing_of_a_full_log_whichever_replica_leads(sent_with, changed_to):
+    others = [offset for offset in range(BATCHES * EVENTS) if offset % EVENTS != 7]
+
+    async def erase(client):
+        await client.create_queue("q", **LOG, audit_retention=0, compression=sent_with)
+        await send_events(client)
+        await asyncio.sleep(0.5)
+        limit = await stored_bytes(world, client)
+        await client.update_queue("q", retain_bytes=limit, compression=changed_to)
+        await client.delete_key("q", b"erased")
+        await asyncio.sleep(4)
+        assert await stored_bytes(world, client) > 2 * limit
+
+    async def check(client):
+        assert await offsets_after_expiry(client) == others
+
+    with World(groups=1, tuning=ERASING) as world:
+        world.carry_out(erase)
+        for name in world.names:
+            world.kill(name)
+            world.leader(1)
+            world.start(name)
+            world.carry_out(check)
+
+
+@pytest.mark.parametrize("tuning", [EXPIRING, ERASING], ids=["whole", "split"])
+@pytest.mark.parametrize("compression", ["none", "zstd"])
+def test_the_limit_applies_to_what_is_left_after_a_deletion(tuning, compression):
+    async def scenario(client):
+        await client.create_queue("q", **LOG, audit_retention=0, compression=compression)
+        await send_events(client)
+        limit = await stored_bytes(world, client) // 2
+        await client.delete_key("q", b"erased")
+        await asyncio.sleep(4)
+        await client.update_queue("q", retain_bytes=limit)
+        assert 3.5 * EVENTS <= (await offsets_after_expiry(client))[0] <= 4 * EVENTS
+        await send_events(client, 2)
+        assert 5.5 * EVENTS <= (await offsets_after_expiry(client))[0] <= 6 * EVENTS
+
+    with World("n1", tuning=tuning) as world:
+        world.carry_out(scenario)
+
+
+def test_messages_that_were_settled_before_a_queue_became_a_log_do_not_count(world):
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", b"due later", delay=5)
+        await client.send("q", bytes(20_000))
+        await client.ack(await client.receive("q"))
+        await client.update_queue("q", retain_bytes=10_000)
+        assert [each.body for each in await client.receive("q", wait=10)] == [b"due later"]
+
+    world.carry_out(scenario)
+
+
+def test_a_limit_that_is_raised_during_a_measurement_holds(world):
+    floor = RetainedSize.floor
+    is_measured = asyncio.Event()
+    is_raised = asyncio.Event()
+
+    def slow_floor(size, limit):
+        result = yield from floor(size, limit)
+        while result and not is_raised.is_set():
+            is_measured.set()
+            yield 1 << 30
+        return result
+
+    async def scenario(client):
+        await client.create_queue("q", **LOG, keep_last=EVENTS, retain_bytes=1_000)
+        await send_events(client, 1)
+        await is_measured.wait()
+        await client.update_queue("q", retain_bytes=100_000)
+        is_raised.set()
+        assert len(await offsets_after_expiry(client)) == EVENTS
+
+    with patch.object(RetainedSize, "floor", slow_floor):
+        world.carry_out(scenario)
+
+
+def test_a_long_log_is_read_once_and_later_removals_make_room(world):
+    async def send(client, numbers):
+        for number in numbers:
+            await client.send("q", bytes(100_000), key=b"%d" % number)
+
+    async def scenario(client):
+        await client.create_queue("q", **LOG, keep_last=1, retain_bytes=3_050_000)
+        await send(client, [*range(30), 29])
+        assert len(await offsets_after_expiry(client)) == 30
+        with patch.object(RetainedSize, "_read") as read:
+            await asyncio.sleep(2)
+        read.assert_not_called()
+        await send(client, [3, 15])
+        assert (await offsets_after_expiry(client))[0] == 0
+        await send(client, [30, 31])
+        assert (await offsets_after_expiry(client))[0] == 2
+
+    world.carry_out(scenario)
