@@ -131,3 +131,31 @@ def test_a_mirror_resumes_its_first_pass_while_it_has_its_hold(is_removed):
             assert ("raftq-mirrored-from" in cursors) != is_removed
 
     simulate(scenario, members="", outsiders="ab", tuning=TUNING)
+
+
+def test_a_mirror_of_a_split_log_fits_in_the_same_retain_bytes():
+    async def contents(client):
+        reader = client.reader("q", follow=False)
+        return [(each.key, each.body, each.headers) async for each in reader]
+
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue(
+                "q", index_keys=True, compression="zstd", retain_bytes=10_000, audit_retention=0
+            )
+            await a.send_many(
+                "q",
+                [b"event %d " % number * 20 for number in range(100)],
+                keys=[b"%d" % number for number in range(100)],
+                headers=[{"number": number} for number in range(100)],
+            )
+            await a.delete_key("q", b"50")
+            await asyncio.sleep(5)
+            assert group_of(world, "a").log.kept.stored_bytes > 20_000
+            await Mirror(a, b, "q").run(once=True)
+            await asyncio.sleep(3)
+            assert len(await contents(b)) == 99
+            assert await contents(b) == await contents(a)
+
+    tuning = replace(TUNING, erase_within_micros=2_000_000, expire_micros=1_000_000)
+    simulate(scenario, members="", outsiders="ab", tuning=tuning)

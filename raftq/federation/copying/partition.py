@@ -36,6 +36,7 @@ from raftq.errors import Busy, OffsetOutOfRange, UnsupportedVersion
 from raftq.federation.copying.cancellations import Cancellations
 from raftq.federation.copying.duplicates import DuplicateFinder
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
+from raftq.federation.copying.rejoining import rejoined
 from raftq.federation.member import ClusterClient, log
 from raftq.limits import DELAY_MICROS_MAX
 from raftq.wire import operations as ops
@@ -129,6 +130,8 @@ class RepublishingCopy:
             await self._cancellations.find(
                 self.position, min(end, offsets.stop), may_be_scheduled=has_delays
             )
+        if self._from.config.get("retain") == "log":
+            batches = list(rejoined(batches, self.history))
         for stored in batches:
             batch = Batch(bytes(stored.data))
             batch_end = stored.base_offset + batch.count

@@ -8,7 +8,9 @@ from raftq.queue.state.partition import Partition
 class RetainedMessages:
     """A live view of one partition of a log. Implements `raftq.machine.Retained`."""
 
-    def __init__(self, partition: Partition, find_in_service: Callable[[], Partition | None]) -> None:
+    def __init__(
+        self, partition: Partition, find_in_service: Callable[[], Partition | None]
+    ) -> None:
         self._find_in_service = find_in_service
         self._version = partition.version
         self._partition = partition
