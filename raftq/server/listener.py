@@ -693,6 +693,7 @@ class ClientConnection(BufferedProtocol):
 
         request = self._requests[stream] = Request(frame.kind, frame.body, answer)
         request.flush = self.flush
+        request.knows_singles = self._takes_removed
         request.recipient = self._recipient
         if not self._policy.is_open:
             request.user_id, request.principal = self._guard.user_id, self._guard.user

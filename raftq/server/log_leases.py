@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple
 from raftq.env import Environment
 from raftq.errors import Corrupted
 from raftq.host import Group, Host
+from raftq.host.snapshots.keeper import KeptSplit
 from raftq.ids import GroupId, Index
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
@@ -81,6 +82,8 @@ class LogLease:
     hold_others: bool = False
     snapshots: dict[GroupId, list[Index]] = field(default_factory=dict)
     """The snapshots that each group had when it was first held."""
+    splits: dict[GroupId, KeptSplit] = field(default_factory=dict)
+    """What the listings of an older reader wait for (`compat.old_tables`)."""
 
     @property
     def expires_at(self) -> int:

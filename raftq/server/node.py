@@ -297,7 +297,7 @@ class Node:
         add(GroupDescription(stats, self.receive_handler, self.dead_letter_forwarder, self.erasure))
         add(QueueStatsOperation(stats))
         add(WhyOperation(stats, health))
-        add(LogExport(context))
+        add(LogExport(context, calls))
         add(PartitionMoveOperations(moves.watch, moves.loads, self.partition_mover))
         add(PartitionExport(context, router, calls))
         imports = add(PartitionImport(context, router, stats.rows))

@@ -52,15 +52,15 @@ def first_piece_is_one_single(monkeypatch, *, then_whole):
     """The first leader sends only the first live single. `then_whole` makes the next ignore that."""
     read_piece, calls = partition_export.read_piece, []
 
-    def changing(group, partition, offsets, *, copied, check):
+    def changing(group, partition, offsets, *, copied, **options):
         if offsets.start >= partition.next_offset:
-            return read_piece(group, partition, offsets, copied=copied, check=check)
+            return read_piece(group, partition, offsets, copied=copied, **options)
         calls.append(copied)
         if len(calls) == 1:
             with shown_as_split(LIVE[:1]):
-                return read_piece(group, partition, offsets, copied=copied, check=check)
+                return read_piece(group, partition, offsets, copied=copied, **options)
         copied = 0 if then_whole else copied
-        return read_piece(group, partition, offsets, copied=copied, check=check)
+        return read_piece(group, partition, offsets, copied=copied, **options)
 
     monkeypatch.setattr(partition_export, "read_piece", changing)
     monkeypatch.setattr(cuts, "read_piece", changing)

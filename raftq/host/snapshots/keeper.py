@@ -3,7 +3,7 @@
 Such messages move to *kept files* beside the log (decision 0033). The keeper copies them out of the
 log's oldest file, and only then deletes that file. It also merges kept files whose batches have died,
 and saves their manifest. One *job* does each of the three once. On request, a job also *erases* the kept
-files: it rewrites every one that has a dead message.
+files: it rewrites every one that has a dead message. Or it splits every batch that may be split.
 
 Rules:
 
@@ -30,7 +30,7 @@ from raftq.ids import NEVER, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import COMPACTION_BYTES_PER_SECOND, KIB, SECOND
 from raftq.machine import Retaining
 from raftq.observability.logs import logger
-from raftq.storage.kept import erasing, merging
+from raftq.storage.kept import erasing, merging, sparse
 from raftq.storage.kept.format import Key
 
 _log = logger("raftq.host")
@@ -86,6 +86,15 @@ class KeptErasure:
     """Tells an operator why the last try failed. It is empty if none has."""
 
 
+@dataclass(slots=True)
+class KeptSplit:
+    """The progress of a request to split all kept batches that may be split. The keeper tries once."""
+
+    has_ended: bool = False
+    blocker: str = ""
+    """Tells a user why it has failed. It is empty if it has not."""
+
+
 class _NewBase(NamedTuple):
     """The last entry that a job deletes, and the chain value from which the log then continues."""
 
@@ -113,6 +122,9 @@ class Keeper:
         self._repairs_seen = 0
         self._erasure: KeptErasure | None = None
         self._next_erasure = Micros(0)
+        self._split: KeptSplit | None = None
+        """The request that no job has begun yet."""
+        self._split_cutoff = Micros(0)
         self.deadline = NEVER
         self.should_merge = False
         """Whoever knows that kept batches may have died sets this."""
@@ -125,6 +137,14 @@ class Keeper:
         self._next_erasure = Micros(0)
         self.deadline = min(self.deadline, self._next_step)
         return self._erasure
+
+    def split(self, cutoff: Micros) -> KeptSplit:
+        """Request a split of the kept batches. `cutoff` is a log time that the leader has reached."""
+        if self._split is None:
+            self._split = KeptSplit()
+        self._split_cutoff = max(self._split_cutoff, cutoff)
+        self.deadline = min(self.deadline, self._next_step)
+        return self._split
 
     def tick(self, now: Micros) -> None:
         self._now = now
@@ -179,7 +199,7 @@ class Keeper:
         has_work = store.is_used or self._erasure is not None
         if not has_work or log.needs_snapshot or not log.below.is_replayed():  # Rule 2.
             return NEVER
-        if store.is_unsaved:
+        if store.is_unsaved or self._split is not None:
             return self._next_step
         if self._machine.passing is not None and log.compaction.base.index < self._target:
             return self._next_step
@@ -204,6 +224,8 @@ class Keeper:
             is_saved = yield from self._attempt(store.save())
         if self._erasure is not None and self._now >= self._next_erasure:
             yield from self._erase(self._erasure)
+        if self._split is not None:
+            yield from self._split_all(self._split)
         if not (has_merged and has_copied and is_saved):
             self._next_step = Micros(self._now + _RETRY_MICROS)
 
@@ -256,6 +278,16 @@ class Keeper:
             pause = min(_PLAN_SHARE * (self._now - began), _PLAN_PAUSE_MICROS_MAX)
             self._next_erasure = Micros(self._now + max(pause, _RETRY_MICROS))
 
+    def _split_all(self, split: KeptSplit) -> Iterator[int]:
+        self._split = None
+        live = History(self._group, self._machine, not_before=self._split_cutoff).live
+        try:
+            split.blocker = yield from sparse.split_all(self._group.log.kept, live)
+        except OSError as error:
+            split.blocker = f"kept files cannot be written: {error}"
+            self._next_step = Micros(self._now + _RETRY_MICROS)
+        split.has_ended = True
+
     def _copy_and_delete_oldest_file(self) -> Iterator[int]:
         machine = self._machine
         log = self._group.log
@@ -265,7 +297,8 @@ class Keeper:
         if base is None or self._awaits_repair(base.through):
             return
         partitions = (Key(needs.queue, needs.partition, needs.arrival) for needs in machine.kept())
-        live = History(self._group, machine).live
+        # A copy that follows a split must not add batches which that would have split.
+        live = History(self._group, machine, not_before=self._split_cutoff).live
         is_copied = yield from log.copier.copy(base.through, partitions, live)
         if not is_copied:
             return

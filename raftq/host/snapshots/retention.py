@@ -42,7 +42,7 @@ from raftq.env import Clock
 from raftq.host.history import History
 from raftq.host.proposals.acks import Propose
 from raftq.host.snapshots.expiry import Expiry
-from raftq.host.snapshots.keeper import CopyTurn, Keeper, KeptErasure
+from raftq.host.snapshots.keeper import CopyTurn, Keeper, KeptErasure, KeptSplit
 from raftq.host.snapshots.moved import Leftovers
 from raftq.host.snapshots.proposer import Proposer
 from raftq.host.snapshots.reclaim import SpaceReclaimer
@@ -178,6 +178,15 @@ class Retention:
         assert self._keeper is not None, "only a queue group has kept files"
         self._group.wake_for_maintenance()
         return self._keeper.erase(KeptErasure(cutoff, obsolete))
+
+    def split_kept_batches(self, cutoff: Micros) -> KeptSplit:
+        """Have every kept batch split that may be, and return the progress to poll.
+
+        The leader's log time has reached `cutoff`. Like an erasure, it waits during a cut and a replay.
+        """
+        assert self._keeper is not None, "only a queue group has kept files"
+        self._group.wake_for_maintenance()
+        return self._keeper.split(cutoff)
 
     def truncate_soon(self, through: Index) -> None:
         """On a leader, have the next pass begin now and truncate through this entry, past live messages.

@@ -20,10 +20,11 @@ from raftq.host.identity import PATH as IDENTITY_PATH
 from raftq.host.identity import group_directory
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
-from raftq.server.compat import old_audits
+from raftq.server.compat import old_audits, old_tables
 from raftq.server.context import NodeContext
 from raftq.server.controller.feature_level import applied_level
 from raftq.server.log_leases import LogLeaseKey
+from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.read_budget import ReadBudget
 from raftq.server.routing.server_call import ServerCall
@@ -44,7 +45,8 @@ _NAMES_MAX: Final = 10_000
 class LogExport:
     """Serves the `log_*` operations on one node."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, calls: Calls) -> None:
+        self._calls = calls
         self._context = context
         self._budget = ReadBudget(context)
 
@@ -79,9 +81,19 @@ class LogExport:
         number = fields.get("group")
         return None if number is None else self._context.host.groups.get(number)
 
+    async def _prepare_for_old_table(self, call: ServerCall, fields: ops.ListFiles) -> None:
+        group = self._replica(fields)
+        key = self._log_lease(call, fields)
+        if group is None or fields.get("after") or group.log.listings.get(key):
+            return
+        log_lease = None if key is None else self._context.log_leases.leases[key]
+        await old_tables.split_before_listing(group, log_lease, self._calls)
+
     @serves(ops.LOG_FILES)
     async def _list_files(self, call: ServerCall, fields: ops.ListFiles) -> ops.FileNames:
         await self._budget.admit(call)
+        if not call.request.knows_singles:
+            await self._prepare_for_old_table(call, fields)
         directory, allowed = _exported(fields.get("group"))
         host, after = self._context.host, fields.get("after") or ""
         group, log_lease = self._replica(fields), self._log_lease(call, fields)

@@ -1,7 +1,7 @@
 """The operations with which a move reads a partition from its source group."""
 
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain, repeat
 from typing import Final
 
 from raftq import levels
@@ -19,6 +19,7 @@ from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.state.transit import Export
 from raftq.server.admin.damage_check import DamageCheck
 from raftq.server.admin.move_steps import move_command
+from raftq.server.compat.old_imports import OldImport, old_import_of
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.dispatcher import serves
@@ -100,8 +101,17 @@ class PartitionExport:
         # While the partition is fenced, clients wait for the copy.
         if start < end and export is None:
             await self._budget.admit(call)
+        old_import = None
+        if command.is_external and start < end:
+            node_level = call.context.host.identity.level
+            old_import = old_import_of(group, partition, node_level=node_level)
         found, stop = read_piece(
-            group, partition, range(start, end), copied=fields["start"], check=self._damage
+            group,
+            partition,
+            range(start, end),
+            copied=fields["start"],
+            check=self._damage,
+            old_import=old_import,
         )
         data = pieces.encode(found, fields["start"]) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)
@@ -167,13 +177,20 @@ def _live(group: Group, fields: ops.InMove) -> PartitionState:
 
 
 def read_piece(
-    group: Group, partition: PartitionState, offsets: range, *, copied: int, check: DamageCheck
+    group: Group,
+    partition: PartitionState,
+    offsets: range,
+    *,
+    copied: int,
+    check: DamageCheck,
+    old_import: OldImport | None = None,
 ) -> tuple[list[pieces.BatchFields], int]:
-    """The first batches with these offsets that fill a request, and the offset after them.
+    """The first batches with these offsets that fill a request, and the offset at which to go on.
 
     The receiver already has what lies below `copied`. If that is inside a batch, it has got singles from a
     replica that had split the batch, and it gets the rest as singles too. An older release would drop a
-    batch that overlaps its copy, and so skip live messages.
+    batch that overlaps its copy, and so skip live messages. A piece for another cluster follows the rules
+    of `old_import`, and its `offsets` must reach to the partition's end.
 
     Raises: Busy, Corrupted, NotInstalled, ReplicaDamaged.
     """
@@ -183,23 +200,28 @@ def read_piece(
     start = offsets.start
     room = FRAGMENT_BYTES - KIB
     limit = _READ_BYTES
-    while len(found) < PIECE_BATCHES and room > 0:
+    read_bytes = 0
+    # Singles take less room than their batch, so the room alone would not bound the reading.
+    while not found or (len(found) < PIECE_BATCHES and room > 0 and read_bytes < FRAGMENT_BYTES):
         read = _read_batches(group, partition, range(start, offsets.stop), min(limit, room), check)
         if not read:
-            return _as_piece(found, offsets)
+            return _as_piece(found, offsets, old_import)
+        read_bytes += sum([len(batch.data) for batch in read])
         batches: Iterable[StoredBatch] = read
-        if read[0].base_offset < copied:
+        if old_import is not None:
+            batches = chain.from_iterable(map(old_import.parts, read, repeat(copied)))
+        elif read[0].base_offset < copied:
             batches = chain(_singles(read[0], start, offsets.stop), read[1:])
-        for batch in islice(batches, PIECE_BATCHES):
+        start = read[-1].base_offset + read[-1].count
+        for number, batch in enumerate(batches):
             room -= len(batch.data) + pieces.ROW_BYTES
-            if room < 0 and found:
-                break
+            if number == PIECE_BATCHES or (room < 0 and found):
+                break  # The piece is full, which also ends the outer loop.
             found.append(batch)
-            start = batch.base_offset + batch.count
         limit = max(limit, limit * PIECE_BATCHES // len(read) // 2)
-    if group.log.below.concerns(partition.queue, partition.number, start - 1):
+    if group.log.below.concerns(partition.queue, partition.number, found[-1].base_offset):
         found = _without_last_singles(found)
-    return _as_piece(found, offsets)
+    return _as_piece(found, offsets, old_import)
 
 
 def _read_batches(
@@ -241,10 +263,13 @@ def _without_last_singles(found: list[StoredBatch]) -> list[StoredBatch]:
     return found
 
 
-def _as_piece(found: list[StoredBatch], offsets: range) -> tuple[list[pieces.BatchFields], int]:
+def _as_piece(
+    found: list[StoredBatch], offsets: range, old_import: OldImport | None
+) -> tuple[list[pieces.BatchFields], int]:
     if not found:
         return [], offsets.stop
-    stop = found[-1].base_offset + found[-1].count
+    last = found[-1]
+    stop = last.base_offset + last.count if old_import is None else old_import.claimed_stop(last)
     return [(batch.base_offset, batch.log_time, batch.data) for batch in found], stop
 
 

@@ -9,6 +9,7 @@ from raftq.host import Group
 from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import SECOND
 from raftq.queue.commands import layout
+from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.moving import pieces
 from raftq.queue.moving.backups import Captures
 from raftq.queue.replies import no_partition
@@ -21,6 +22,7 @@ from raftq.server.admin.partition_export import (
     find_partition,
     read_piece,
 )
+from raftq.server.compat.old_imports import old_import_of
 from raftq.server.compat.old_standbys import StandbyLevels, postpone_folding
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.dead_letters.forwarder import producer_of
@@ -242,8 +244,19 @@ class BackupCuts:
         found: list[pieces.BatchFields] = []
         stop = offsets.stop
         if offsets.start < stop:
+            old_import = None
+            # A standby copies without a bound, and compares with one. A cut has only one leader, and
+            # needs the messages that have been settled since.
+            if not fields["cut"] and fields["stop"] > OFFSET_MAX:
+                node_level = self._context.host.identity.level
+                old_import = old_import_of(group, partition, node_level=node_level)
             found, stop = read_piece(
-                group, partition, offsets, copied=fields["start"], check=self._damage
+                group,
+                partition,
+                offsets,
+                copied=fields["start"],
+                check=self._damage,
+                old_import=old_import,
             )
         data = pieces.encode(found) if found else b""
         self._budget.spent(len(data) // _BUDGET_DIVISOR)

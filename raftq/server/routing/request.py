@@ -40,6 +40,7 @@ class Request:
         "is_internal",
         "is_long_poll",
         "kind",
+        "knows_singles",
         "name_queues",
         "on_cancel",
         "operation",
@@ -55,6 +56,8 @@ class Request:
         self.kind = kind
         self.body = body
         self.hops = hops
+        self.knows_singles = True
+        """False if it comes straight from a client that is older than split batches."""
         self.group: GroupId | None = None
         """The group that it was last forwarded to, or that has its partition."""
         self.is_internal = hops > 0

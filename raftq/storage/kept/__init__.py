@@ -21,6 +21,7 @@ copying    copies batches from the log before their entries are deleted
 usage      measures how much of a file is live
 merging    rewrites files that are small, half dead or damaged
 erasing    rewrites every file that has a dead message
+sparse     rewrites every file that has a batch to split
 entries    presents a kept batch as a log entry
 
 Long operations are generators. Each step yields its cost in bytes, by which the caller throttles it:

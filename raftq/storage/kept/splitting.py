@@ -148,7 +148,7 @@ class Splitter:
         first_live, _ = ranges[0]
         if live_count == stored.count or not policy.allows(is_first_live=first_live == base):
             return False
-        if self._erases or _halves(stored, ranges, live_count):
+        if self._erases or is_sparse(stored, ranges):
             if (yield from self._add_singles(key, stored, _positions(ranges, base))):
                 return True
             self._writer.residue.dead_messages += stored.count - live_count
@@ -241,8 +241,9 @@ def _positions(ranges: _Ranges, base: int) -> list[int]:
     return positions
 
 
-def _halves(stored: StoredBatch, ranges: _Ranges, live_count: int) -> bool:
+def is_sparse(stored: StoredBatch, ranges: _Ranges) -> bool:
     """Whether the singles for these ranges would take at most half the space of their batch (rule 1)."""
+    live_count = count_offsets(ranges)
     half = (len(stored.data) + TABLE_ROW_BYTES) // 2
     if live_count * _SINGLE_BYTES_MIN > half:
         return False  # This spares the work for each of many small messages.

@@ -185,7 +185,8 @@ EXPORT_BATCHES = Operation(
     page_bytes=MIB,
 )
 """A piece with the retained batches in [`start`, `stop`), or no `data` if there are none. `end` is the
-partition's next offset. `level` is the feature level that another cluster needs to load its state."""
+partition's next offset. `level` is the feature level that another cluster needs to load its state.
+Ask for the next piece from `stop`, which may lie inside the last batch."""
 
 FENCE_PARTITION = Operation(
     "fence_partition", InMove, Empty, "admin", "group leader", audit="first read"

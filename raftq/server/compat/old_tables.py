@@ -1,0 +1,77 @@
+"""Prepares a replica's kept files for Spark's table `batches` of release 0.5.0.
+
+That table lists a group's replicas one after another. It has a message twice if one replica has it as a
+single, and a later one has its whole batch. So a replica splits all that it can before it is listed.
+
+Rules:
+
+1. The replica first reaches its leader's commit index and log time. It would otherwise take messages for
+   live that the replica before it has dropped.
+2. A request that has waited too long fails with Busy, and the work goes on. The client's retry joins that
+   work. If each retry began anew, none would succeed while messages keep dying.
+3. An audit does not wait. It tolerates replicas that differ, and must work without a quorum.
+
+This module can be deleted once that release need not be served.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from raftq.errors import Busy, RaftqError
+from raftq.host import Group
+from raftq.host.snapshots.keeper import KeptSplit
+from raftq.server.log_leases import LogLease
+from raftq.server.routing.calls import Calls
+from raftq.wire import operations as ops
+
+_AUDIT_HOLDER: Final = "audit"
+_POLL_SECONDS: Final = 0.02
+_POLLS_MAX: Final = 100
+
+
+async def split_before_listing(group: Group, lease: LogLease | None, calls: Calls) -> None:
+    """Return once the replica has no whole batch that another may have split. Raises: Busy."""
+    store = group.log.kept
+    is_audit = lease is not None and lease.holder == _AUDIT_HOLDER  # Rule 3.
+    if is_audit or len(group.nodes) == 1 or not store.may_split():
+        return
+    pieces = (piece for file in store.files.files.values() for piece in file.pieces)
+    if all(piece.messages == piece.batches for piece in pieces):
+        return
+    begun = {} if lease is None else lease.splits
+    split = begun.get(group.group)
+    if split is None or split.blocker:
+        split = await _begin(group, calls)
+        begun[group.group] = split
+    await _wait(group, lambda: split.has_ended, "it is still rewriting its kept files")
+    if split.blocker:
+        raise _busy(group, split.blocker)
+
+
+async def _begin(group: Group, calls: Calls) -> KeptSplit:
+    """Apply rule 1, and ask for the split. Raises: Busy."""
+    try:
+        extent = await calls.call(ops.LOG_EXTENT(group=group.group))
+    except RaftqError as error:
+        raise _busy(group, f"its leader cannot be asked ({error})") from error
+    await _wait(group, lambda: group.applied_index >= extent["last"], "it lags behind its leader")
+    return group.retention.split_kept_batches(extent["until"])
+
+
+async def _wait(group: Group, condition: Callable[[], bool], reason: str) -> None:
+    for _ in range(_POLLS_MAX):
+        if group.stopped:
+            raise _busy(group, "it has stopped")
+        if condition():
+            return
+        await asyncio.sleep(_POLL_SECONDS)
+    raise _busy(group, reason)
+
+
+def _busy(group: Group, reason: str) -> Busy:
+    return Busy(
+        f"this replica of group {group.group} cannot list its files for raftq 0.5.0 yet: {reason}; "
+        "try again, or upgrade raftq where this job runs",
+        retry_after=0.1,
+    )

@@ -1,0 +1,78 @@
+"""Rewrites every kept file with a whole batch that another replica may have split, however little that frees.
+
+That is a batch which `splitting.py` would split now, or one that has died altogether, because another
+replica may still have singles of it. No other file is rewritten.
+"""
+
+from collections.abc import Generator
+from typing import Final
+
+from raftq.storage.kept.files import DamagedBatches, Slice
+from raftq.storage.kept.format import KeptFile, Piece
+from raftq.storage.kept.live import FindLive, Live, count_offsets
+from raftq.storage.kept.merging import merge
+from raftq.storage.kept.splitting import is_sparse, policy_of
+from raftq.storage.kept.store import KeptStore
+from raftq.storage.kept.usage import Survey
+from raftq.storage.kept.writer import STEP_BYTES
+
+_IN_REPAIR: Final = "kept files are being repaired"
+_READ_COST_BYTES: Final = STEP_BYTES // 64
+"""Each read counts as this many more bytes of work, so that a step of tiny batches ends too."""
+
+
+def split_all(store: KeptStore, find_live: FindLive) -> Generator[int, None, str]:
+    """Split or drop all such batches. Return what has prevented that, or "" if none is left.
+
+    It yields the cost of each step in bytes, or 0 while it waits for the disk. Raises: OSError.
+    """
+    repairs_before = store.repairs
+    survey = Survey(store, find_live)
+    for file in list(store.files.files.values()):
+        try:
+            needs_rewrite = yield from _needs_rewrite(store, survey, file)
+        except DamagedBatches as damage:
+            store.lose(damage)
+            return _IN_REPAIR
+        if not needs_rewrite:
+            continue
+        if store.is_complete:  # A rewrite would drop damaged batches for good.
+            yield from merge(store, [file.number], find_live)
+        if file.number in store.files.files:
+            return _IN_REPAIR
+    if store.is_unsaved:
+        yield from store.save()
+    return "" if store.repairs == repairs_before else _IN_REPAIR
+
+
+def _needs_rewrite(store: KeptStore, survey: Survey, file: KeptFile) -> Generator[int, None, bool]:
+    for piece in file.pieces:
+        if piece.messages == piece.batches:
+            continue
+        live = yield from survey.live(piece)
+        has_dead = count_offsets(live.ranges) < piece.stop - piece.start
+        if has_dead and (yield from _has_sparse_batch(store, piece, live)):
+            return True
+    return False
+
+
+def _has_sparse_batch(store: KeptStore, piece: Piece, live: Live) -> Generator[int, None, bool]:
+    """It reads the partly live batches, because an estimate is wrong if their messages differ in size."""
+    table = store.files.table(piece)
+    for base, stop in zip(table.bases, table.stops, strict=True):
+        if stop - base > 1 and not live.overlaps(base, stop):
+            return True
+    policy = policy_of(store, piece.key)
+    work_bytes = 0
+    for batch in live.partly_live(table.bases, table.counts):
+        if not policy.allows(is_first_live=batch.is_first_live):
+            continue
+        [stored] = store.files.read(Slice(piece, table, batch.row, batch.row + 1))
+        if is_sparse(stored, live.within(stored.base_offset, stored.base_offset + stored.count)):
+            return True
+        work_bytes += len(stored.data) + _READ_COST_BYTES
+        if work_bytes >= STEP_BYTES:
+            yield work_bytes
+            work_bytes = 0
+    yield work_bytes + _READ_COST_BYTES
+    return False
