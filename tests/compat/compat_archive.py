@@ -2,7 +2,8 @@
 
 Everything in them exists twice, in a snapshot and only in the log. From 0.4.0 on, there are also the
 clusters of `compat_registry.py` and `compat_patches.py`, and from 0.5.0 on the files of `compat_kept.py` and
-`compat_results.py`. Under the release, with Java:
+`compat_results.py`. Release 0.6.0 adds those of `compat_singles.py` and `compat_outbox.py`.
+Under the release, with Java:
 
     python compat_archive.py ARCHIVE
 """
@@ -21,6 +22,7 @@ import compat_features
 import compat_kept
 import compat_patches
 import compat_registry
+import compat_singles
 from compat_processes import clock_set_to, run_django, run_script
 from compat_services import services
 from compat_site import PASSWORD, Site, command, drain, numbered
@@ -84,6 +86,11 @@ def queue_features(action, url, phase):
 def run_results(tree, action, url, root):
     """Runs `compat_results.py` with the wall clock of this process."""
     run_script(tree, "compat_results.py", action, url, time.time_ns(), root / "results")
+
+
+def run_outbox(tree, action, url, root):
+    """Runs `compat_outbox.py` with the wall clock of this process."""
+    run_script(tree, "compat_outbox.py", action, url, time.time_ns(), root / "outbox")
 
 
 @contextmanager
@@ -173,6 +180,8 @@ def _write(spark, root):
             kept["log"] = _fill(spark, site, root, "log")
             if FEATURE_LEVEL >= 5:
                 run_results(TREE, "fill", east.url, root)
+            if FEATURE_LEVEL >= 6:
+                run_outbox(TREE, "fill", east.url, root)
             if FEATURE_LEVEL >= 3:
                 _back_up(site)
         east.kill()
@@ -183,6 +192,9 @@ def _write(spark, root):
         compat_patches.fill(root / "patched")
     if FEATURE_LEVEL >= 5:
         kept["aged"] = compat_kept.fill(root / "aged")
+    if FEATURE_LEVEL >= 6:
+        for name, options in compat_singles.NODE_OPTIONS.items():
+            kept[name] = compat_singles.fill(root / name, **options)
     digests = {
         name: {n: [group.applied_index, group.machine.digest().hex()] for n, group in own.items()}
         for name, own in groups.items()

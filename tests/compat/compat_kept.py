@@ -14,7 +14,7 @@ COUNTERS = numbered(range(9))
 
 
 def fill(root):
-    """Returns what `check` needs, and the span that the release's audit proves of the log archive."""
+    """Returns what `check` needs, and the span and digest that the release's audit finds for the log archive."""
 
     def archive():
         [report] = command(node.url, "archive", root / "archive")
@@ -32,7 +32,12 @@ def fill(root):
         node.kill()
     [report] = command("", "audit", root / "archive")  # It saves its results in the archive.
     [proven] = report["archive"]["proven"]
-    return {"settled": settled, "versions": versions, "proven": proven}
+    return {
+        "settled": settled,
+        "versions": versions,
+        "proven": proven,
+        "digest": report.get("digest"),
+    }
 
 
 def check(client, kept):

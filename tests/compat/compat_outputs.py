@@ -68,6 +68,11 @@ LOG_COMMANDS = """
     queue describe events | tail events --key k --no-follow | queue trim events --before 1
     archive {archive} | queue history events --offset 1 --data {archive}
 """
+REMOVAL_COMMANDS = """
+    queue status values 0/0 | queue delete-key values deleted | queue describe values
+    send exports a | queue cancel exports 0/0 --ready
+    cluster log-leases | cluster end-log-lease 0-1
+"""
 STANDBY_COMMANDS = "queue describe fair --url {west} | queue promote fair --url {west}"
 
 
@@ -267,6 +272,27 @@ def _fifth_release(recorder, node, archive):
     recorder.commands(node.url, LOG_COMMANDS, archive=archive)
 
 
+def _sixth_release(recorder, node):
+    """A key is deleted, a ready message is cancelled, and log leases are listed and ended."""
+    with node.client(timeout=60) as client:
+        client.create_queue("exports")
+        values = client.create_queue("values", index_keys=True, keep_last=1, forget_keys=True)
+        client.send_many("values", [b"first", b"second"], keys=[b"deleted", b"k"])
+    call = recorder.operations(node.url)
+    for number in (1, 2):
+        call("log_lease", lease=number, holder="compat", ttl_us=600_000_000)
+    recorder.commands(node.url, REMOVAL_COMMANDS)
+    call("list_log_leases")
+    call("end_log_leases", id="0-2")
+    partition = {"name": "values", "partition": 0}
+    call("message_status", subscription="default", offsets=[[0, 1]], **partition)
+    call("delete_key", key=b"k", key_hash=key_hash(b"k"), before=2, **partition)
+    call("removed_offsets", start=0, stop=2, **partition)
+    call("skipped_offsets", **partition)
+    call("holds_batch", base_offset=0, sent_to=values.id, checksum=0, **partition)
+    call("wait_for_room", queue=values.id, partition=0, sender=1, size=1, timeout=0)
+
+
 def _add_a_node(recorder, node, data):
     recorder.commands(node.url, "cluster configure --replication-factor 1 --no-auto-rebalance")
     recorder.enter_context(Node("n2", data=data, join=node.url)).ready()
@@ -334,6 +360,8 @@ def observe(root):
             with Node(data=root / "logs") as logs:
                 logs.ready()
                 _fifth_release(recorder, logs, root / "archive")
+                if FEATURE_LEVEL >= 6:
+                    _sixth_release(recorder, logs)
         _add_a_node(recorder, west, root / "joined")
         _secure(recorder, west, root / "password")
         tls = "tls init {tls} --hosts 127.0.0.1 | tls renew {tls}"

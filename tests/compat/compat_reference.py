@@ -31,6 +31,8 @@ REPORTS = (
     "raftq.spark.report.AuditReport",
 )
 """What the Spark jobs return, and their commands print with --json."""
+if FEATURE_LEVEL >= 6:
+    REPORTS += ("raftq.spark.analysis.report.AnalysisReport",)
 
 
 def _reference(*, spark):
