@@ -2,10 +2,10 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from compat_processes import WAIT_SECONDS, Nodes, wait_for
-from compat_site import PASSWORD
+from compat_site import DAY, PASSWORD, drain, numbered, take
 
 import raftq
 
@@ -50,6 +50,37 @@ def under_load(url):
             reader = client.reader("load", partition=partition, follow=False)
             stored += [message.body for message in reader]
         assert sorted(stored) == sorted([*sent, b"end"])
+
+
+@contextmanager
+def with_backlog(url):
+    """Messages in every state wait through the block, and are then all delivered once."""
+    with raftq.Client(url, timeout=WAIT_SECONDS) as client:
+        client.create_queue("backlog", partitions=2, delivery_limit=1, visibility_timeout=DAY)
+        client.send_many("backlog", numbered(range(200)), keys=numbered(range(200)))
+        later = client.send_many("backlog", numbered(range(200, 210)), delay=DAY)
+        dead = take(client, "backlog", 10)
+        client.nack(dead, reason="broken")
+        leases = client.lease("backlog", max_messages=10, wait=30)
+        client.create_queue("held", visibility_timeout=DAY)
+        client.send("held", b"in a session")
+        held = take(client, "held", 1)
+        yield
+        found = client.describe_queue("backlog")
+        counts = (found.ready, found.in_flight, found.delayed, found.dead)
+        assert counts == (190 - len(leases), len(leases), 10, 10)
+        assert set(client.ack_leases("backlog", [each.handle for each in leases])) == {"ok"}
+        assert {letter.error for letter in client.dead_letters("backlog")} == {"broken"}
+        client.redrive("backlog")
+        bodies = drain(client, "backlog", 200 - len(leases))
+        assert sorted(bodies + [each.message.body for each in leases]) == sorted(
+            numbered(range(200))
+        )
+        assert client.cancel("backlog", list(later)) == 10
+        with suppress(raftq.StaleReceipt):  # A lost connection may have requeued it.
+            client.ack(held)
+        client.ack(client.receive("held"))
+        assert client.describe_queue("held").settled == 1
 
 
 def is_serving(nodes, name):

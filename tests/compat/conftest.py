@@ -5,9 +5,10 @@ import shutil
 import subprocess
 import zipfile
 from functools import cache, partial
+from importlib import import_module
 
 import pytest
-from compat_processes import CURRENT, FIRST, SECOND
+from compat_processes import CURRENT, FIFTH, FIRST, SECOND, load_client
 
 
 def _extract(tmp_path_factory, commit):
@@ -41,3 +42,12 @@ def release(tree_of):
 def second_release(tree_of):
     """The tree of release 0.2.0."""
     return tree_of(SECOND)
+
+
+@pytest.fixture(scope="session")
+def released(tree_of, tmp_path_factory):
+    """A function from a module's name, below `raftq`, to that module of release 0.5.0."""
+    package = "raftq_before_splitting"
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        load_client(tree_of(FIFTH), package, tmp_path_factory.mktemp("package"), monkeypatch)
+    return lambda name: import_module(f"{package}.{name}")

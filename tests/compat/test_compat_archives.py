@@ -2,13 +2,24 @@
 
 import json
 import time
+from contextlib import contextmanager
 
 import compat_aged
 import compat_features
 import compat_kept
 import compat_registry
+import compat_singles
 import pytest
-from compat_archive import PHASES, clusters, queue_features, replayed, run_results, stream, unpack
+from compat_archive import (
+    PHASES,
+    clusters,
+    queue_features,
+    replayed,
+    run_outbox,
+    run_results,
+    stream,
+    unpack,
+)
 from compat_patches import EVENTS, PINNED, is_only_in_a_patch
 from compat_processes import (
     CURRENT,
@@ -16,7 +27,9 @@ from compat_processes import (
     FOURTH,
     HERE,
     LEVELS,
+    RELEASES,
     SECOND,
+    SIXTH,
     THIRD,
     clock_set_to,
     run_django,
@@ -25,6 +38,7 @@ from compat_processes import (
 )
 from compat_services import check_mirror, check_users, services
 from compat_site import Site, command, drain, numbered
+from compat_sixth_services import check_removed
 from compat_third_services import check_paused
 
 import raftq
@@ -55,7 +69,9 @@ def levels(node):
 
 
 def levels_of_east(commit, usual):
-    """Indexed logs and subscriptions that expire have raised the logs that hold them."""
+    """Indexed logs, subscriptions that expire and removals have raised the logs that hold them."""
+    if commit in since(SIXTH):
+        return {usual, 6}
     return {usual, 5} if commit in since(FIFTH) else {usual}
 
 
@@ -115,6 +131,27 @@ def test_queued_django_tasks_run(notes, tmp_path):
 def test_django_results_are_read_and_completed(notes, tmp_path):
     with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
         run_results(CURRENT, "check", east.url, tmp_path)
+
+
+@pytest.mark.parametrize("commit", since(SIXTH))
+def test_the_rows_of_an_outbox_run_once(notes, tmp_path):
+    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(tmp_path) as (east, _):
+        run_outbox(CURRENT, "check", east.url, tmp_path)
+
+
+@pytest.mark.parametrize("name", compat_singles.NODE_OPTIONS)
+@pytest.mark.parametrize("commit", since(SIXTH))
+def test_split_batches_and_removed_keys_are_read_and_restored(notes, tmp_path, name):
+    data = tmp_path / name / "node"
+    assert compat_singles.is_split(data)
+    with (
+        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
+        Node(data=data, **compat_singles.NODE_OPTIONS[name]) as node,
+    ):
+        compat_singles.check(node, notes["kept"][name])
+    with Node(data=tmp_path / "new", groups=1) as node:
+        command(node.url, "backup", "restore", tmp_path / name / "backup")
+        compat_singles.check(node, notes["kept"][name])
 
 
 @pytest.mark.usefixtures("notes")
@@ -206,7 +243,7 @@ def test_a_backup_of_folded_and_indexed_queues_is_restored(notes, tmp_path):
 
 
 @pytest.mark.parametrize("commit", since(FIFTH))
-def test_a_log_archive_is_audited_read_and_continued(notes, tmp_path):
+def test_a_log_archive_is_audited_read_and_continued(commit, notes, tmp_path):
     pytest.importorskip("pyspark", reason="needs the spark extra")
     archive = tmp_path / "aged" / "archive"
 
@@ -233,14 +270,15 @@ def test_a_log_archive_is_audited_read_and_continued(notes, tmp_path):
         [copied] = command(node.url, "archive", archive)
     assert copied["entries"] > copied["gaps"] == 0
     continued = proven()
-    assert continued == proven("--full")
+    chained = ("--extends", notes["kept"]["aged"]["digest"]) if commit in since(SIXTH) else ()
+    assert continued == proven("--full", *chained)
     assert continued["since"] == released["since"]
     assert continued["until"] > released["until"]
     assert history(0)[4:] == ["redriven", "delivered", "acknowledged"]
 
 
 @pytest.mark.parametrize("commit", since(THIRD))
-def test_backups_restore_every_feature_into_new_clusters(notes, tmp_path):
+def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path):
     passphrase = ("--passphrase-file", tmp_path / "passphrase")
     with clusters(tmp_path / "new") as (east, west), Site(east.url, west.url, tmp_path) as site:
         for name, url in (("east", east.url), ("west", site.west_admin_url)):
@@ -250,6 +288,8 @@ def test_backups_restore_every_feature_into_new_clusters(notes, tmp_path):
             queue_features(compat_features.check, east.url, phase)
             check_users(site, f"users-{phase}", notes["kept"][phase]["users"])
             check_paused(site, f"paused-{phase}", None)
+            if commit in since(SIXTH):
+                check_removed(site, f"removed-{phase}", notes["kept"][phase]["removed"])
 
 
 @pytest.mark.parametrize("commit", [THIRD])
@@ -268,6 +308,44 @@ def test_a_new_backup_reuses_the_released_files(notes, tmp_path):
         command(east.url, "backup", "verify", directory)
 
 
+@contextmanager
+def with_five_more_messages(notes, root, queue):
+    """Yields the node `east`, whose queue had twenty."""
+    with clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS), clusters(root) as (east, _):
+        with east.client(timeout=60) as client:
+            client.send_many(queue, numbered(range(20, 25)), keys=numbered(range(20, 25)))
+        yield east
+
+
+@pytest.mark.spark
+@pytest.mark.together("spark")
+@pytest.mark.campaign("phase")
+@pytest.mark.parametrize("phase", PHASES)
+@pytest.mark.parametrize(
+    "commit",
+    [
+        pytest.param(each, marks=soak_if(each not in (SECOND, RELEASES[-1])))
+        for each in since(SECOND)
+    ],
+)
+def test_a_stream_continues(spark, notes, tmp_path, phase):
+    """Releases 0.3.0 to 0.6.0 wrote the same checkpoints, and named their producers alike."""
+    from raftq.spark.source import register
+
+    register(spark)
+    with (
+        with_five_more_messages(notes, tmp_path, f"spark-in-{phase}") as east,
+        east.client(timeout=60) as client,
+    ):
+        stream(spark, east.url, tmp_path, phase)
+        copied = [
+            int(message.body)
+            for partition in range(2)
+            for message in client.reader(f"spark-out-{phase}", partition=partition, follow=False)
+        ]
+    assert sorted(copied) == list(range(25))
+
+
 @pytest.mark.spark
 @pytest.mark.together("spark")
 @pytest.mark.campaign("phase")
@@ -275,29 +353,15 @@ def test_a_new_backup_reuses_the_released_files(notes, tmp_path):
 @pytest.mark.parametrize(
     "commit", [pytest.param(each, marks=soak_if(each in (THIRD, FOURTH))) for each in since(SECOND)]
 )
-def test_a_stream_and_an_export_continue(spark, notes, tmp_path, phase):
-    """Releases 0.3.0 to 0.5.0 wrote checkpoints and exports in the same format."""
+def test_an_export_continues(spark, notes, tmp_path, phase):
+    """Releases 0.3.0 to 0.5.0 wrote exports in the same format."""
     import pyarrow.parquet as pq
 
     from raftq.spark.pipeline.export import export
-    from raftq.spark.source import register
 
-    register(spark)
     source, exported = f"spark-in-{phase}", tmp_path / f"export-{phase}"
-    with (
-        clock_set_to(notes["stopped_at_ns"] + A_MINUTE_NS),
-        clusters(tmp_path) as (east, _),
-        east.client(timeout=60) as client,
-    ):
-        client.send_many(source, numbered(range(20, 25)), keys=numbered(range(20, 25)))
-        stream(spark, east.url, tmp_path, phase)
-        copied = [
-            int(message.body)
-            for partition in range(2)
-            for message in client.reader(f"spark-out-{phase}", partition=partition, follow=False)
-        ]
-        assert sorted(copied) == list(range(25))
+    with with_five_more_messages(notes, tmp_path, source) as east:
         [report] = export(east.url, exported, queues=[source], spark=spark).queues
-        assert (report.messages, report.total_messages) == (5, 25)
+    assert (report.messages, report.total_messages) == (5, 25)
     bodies = pq.read_table(exported, columns=["body"])["body"].to_pylist()
     assert sorted(map(int, bodies)) == list(range(25))

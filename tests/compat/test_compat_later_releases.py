@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from subprocess import PIPE
@@ -22,6 +22,7 @@ from compat_load import (
     restart,
     under_load,
     wait_for_level,
+    with_backlog,
 )
 from compat_moves import with_pipelines
 from compat_processes import (
@@ -32,6 +33,7 @@ from compat_processes import (
     LAST_TWO,
     LEVELS,
     SECOND,
+    SIXTH,
     THIRD,
     WAIT_SECONDS,
     Nodes,
@@ -41,7 +43,8 @@ from compat_processes import (
     spawn,
     wait_for,
 )
-from compat_site import DAY, PASSWORD, Site, drain, gateway, numbered, sqs, take
+from compat_site import DAY, PASSWORD, Site, drain, gateway, numbered, sqs
+from compat_sixth_services import SIXTH_SERVICES
 from compat_third_services import THIRD_SERVICES
 
 import raftq
@@ -173,37 +176,6 @@ def test_a_current_gateway_limits_its_keys_against_released_nodes(second_release
             for name in ("source", "copy"):
                 client.send(name, b"secret")
         asyncio.run(read(nodes.url))
-
-
-@contextmanager
-def with_backlog(url):
-    """Messages in every state wait through the block, and are then all delivered once."""
-    with raftq.Client(url, timeout=WAIT_SECONDS) as client:
-        client.create_queue("backlog", partitions=2, delivery_limit=1, visibility_timeout=DAY)
-        client.send_many("backlog", numbered(range(200)), keys=numbered(range(200)))
-        later = client.send_many("backlog", numbered(range(200, 210)), delay=DAY)
-        dead = take(client, "backlog", 10)
-        client.nack(dead, reason="broken")
-        leases = client.lease("backlog", max_messages=10, wait=30)
-        client.create_queue("held", visibility_timeout=DAY)
-        client.send("held", b"in a session")
-        held = take(client, "held", 1)
-        yield
-        found = client.describe_queue("backlog")
-        counts = (found.ready, found.in_flight, found.delayed, found.dead)
-        assert counts == (190 - len(leases), len(leases), 10, 10)
-        assert set(client.ack_leases("backlog", [each.handle for each in leases])) == {"ok"}
-        assert {letter.error for letter in client.dead_letters("backlog")} == {"broken"}
-        client.redrive("backlog")
-        bodies = drain(client, "backlog", 200 - len(leases))
-        assert sorted(bodies + [each.message.body for each in leases]) == sorted(
-            numbered(range(200))
-        )
-        assert client.cancel("backlog", list(later)) == 10
-        with suppress(raftq.StaleReceipt):  # A lost connection may have requeued it.
-            client.ack(held)
-        client.ack(client.receive("held"))
-        assert client.describe_queue("held").settled == 1
 
 
 @contextmanager
@@ -405,6 +377,7 @@ def test_a_rolling_upgrade_from_level_3_loses_nothing(tree_of, tmp_path):
         check_refuses_the_data(nodes, "n3", released)
 
 
+@pytest.mark.soak
 def test_a_rolling_upgrade_from_level_4_loses_nothing(tree_of, tmp_path):
     """The cluster is a federation's home and a shard. Each version runs the other's Django tasks."""
     released = tree_of(FOURTH)
@@ -494,6 +467,25 @@ def test_a_rolling_upgrade_from_level_5_loses_nothing(tree_of, tmp_path):
                 check(site, name, kept[name])
         check_healthy(nodes)
         check_refuses_the_data(nodes, "n3", released)
+
+
+def test_a_rolling_upgrade_from_level_6_loses_nothing(tree_of, tmp_path):
+    """The release has a backlog, removed keys, and jobs with their results."""
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name, tree_of(SIXTH))
+        wait_for_level(nodes, 6)
+        with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client:
+            site = SimpleNamespace(east=client, east_url=nodes.url)
+            kept = {name: fill(site, name) for name, (fill, _) in SIXTH_SERVICES.items()}
+            with with_backlog(nodes.url), under_load(nodes.url) as progress:
+                for name in nodes.names:
+                    restart(nodes, name, CURRENT)
+                    progress()
+                wait_for_level(nodes, FEATURE_LEVEL)
+            for name, (_, check) in SIXTH_SERVICES.items():
+                check(site, name, kept[name])
+        check_healthy(nodes)
 
 
 WITH_THREE_QUEUES = """

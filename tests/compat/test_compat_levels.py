@@ -24,6 +24,7 @@ RELEASED = {
     5: """
         CLEANUP FAILURE_COUNTS KEPT_FILES KEY_INDEX QUEUE_WIDE_SUBSCRIPTIONS REGISTRY_NAMES TUNNELS
     """,
+    6: "ERASURE READY_CANCELS REMOVAL SEQUENCE_GAPS SPLIT_BATCHES",
 }
 RULES = {name: rule for name, rule in vars(levels).items() if isinstance(rule, levels.Rule)}
 

@@ -3,16 +3,15 @@
 The release's commands then work on it as real processes.
 """
 
-import asyncio
 import json
 from subprocess import PIPE
 
 import compat_split as split
 import pytest
 from compat_aged import SMALL_FILES
-from compat_load import check_healthy, is_serving, restart, under_load, wait_for_level
-from compat_processes import CURRENT, FIFTH, WAIT_SECONDS, Nodes, spawn, wait_for
-from test_compat_later_releases import with_backlog
+from compat_load import check_healthy, is_serving, restart, under_load, wait_for_level, with_backlog
+from compat_processes import CURRENT, FIFTH, Nodes, spawn, wait_for
+from compat_singles import run
 
 import raftq
 
@@ -21,14 +20,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.soak]
 PROGRAM = ("-c", SMALL_FILES)
 SETTLED_JOB = split.JOBS[split.DEAD[2] + 1]
 """It shares a batch with a dead letter."""
-
-
-def run(url, scenario, *arguments, **options):
-    async def whole():
-        async with raftq.AsyncClient(url, timeout=WAIT_SECONDS, **options) as client:
-            await scenario(client, *arguments)
-
-    asyncio.run(whole())
 
 
 async def fill(client):

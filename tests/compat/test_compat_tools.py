@@ -8,7 +8,7 @@ import compat_tools
 import pytest
 from compat_archive import clusters
 from compat_load import levels, released_clusters
-from compat_processes import LAST_TWO, LEVELS, RELEASES, run_script, wait_for
+from compat_processes import LAST_TWO, LEVELS, run_script, wait_for
 
 from raftq.levels import KEPT_FILES
 from raftq.limits import FEATURE_LEVEL
@@ -43,7 +43,7 @@ def test_released_tools_work_against_used_current_nodes(tree_of, commit, tmp_pat
         assert str(tree) in run_script(tree, "compat_tools.py", *arguments, seconds=300)
         groups = [*east.server.host.groups.values(), *west.server.host.groups.values()]
         highest = max(group.machine.level for group in groups)
-        assert highest <= LEVELS[RELEASES[-1]], "no log activates a new level without an opt-in"
+        assert highest <= level, "no log activates a new level without an opt-in"
 
 
 @pytest.mark.parametrize("commit", COMMITS)
