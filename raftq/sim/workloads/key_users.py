@@ -145,7 +145,13 @@ class KeyUsers:
         before = self._choose.choice(offsets) if offsets and self._choose.randrange(2) else None
         deletion = Deletion(target.key) if before is None else Deletion(target.key, before)
         deletion.dead_letters = not self._choose.randrange(2)
-        dead = await self._dead_offsets(client, target) if deletion.dead_letters else set()
+        dead: set[int] = set()
+        if deletion.dead_letters and target.name == PROFILES:
+            # The consumer alone would seldom have rejected a message of this key.
+            messages = await client.receive(target.name, max_messages=_ACTIVE_KEYS, wait=0)
+            if messages:
+                await client.nack(messages, reject=True)
+            dead = await self._dead_offsets(client, target)
         to_purge = {offset for offset in dead if offset < deletion.bound}
         target.log.deletions.append(deletion)
         call = KeyCall(target.log)
@@ -161,8 +167,6 @@ class KeyUsers:
             self._counters["dead letters of deleted keys"] += len(to_purge)
 
     async def _dead_offsets(self, client: AsyncClient, target: Target) -> set[int]:
-        if target.name != PROFILES:
-            return set()
         letters = await client.dead_letters(target.name)
         return {letter.offset for letter in letters if letter.key == target.key}
 
