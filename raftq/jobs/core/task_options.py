@@ -1,8 +1,9 @@
 """The options of one task, and the keys and dedup ids that they give its calls."""
 
+import itertools
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from inspect import Parameter, Signature
@@ -13,6 +14,7 @@ from raftq.client.options import check_names, duration_us, shown, text_bytes
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
 from raftq.errors import InvalidArgument
+from raftq.jobs.core.binding import named_values
 from raftq.jobs.core.calls import Call, scoped_dedup_id
 from raftq.limits import MAX_DELIVERY_LIMIT
 from raftq.queue_options import OPTIONS
@@ -111,10 +113,13 @@ class Declaration:
         try:
             if callable(template):
                 value = template(*args, **kwargs)
-            elif _fields(template, name):
-                bound = self._signature().bind_partial(*args, **kwargs)
-                bound.apply_defaults()
-                value = template.format(*bound.args, **{**bound.arguments, **kwargs})
+            elif fields := _fields(template, name):
+                values = named_values(
+                    self.function, tuple(fields), args, kwargs, takes_context=self.takes_context
+                )
+                last = max((int(field) for field in fields if field.isdecimal()), default=-1)
+                numbered = [values.get(str(position)) for position in range(last + 1)]
+                value = template.format(*numbered, **values)
             elif isinstance(template, str):
                 value = template.format()
         except (LookupError, AttributeError, TypeError, ValueError) as error:
@@ -147,7 +152,16 @@ def _fields(template: object, name: str) -> list[str]:
             f'{name} is text such as "order-{{order_id}}", or a function, not {shown(template)}'
         )
     try:
-        found = [field for _, field, _, _ in Formatter().parse(template) if field is not None]
+        found = list(_replacement_fields(template))
     except ValueError as error:
         raise InvalidArgument(f"{name} {shown(template)} is not valid: {error}") from None
-    return [re.split(r"[.\[]", field)[0] for field in found]
+    positions = itertools.count()
+    return [re.split(r"[.\[]", field)[0] or str(next(positions)) for field in found]
+
+
+def _replacement_fields(template: str) -> Iterator[str]:
+    """It includes those in a format, such as the width in "{id:0{width}}"."""
+    for _, field, format_spec, _ in Formatter().parse(template):
+        if field is not None:
+            yield field
+            yield from _replacement_fields(format_spec or "")

@@ -1,0 +1,110 @@
+"""Finds the values that a call gives to a task's parameters, also under decorators.
+
+It never guesses: a dedup id that is made from the wrong argument drops other people's jobs.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from inspect import Parameter
+from typing import Any
+
+from raftq.jobs.core.decorators import SUPPLIED, Arguments, innermost_calls
+from raftq.worker.loading import signature_of
+
+
+@dataclass(frozen=True, slots=True)
+class _Given:
+    """Stands for the caller's argument at this position, or with this keyword."""
+
+    place: int | str
+
+
+def named_values(
+    function: Callable[..., Any],
+    names: tuple[str, ...],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    takes_context: bool,
+) -> dict[str, Any]:
+    """The value of each named parameter. A name that is a number counts the call's own arguments.
+
+    Raises:
+        TypeError: The call does not fit, or it is not certain what one of these parameters gets.
+    """
+
+    def value_of(source: Any) -> Any:
+        if isinstance(source, _Given):
+            return args[source.place] if isinstance(source.place, int) else kwargs[source.place]
+        if type(source) is tuple:
+            return tuple(map(value_of, source))
+        if type(source) is dict:
+            return {name: value_of(each) for name, each in source.items()}
+        return source
+
+    sources = _sources(function, names, len(args), tuple(kwargs), takes_context)
+    return {name: value_of(source) for name, source in sources.items()}
+
+
+@lru_cache(4096)
+def _sources(
+    function: Callable[..., Any],
+    names: tuple[str, ...],
+    positional_count: int,
+    keywords: tuple[str, ...],
+    takes_context: bool,
+) -> dict[str, Any]:
+    """Where the values come from in every call of this shape. Raises: TypeError."""
+    call = Arguments(
+        tuple(_Given(position) for position in range(positional_count)),
+        {keyword: _Given(keyword) for keyword in keywords},
+    )
+    outermost = call.after(SUPPLIED) if takes_context else call
+    readings = []
+    misfits = []
+    for inner, inner_call in innermost_calls(function, outermost):
+        try:
+            readings.append(_reading(inner, inner_call, call, names))
+        except TypeError as error:
+            misfits.append(error)
+    if not readings:
+        raise misfits[0]
+    for name in names:
+        # Lists compare by identity first, so a default need not be equal to itself.
+        if any([reading[name]] != [readings[0][name]] for reading in readings):
+            raise TypeError(
+                f"a decorator of the task may move its arguments, so pass {name!r} by keyword"
+            )
+    return readings[0]
+
+
+def _reading(
+    inner: Callable[..., Any], inner_call: Arguments, call: Arguments, names: tuple[str, ...]
+) -> dict[str, Any]:
+    """The sources of these names if `call` arrives as `inner_call`. Raises: TypeError."""
+    signature = signature_of(inner, follow_wrapped=True)
+    # A decorator may supply a keyword only when the caller has not given that argument.
+    passed = {name: value for name, value in inner_call.kwargs.items() if value is not SUPPLIED}
+    bound = signature.bind_partial(*inner_call.args, **passed)
+    supplied = inner_call.kwargs.keys() - passed.keys() - bound.arguments.keys()
+    bound.apply_defaults()
+    sources = passed | bound.arguments | dict.fromkeys(supplied, SUPPLIED)
+    for keyword, given in call.kwargs.items():
+        parameter = signature.parameters.get(keyword)
+        if parameter is None or parameter.kind is not Parameter.POSITIONAL_ONLY:
+            sources[keyword] = given
+    rest = [value for value in bound.args[: len(inner_call.args)] if _is_keyword(value)]
+    rest += bound.args[len(inner_call.args) :]
+    for position, source in enumerate([*call.args, *rest]):
+        sources[str(position)] = source
+    for name in names:
+        if sources.get(name, SUPPLIED) is SUPPLIED:
+            raise TypeError(f"the call has no argument {name!r}; pass it by keyword")
+        if type(sources[name]) is tuple:
+            sources[name] = tuple(each for each in sources[name] if each is not SUPPLIED)
+    return {name: sources[name] for name in names}
+
+
+def _is_keyword(source: object) -> bool:
+    return isinstance(source, _Given) and isinstance(source.place, str)

@@ -1,0 +1,266 @@
+"""Follows a call's arguments through a task's decorators, without running them.
+
+Signatures cannot tell a decorator that passes its arguments on from one that puts a database session
+before them. So this module reads how each wrapper's source calls the function inside. Where that is
+unclear, it returns every plausible call, and `binding` uses only what they agree on.
+"""
+
+import ast
+import inspect
+import linecache
+from collections.abc import Callable, Iterator
+from functools import lru_cache, partial
+from types import FunctionType, MethodType
+from typing import Any, Final, NamedTuple
+
+from raftq.worker.loading import signature_of
+
+SUPPLIED: Final = object()
+"""Stands for a value that exists only once the job runs."""
+
+_TRANSPARENT_PACKAGES: Final = frozenset({"asgiref", "functools", "pydantic", "tenacity"})
+"""Their wrappers move no argument, but call the function too indirectly to show it."""
+
+_RUNNERS: Final = frozenset({"partial", "run_in_executor", "submit", "to_thread"})
+"""These functions of the standard library take a function, and then its arguments."""
+
+_ADAPTERS: Final = frozenset({"async_to_sync", "atomic", "sync_to_async"})
+"""These functions of Django and asgiref take a function, and return one with the same parameters."""
+
+_SUPPLIED_ARGUMENTS_MAX: Final = 4
+_HELPER_DEPTH_MAX: Final = 3
+
+_Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+
+
+class Arguments(NamedTuple):
+    """The arguments of a call."""
+
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+    def after(self, *leading: Any) -> "Arguments":
+        return Arguments((*leading, *self.args), self.kwargs)
+
+
+class _Unclear(Exception):
+    """The source does not show what the wrapped function gets."""
+
+
+def innermost_calls(function: Any, call: Arguments) -> Iterator[tuple[Any, Arguments]]:
+    """Yield the function inside all decorators, with each call that it may get."""
+    if isinstance(function, MethodType):
+        yield from innermost_calls(function.__func__, call.after(function.__self__))
+    elif isinstance(function, partial):
+        merged = Arguments(function.args + call.args, function.keywords | call.kwargs)
+        yield from innermost_calls(function.func, merged)
+    elif _shows_inner_signature(function):
+        for inner_call in _passed_on(function, call):
+            yield from innermost_calls(function.__wrapped__, inner_call)
+    elif hasattr(type(function).__call__, "__wrapped__"):
+        yield from innermost_calls(type(function).__call__, call.after(function))
+    else:
+        yield function, call
+
+
+def _shows_inner_signature(function: Any) -> bool:
+    """A wrapper that declares another signature has said what its callers' arguments mean."""
+    if not hasattr(function, "__wrapped__"):
+        return False
+    shown = signature_of(function, follow_wrapped=True)
+    inner = signature_of(function.__wrapped__, follow_wrapped=True)
+    return list(shown.parameters) == list(inner.parameters)
+
+
+def _passed_on(wrapper: Any, call: Arguments) -> list[Arguments]:
+    """The calls that one wrapper may make. Raises: TypeError if it does not take `call`."""
+    if type(wrapper) is FunctionType:
+        body, own_call = wrapper, call
+        module = wrapper.__globals__.get("__name__", "")  # `wraps` has replaced `__module__`.
+    else:
+        body, own_call = type(wrapper).__call__, call.after(wrapper)
+        module = str(type(wrapper).__module__)
+    if module.partition(".")[0] in _TRANSPARENT_PACKAGES:
+        return [call]
+    try:
+        found = list(_Body(body, own_call, wrapper.__wrapped__).calls(depth=0))
+    except _Unclear:
+        found = []
+    if found:
+        return [_with_converted_arguments(inner_call, call) for inner_call in found]
+    guesses = [call.after(*[SUPPLIED] * count) for count in range(_SUPPLIED_ARGUMENTS_MAX + 1)]
+    for position in range(1, len(call.args)):
+        rest = Arguments(call.args[position:], call.kwargs)
+        guesses.append(rest.after(*call.args[:position], SUPPLIED))
+    if _splits_a_sequence(body):
+        guesses.append(Arguments(call.args[1:], call.kwargs))
+    return guesses
+
+
+def _with_converted_arguments(inner: Arguments, outer: Arguments) -> Arguments:
+    """A value that takes the place of an argument, as a row takes that of its id, stands for it."""
+    kept = {id(value) for value in (*inner.args, *inner.kwargs.values())}
+    if len(inner.args) != len(outer.args):
+        return inner
+    args = [
+        original if value is SUPPLIED and id(original) not in kept else value
+        for value, original in zip(inner.args, outer.args, strict=True)
+    ]
+    return Arguments(tuple(args), inner.kwargs)
+
+
+def _splits_a_sequence(function: object) -> bool:
+    """Whether it may keep its first argument for itself, as by `first, *rest = args`."""
+    for node in _nodes(function):
+        match node:
+            case ast.Slice() | ast.Starred(ctx=ast.Store()):
+                return True
+            case ast.Call(func=ast.Attribute(attr="pop"), args=[ast.Constant(value=0)]):
+                return True
+    return False
+
+
+class _Body:
+    """The source of a wrapper, or of a function to which it hands `wrapped`, during one call."""
+
+    def __init__(self, function: Any, call: Arguments, wrapped: Callable[..., Any]) -> None:
+        if isinstance(function, MethodType):
+            function, call = function.__func__, call.after(function.__self__)
+        self._nodes = _nodes(function)
+        if not self._nodes:
+            raise _Unclear
+        self._wrapped = wrapped
+        self._parameters = _parameters(function, call)
+        self._outer_names = function.__globals__ | _closure(function)
+        self._assigned_names: set[str] = set()
+        self._added_keywords: dict[str, Any] = {}
+        for node in self._nodes:
+            match node:
+                case ast.Name(id=name, ctx=ast.Store()) | ast.arg(arg=name):
+                    self._assigned_names.add(name)
+                case ast.Subscript(owner, ast.Constant(str(keyword)), ast.Store()) | ast.Call(
+                    ast.Attribute(owner, "setdefault"), [ast.Constant(str(keyword)), _]
+                ) if isinstance(self._argument(owner), dict):
+                    self._added_keywords[keyword] = SUPPLIED
+
+    def calls(self, depth: int) -> Iterator[Arguments]:
+        """Yield each call of the wrapped function. Raises: _Unclear."""
+        for node in self._nodes:
+            if not isinstance(node, ast.Call):
+                continue
+            if self._lookup(node.func) is self._wrapped:
+                yield self._arguments(node.args, node.keywords)
+            elif self._hands_over(node):
+                yield from self._indirect_calls(node, depth)
+
+    def _hands_over(self, node: ast.Call) -> bool:
+        """Whether it passes the function on with arguments, as `retry(function, *args)` does."""
+        values = [self._argument(each) for each in node.args]
+        has_function = any(value is self._wrapped for value in values)
+        has_tuple = any(type(value) is tuple for value in values)
+        has_star = any(isinstance(each, ast.Starred) for each in node.args)
+        is_known_helper = isinstance(self._lookup(node.func), FunctionType)
+        return has_function and (has_star or (has_tuple and is_known_helper))
+
+    def _indirect_calls(self, node: ast.Call, depth: int) -> Iterator[Arguments]:
+        call = self._arguments(node.args, node.keywords)
+        if _callee_name(node) in _RUNNERS:
+            position = [value is self._wrapped for value in call.args].index(True)
+            yield Arguments(call.args[position + 1 :], call.kwargs)
+            return
+        if depth == _HELPER_DEPTH_MAX:
+            raise _Unclear
+        try:
+            helper = _Body(self._lookup(node.func), call, self._wrapped)
+        except TypeError:
+            raise _Unclear from None
+        yield from helper.calls(depth + 1)
+
+    def _arguments(self, positional: list[ast.expr], keywords: list[ast.keyword]) -> Arguments:
+        args: list[Any] = []
+        for node in positional:
+            if not isinstance(node, ast.Starred):
+                args.append(self._argument(node))
+            elif type(values := self._argument(node.value)) is tuple:
+                args += values
+            else:
+                raise _Unclear
+        kwargs: dict[str, Any] = {}
+        for keyword in keywords:
+            value = self._argument(keyword.value)
+            if keyword.arg is not None:
+                kwargs[keyword.arg] = value
+            elif isinstance(value, dict):
+                kwargs |= self._added_keywords | value
+            elif not args:  # It may have turned the positional arguments into keywords.
+                raise _Unclear
+        return Arguments(tuple(args), kwargs)
+
+    def _argument(self, node: ast.expr) -> Any:
+        """Only parameters are known: a global variable may have another value in the worker."""
+        if isinstance(node, ast.Name) and node.id in self._parameters:
+            value = self._parameters[node.id]
+            may_have_moved = type(value) is tuple and node.id in self._assigned_names
+            return SUPPLIED if may_have_moved else value
+        return self._wrapped if self._lookup(node) is self._wrapped else SUPPLIED
+
+    def _lookup(self, node: ast.expr) -> Any:
+        """The object that a dotted name refers to. No property runs."""
+        if isinstance(node, ast.Name) and node.id not in self._assigned_names:
+            return self._parameters.get(node.id, self._outer_names.get(node.id, SUPPLIED))
+        if isinstance(node, ast.Call) and node.args and _callee_name(node) in _ADAPTERS:
+            return self._lookup(node.args[0])
+        if not isinstance(node, ast.Attribute):
+            return SUPPLIED
+        owner = self._lookup(node.value)
+        found = inspect.getattr_static(owner, node.attr, SUPPLIED)
+        is_of_class = found is inspect.getattr_static(type(owner), node.attr, None)
+        return MethodType(found, owner) if is_of_class and type(found) is FunctionType else found
+
+
+def _callee_name(node: ast.Call) -> str:
+    return ast.unparse(node.func).rpartition(".")[2]
+
+
+def _parameters(function: FunctionType, call: Arguments) -> dict[str, Any]:
+    """Bind by the function's code, whatever signature it declares. Raises: TypeError."""
+    bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+    bare.__kwdefaults__ = function.__kwdefaults__
+    bound = inspect.signature(bare).bind_partial(*call.args, **call.kwargs)
+    bound.apply_defaults()
+    return dict(bound.arguments)
+
+
+def _closure(function: FunctionType) -> dict[str, Any]:
+    variables = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            variables[name] = cell.cell_contents
+        except ValueError:  # It was never assigned.
+            variables[name] = SUPPLIED
+    return variables
+
+
+def _nodes(function: object) -> list[ast.AST]:
+    """Every node of a function's body, or none if its source is not available."""
+    definition = _definition(function) if type(function) is FunctionType else None
+    if definition is None:
+        return []
+    body = definition.body if isinstance(definition.body, list) else [definition.body]
+    return [node for statement in body for node in ast.walk(statement)]
+
+
+@lru_cache(1024)
+def _definition(function: FunctionType) -> _Definition | None:
+    code = function.__code__
+    try:
+        module = ast.parse("".join(linecache.getlines(code.co_filename, function.__globals__)))
+    except SyntaxError:  # The file was changed after its import.
+        return None
+    matches = []
+    for node in ast.walk(module):
+        if isinstance(node, _Definition) and getattr(node, "name", "<lambda>") == code.co_name:
+            first_line = min(each.lineno for each in [node, *getattr(node, "decorator_list", ())])
+            if first_line == code.co_firstlineno:
+                matches.append(node)
+    return matches[0] if len(matches) == 1 else None
