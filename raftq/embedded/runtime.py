@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raftq import levels
+from raftq.client.transport import own_loop
 from raftq.client.transport.url import parse_url
 from raftq.embedded.address import (
     format_address,
@@ -183,6 +184,7 @@ class LoopRuntime:
         self._failed: asyncio.Future[BaseException] | None = None
         self._addresses: Addresses | None = None
         self._restarting: asyncio.Task[None] | None = None
+        self._unregister: Callable[[], None] = lambda: None
 
     async def start(self) -> Addresses:
         self._failed = asyncio.get_running_loop().create_future()
@@ -220,6 +222,12 @@ class LoopRuntime:
             self._failed = asyncio.get_running_loop().create_future()
             self._close_admin_port()
             await self._restart(self._addresses)
+        client_addresses = {self.server.client_address, self.server.context.advertised_address()}
+        self._unregister = own_loop.register(
+            own_loop.LoopNode(
+                frozenset(client_addresses), lambda: len(self.server.identity.members)
+            )
+        )
         return self._addresses
 
     async def _with_peer_port(self, config: NodeConfig, reservations: ExitStack) -> NodeConfig:
@@ -356,6 +364,7 @@ class LoopRuntime:
         return await asyncio.shield(self._failed)
 
     async def stop(self) -> None:
+        self._unregister()
         if self._restarting is not None:
             self._restarting.cancel()
         self._close_admin_port()
@@ -363,6 +372,7 @@ class LoopRuntime:
             await self._node.stop()
 
     def kill(self) -> None:
+        self._unregister()
         if self._restarting is not None:
             self._restarting.cancel()
         self._close_admin_port()

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Coroutine
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -12,7 +13,16 @@ from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
 from raftq.client.stored import read_stored
-from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound, RaftqError, Timeout
+from raftq.client.transport.own_loop import refuse_deadlock
+from raftq.client.transport.url import parse_url
+from raftq.errors import (
+    AccessDenied,
+    InvalidArgument,
+    InvalidQueueName,
+    QueueNotFound,
+    RaftqError,
+    Timeout,
+)
 from raftq.jobs.core.calls import MalformedTask, decode
 from raftq.jobs.core.client_thread import ClientThread
 from raftq.jobs.core.queues import NOT_ORDERED_BY_KEY, Outgoing, TaskQueues, uses_keys
@@ -20,6 +30,7 @@ from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Registry
 from raftq.jobs.ids import JobId, not_found
+from raftq.jobs.job import Result
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome
 
 _POLL_SECONDS: Final = Backoff(first=0.005, limit=0.5)
@@ -56,7 +67,7 @@ class ClusterJob:
 
     async def status(self) -> MessageStatus:
         status = await self._queues_status()
-        if status.state == "unknown" and (outcome := await self._outcome()) is not None:
+        if status.state == "unknown" and (outcome := await self._outcome(status)) is not None:
             return outcome.status()
         return status
 
@@ -96,7 +107,7 @@ class ClusterJob:
         if status.state == "discarded":
             return Ending(status, None)
         try:
-            return Ending(status, await self._outcome())
+            return Ending(status, await self._outcome(status))
         except RaftqError:
             if status.state != "dead":
                 raise
@@ -111,10 +122,25 @@ class ClusterJob:
             return UNKNOWN
         return status
 
-    async def _outcome(self) -> Outcome | None:
+    async def _outcome(self, status: MessageStatus) -> Outcome | None:
         if not self.keeps_result:
             return None
-        return await _read_outcome(self._results, self._job_id, self._call_id)
+        records = await self._results.read(self._job_id.token)
+        if self._call_id is None and self._receipt is not None and self._receipt.duplicate:
+            own = latest_outcome(records, self.id, None, queue_id=self._receipt.queue_id)
+            if own is None and status.state == "unknown":
+                return None  # Nothing shows that another queue's record is of this job.
+            self._call_id = own.call_id if own else await self._original_call_id()
+        return latest_outcome(records, self.id, self._call_id)
+
+    async def _original_call_id(self) -> str | None:
+        """After a restore, the original's record names another queue, as a deleted namesake's does."""
+        queue, partition, offset, _ = self._job_id
+        with suppress(AccessDenied, QueueNotFound, MalformedTask):
+            stored = await read_stored(self._client, queue, partition=partition, offset=offset)
+            if stored is not None:
+                return decode(stored.message.body).id
+        return None
 
 
 class ClusterJobs:
@@ -176,7 +202,7 @@ class ClusterJobs:
                         call_id=call.id,
                         keeps_result=keeps_result,
                     )
-        outcome = await _read_outcome(self._results, job_id, call_id=None)
+        outcome = latest_outcome(await self._results.read(job_id.token), str(job_id), None)
         if outcome is None:
             raise not_found(job_id)
         return self._track(job_id, None, outcome.task, call_id=outcome.call_id, keeps_result=True)
@@ -207,13 +233,18 @@ class ClusterBackend(ClusterJobs):
     def __init__(self, settings: Settings, tasks: Registry) -> None:
         thread = ClientThread(settings.url, settings.client)
         super().__init__(thread.client, settings, tasks)
-        self.run = thread.run
+        self._thread = thread
+        self._addresses = parse_url(settings.url).addresses
         self.run_async = thread.run_async
         self.close = thread.close
 
-
-async def _read_outcome(results: ResultLog, job_id: JobId, call_id: str | None) -> Outcome | None:
-    return latest_outcome(await results.read(job_id.token), str(job_id), call_id)
+    def run(self, work: Coroutine[Any, Any, Result]) -> Result:
+        try:
+            refuse_deadlock(self._addresses)
+        except InvalidArgument:
+            work.close()
+            raise
+        return self._thread.run(work)
 
 
 @lru_cache(256)

@@ -7,7 +7,8 @@ Rules:
 3. The record of the latest delivery counts, not the latest one written. A worker that has lost its
    message can finish long after the one that took it over.
 4. With a dedup id, a job can have the id of one in a deleted queue. A reader that knows its call ignores the
-   records of other calls. Any other reader takes those of the call that was sent last.
+   records of other calls. The sender of a duplicate learns the call from its own queue's record or message.
+   Any other reader takes those of the call that was sent last.
 """
 
 import json
@@ -93,14 +94,20 @@ def decode_outcome(record: bytes) -> Outcome:
     return msgspec.convert(json.loads(record), Outcome)
 
 
-def latest_outcome(records: Iterable[bytes], job_id: str, call_id: str | None) -> Outcome | None:
-    """Apply rules 3 and 4 to a key's records, oldest first."""
+def latest_outcome(
+    records: Iterable[bytes], job_id: str, call_id: str | None, *, queue_id: int | None = None
+) -> Outcome | None:
+    """Apply rules 3 and 4 to a key's records, oldest first. None matches any call or queue."""
     latest = None
     for record in records:
         with suppress(ValueError, RecursionError):  # Another program has written it.
             outcome = decode_outcome(record)
             is_own = outcome.id == job_id and (call_id is None or outcome.call_id == call_id)
-            if is_own and (latest is None or _replaces(outcome, latest)):
+            if (
+                is_own
+                and queue_id in (None, outcome.queue_id)
+                and (latest is None or _replaces(outcome, latest))
+            ):
                 latest = outcome
     return latest
 

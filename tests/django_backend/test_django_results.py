@@ -240,6 +240,10 @@ def test_a_duplicate_does_not_take_a_result_from_a_deleted_queue(
         with working():
             until(lambda: seen(duplicate) == ("SUCCESSFUL",))
         assert duplicate.return_value == "new"
+        client.delete_queue(queue, force=True)
+        first, never_run = echo.enqueue("newest"), echo.enqueue("newest")
+        client.delete_queue(queue, force=True)
+        assert seen(never_run) == seen(first) == ("READY",)
 
 
 def test_an_abandoned_task_of_an_older_worker_is_ready(echo, client, queue, prefix):

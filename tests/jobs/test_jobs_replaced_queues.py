@@ -108,14 +108,32 @@ def test_a_refused_call_does_not_repeat_a_warning(jobs, client, queue, caplog):
 def test_a_job_does_not_take_the_result_of_one_with_its_id_in_a_deleted_queue(jobs, client, queue):
     task = jobs.task(keep_result=True, dedup_id="same")(echo)
     old = task.enqueue("old")
+    old_duplicate = task.enqueue("old")
     jobs.worker(burst=True).run()
     client.delete_queue(queue, force=True)
     new = task.enqueue("new")
+    new_duplicate = task.enqueue("new")
     assert new.id == old.id
     client.delete_queue(queue, force=True)
     assert old.result(WAIT) == "old"
-    with pytest.raises(JobNotFound):
-        new.result(WAIT)
+    for job in (new, new_duplicate):
+        assert job.status().state == "unknown"
+        with pytest.raises(JobNotFound):
+            job.result(WAIT)
+    task.enqueue("newest")
+    jobs.worker(burst=True).run()
+    assert old_duplicate.result(WAIT) == "old"
+
+
+def test_a_duplicate_that_no_worker_has_run_has_no_result(jobs, client, queue):
+    task = jobs.task(keep_result=True, dedup_id="same")(echo)
+    task.enqueue("old")
+    jobs.worker(burst=True).run()
+    client.delete_queue(queue, force=True)
+    task.enqueue("new")
+    client.ack(client.receive(queue, wait=WAIT))
+    with pytest.raises(JobNotFound, match="does not have its result"):
+        task.enqueue("new").result(WAIT)
 
 
 def test_a_late_record_from_a_deleted_queue_does_not_replace_a_result():
@@ -135,6 +153,8 @@ def test_jobs_keep_their_ids_and_results_through_a_restore(
 
     task = jobs.task(keep_result=True)(echo)
     finished = task.enqueue("finished")
+    once = jobs.task(name="once", keep_result=True, dedup_id="same")(echo)
+    once.enqueue("original")
     jobs.worker(burst=True).run()
     waiting = task.enqueue("waiting")
     backup("create")
@@ -142,6 +162,7 @@ def test_jobs_keep_their_ids_and_results_through_a_restore(
     client.delete_queue(log, force=True)
     backup("restore", "--queue", queue, "--queue", log)
     assert waiting.status().state == "ready"
+    assert once.enqueue("duplicate").result(WAIT) == "original"
     jobs.worker(burst=True).run()
     for job, value in ((finished, "finished"), (waiting, "waiting")):
         assert job.result(WAIT) == jobs.get(job.id).result(WAIT) == value

@@ -584,3 +584,19 @@ def test_the_connection_follows_the_variable(cluster, prefix, monkeypatch):
         task.enqueue(1)
     assert job.status().state == "ready"
     jobs.close()
+
+
+def test_a_blocking_call_on_the_loop_of_its_own_node_is_refused(jobs, create, tmp_path):
+    async def main():
+        async with Node(data=tmp_path) as node:
+            embedded = create()
+            embedded.configure(node.url)
+            job = await embedded.task(name="idle")(lambda: None).aenqueue()
+            with pytest.raises(raftq.InvalidArgument, match="await its async form"):
+                job.result(timeout=1)
+            assert (await asyncio.to_thread(job.status)).state == "ready"
+            elsewhere = jobs.task(name="idle")(lambda: None).enqueue()
+            assert elsewhere.status().state == "ready"
+            await embedded.aclose()
+
+    asyncio.run(main())

@@ -7,4 +7,5 @@
 - `crowding`: holds large writes back while a group is overloaded.
 - `displacing`: lets acks pass a receive that waits for a node's memory.
 - `misuse`: errors for a closed, forked or wrong-loop client.
+- `own_loop`: refuses a blocking call to an embedded node on the caller's event loop.
 """

@@ -20,9 +20,6 @@ ASK_SECONDS: Final = 2.0
 _OUTAGE_SECONDS: Final = 5.0
 """After a failed lookup, none is tried for this long. A page with many results would wait for each."""
 
-UNAVAILABLE: Final = MessageStatus("unknown", reason="unavailable")
-"""The status in an outage, when the queue may still know the task."""
-
 _failed_at: Final = WeakKeyDictionary[BackendQueues, float]()
 
 
@@ -64,9 +61,7 @@ def status_at(cluster: BackendQueues, position: Position) -> MessageStatus:
     """The status is "unknown" in an outage, on older nodes and in a federation."""
     failed_at = _failed_at.get(cluster)
     is_down = failed_at is not None and time.monotonic() - failed_at < _OUTAGE_SECONDS
-    if is_down:
-        return UNAVAILABLE
-    if cluster.queues.settings.is_federated:
+    if is_down or cluster.queues.settings.is_federated:
         return UNKNOWN
     request = cluster.thread.client.message_status(
         position.queue,
@@ -80,6 +75,5 @@ def status_at(cluster: BackendQueues, position: Position) -> MessageStatus:
     except RaftqError as error:
         if error.retriable:
             _failed_at[cluster] = time.monotonic()
-            return UNAVAILABLE
         return UNKNOWN
     return statuses[0]
