@@ -9,6 +9,7 @@ import threading
 import time
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
+from functools import wraps
 from pathlib import Path
 
 import django_in_process as here
@@ -53,6 +54,16 @@ def pack(order):
 def send_mail():
     if not mail_server["is_up"]:
         raise ConnectionRefusedError
+
+
+def with_session(function):
+    return wraps(function)(lambda *args: function("session", *args))
+
+
+@base.task
+@with_session
+def greet(session, user, template="welcome"):
+    calls.put((session, user, template))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -247,6 +258,67 @@ def test_a_row_that_is_sent_twice_is_delivered_once(with_outbox, stored, options
         relay_once()
     assert sorted(stored()) == ([1, 2, 3] if "dedup_id" in options else [1, 2, 3, 3])
     assert not rows.exists()
+
+
+def test_a_dedup_id_follows_its_argument_through_a_decorator(with_outbox, stored):
+    with with_outbox(tasks={greet.module_path: {"dedup_id": "{user}"}}):
+        for user in (1, 2, 1):
+            greet.enqueue(user, "hello")
+    assert stored() == [1, "hello", 2, "hello"]
+
+
+def keyed_by_first_letter(**queue_options):
+    return {"tasks": {pack.module_path: {"key": "{order[0]}"}}, "queue_options": queue_options}
+
+
+def enqueue_in_transaction(order):
+    with transaction.atomic(DATABASE):
+        pack.enqueue(order)
+
+
+def leave_as_after_a_crash(order):
+    with failing(OutgoingTask, "send", SystemExit()), suppress(SystemExit):
+        pack.enqueue(order)
+
+
+@pytest.mark.parametrize(
+    "enqueue",
+    [pack.enqueue, async_to_sync(pack.aenqueue), enqueue_in_transaction],
+    ids=["sync", "async", "atomic"],
+)
+def test_no_task_overtakes_a_row_with_its_key(with_outbox, stored, enqueue):
+    with with_outbox(**keyed_by_first_letter(ordering="key")):
+        leave_as_after_a_crash("a1")
+        for order in ("a2", "b1", "a3"):
+            enqueue(order)
+        relay_once()
+        assert stored() == ["b1"]
+        for age, row in enumerate(rows.order_by("id"), 1):  # The oldest becomes due last.
+            rows.filter(id=row.id).update(relay_at=Now() - timedelta(seconds=age))
+        relay_once()
+        enqueue("a4")
+    assert stored() == ["a1", "a2", "a3", "a4"]
+    assert not rows.exists()
+
+
+def test_a_refused_row_holds_up_only_its_key(with_outbox, stored, monkeypatch):
+    monkeypatch.setattr(relay, "_BATCH_ROWS", 2)
+    monkeypatch.setattr(relay, "_POLL_SECONDS", 60)
+    with with_outbox(**keyed_by_first_letter(ordering="key")):
+        with outage():
+            for order in ("a1", "a2", "a3", "a4", "b1"):
+                pack.enqueue(order)
+        rows.filter(id=rows.earliest("id").id).update(body=b"malformed")
+        pack.get_backend().outbox_relay().relay_all()
+    assert stored() == ["b1"]
+
+
+def test_a_tenant_of_a_fair_queue_does_not_wait_for_its_rows(with_outbox, stored):
+    with with_outbox(**keyed_by_first_letter(fair=True)):
+        pack.enqueue("a1")
+        leave_as_after_a_crash("a2")
+        pack.enqueue("a3")
+    assert stored() == ["a1", "a3"]
 
 
 def test_a_relayed_task_keeps_its_time_and_key(with_outbox, cluster, client, prefix):

@@ -85,6 +85,11 @@ class BackendQueues:
         """Create the queue if it is missing, and return it as it was last seen."""
         return self.queues.known(queue_name) or self.thread.run(self.queues.summary(queue_name))
 
+    def may_order_by_key(self, queue_name: str) -> bool:
+        """It makes no request, so it is True for a queue that this process has not seen yet."""
+        queue = self.queues.known(queue_name)
+        return queue is None or is_ordered_by_key(queue)
+
     def check_deduplicates(self, queue_name: str) -> None:
         """Raises: InvalidArgument if the queue would deliver a task that the outbox sends twice."""
         if _outbox_problem(self.summary(queue_name)):

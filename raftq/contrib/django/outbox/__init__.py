@@ -9,6 +9,8 @@ Rules:
    once, and no row is locked.
 3. Nothing raises after the commit, because the caller would take a task that will run for lost.
    Only the caller's own soft time limit does.
+4. On a queue that is ordered by key, no row is sent while an earlier one has its key. Otherwise the
+   first task after an outage would run before those that wait for the relay.
 
 models   the table
 rows     its queries

@@ -1,7 +1,8 @@
 """A worker's thread that sends the rows that are left in the outbox.
 
 Every worker relays all rows of its backend, each queue's oldest first. An outage pauses a queue and
-leaves its rows in order. A row that the cluster refuses is postponed, so that it blocks no other.
+leaves its rows in order. A row that the cluster refuses is postponed, so that it blocks only
+its own key, and only on a queue that is ordered by key.
 """
 
 import logging
@@ -105,10 +106,26 @@ class Relay:
             if self._outages.is_paused(queue_name):
                 continue
             batch = self._rows.due(queue_name, limit=_BATCH_ROWS)
-            is_finished = all(self._relay(row) for row in batch)
+            is_finished = all(self._relay(row) for row in self._in_key_order(batch))
             if is_finished and len(batch) == _BATCH_ROWS:
                 has_more = True
         return has_more
+
+    def _in_key_order(self, batch: list[Any]) -> Iterator[Any]:
+        """Apply rule 4. The caller deletes or postpones each row before it takes the next."""
+        tried: set[int] = set()
+        for row in batch:
+            while row.id not in tried:
+                earlier = self._rows.first_before(row) if self._keeps_order(row) else None
+                if earlier is not None and (earlier.id in tried or not earlier.is_due):
+                    self._rows.postpone_key(row, seconds=_POLL_SECONDS)
+                    break
+                first = earlier or row
+                tried.add(first.id)
+                yield first
+
+    def _keeps_order(self, row: Any) -> bool:
+        return row.key is not None and self._cluster.may_order_by_key(row.queue_name)
 
     def _relay(self, row: Any) -> bool:
         """Return whether to go on with the next row of its queue."""

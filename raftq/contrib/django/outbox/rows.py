@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from django import db
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.db.models import Count, F, Min
+from django.db.models import Count, F, Min, Q
 from django.db.models.functions import Now
 from django.utils import timezone
 
@@ -75,6 +75,19 @@ class OutboxRows:
         if not str(task_id).isalnum():
             return None
         return self._all().filter(task_id=task_id).first()
+
+    def first_before(self, row: Any) -> Any:
+        """The oldest earlier row with its key, or None. Its `is_due` says whether a relay may send it."""
+        earlier = self._with_key_of(row).filter(id__lt=row.id)
+        return earlier.annotate(is_due=Q(relay_at__lte=Now())).order_by("id").first()
+
+    def postpone_key(self, row: Any, *, seconds: float) -> None:
+        """Postpone it and the later rows of its key, so that they do not fill each batch of the relay."""
+        waiting = self._with_key_of(row).filter(id__gte=row.id, relay_at__lte=Now())
+        waiting.update(relay_at=Now() + timedelta(seconds=seconds))
+
+    def _with_key_of(self, row: Any) -> Any:
+        return self._all().filter(queue_name=row.queue_name, key=bytes(row.key))
 
     def delete(self, task_id: str) -> bool:
         """Return False if another process has deleted the row."""

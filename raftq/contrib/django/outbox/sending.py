@@ -39,6 +39,10 @@ class QueueUnavailable(Exception):
     """A send was not tried, because an earlier one to its queue has just failed."""
 
 
+class EarlierTaskWaits(Exception):
+    """A send was not tried, because of rule 4."""
+
+
 class Outages:
     """A circuit breaker for each queue.
 
@@ -82,18 +86,21 @@ class Outbox:
         self, rows: OutboxRows, cluster: BackendQueues, announce: Callable[[Any], object]
     ) -> None:
         self._rows = rows
+        self._cluster = cluster
         self._announce = announce
         self._outages = _outages.setdefault(cluster, Outages())
 
     def enqueue(self, outgoing: OutgoingTask) -> None:
         """Raises: RaftqError if the task is not valid, or the database's error."""
         if self._add(outgoing):
-            self._settle(outgoing, self._send(outgoing))
+            self._settle(outgoing, self._obstacle(outgoing) or self._send(outgoing))
 
     async def aenqueue(self, outgoing: OutgoingTask) -> None:
         """The queries need the thread that owns the transactions. The send must not hold it up."""
         if await sync_to_async(self._add)(outgoing):
-            failure = await sync_to_async(self._send, thread_sensitive=False)(outgoing)
+            failure = await sync_to_async(self._obstacle)(outgoing) if outgoing.key else None
+            if failure is None:
+                failure = await sync_to_async(self._send, thread_sensitive=False)(outgoing)
             await sync_to_async(self._settle)(outgoing, failure)
 
     def _add(self, outgoing: OutgoingTask) -> bool:
@@ -128,7 +135,20 @@ class Outbox:
             _warn_of_leftover(outgoing, error)
             return
         if is_committed:
-            self._settle(outgoing, self._send(outgoing))
+            self._settle(outgoing, self._obstacle(outgoing) or self._send(outgoing))
+
+    @reraising_soft_limit()
+    def _obstacle(self, outgoing: OutgoingTask) -> Exception | None:
+        """Why rule 4 leaves the task to the relay. It does not wait for the cluster."""
+        queue_name = outgoing.result.task.queue_name
+        if outgoing.key is None or not self._cluster.may_order_by_key(queue_name):
+            return None
+        try:
+            row = self._rows.find(outgoing.result.id)
+            earlier = row and self._rows.first_before(row)
+        except Exception as error:
+            return error
+        return EarlierTaskWaits(f"it follows the task {earlier}") if earlier else None
 
     def _send(self, outgoing: OutgoingTask) -> Exception | None:
         """Return why it failed. It does not use the outbox's database."""
@@ -148,7 +168,7 @@ class Outbox:
                 self._rows.leave_to_relay(outgoing.result.id, failure)
         except Exception as error:
             failure = failure or error
-        if failure is not None:
+        if failure is not None and not isinstance(failure, EarlierTaskWaits):
             _warn_of_leftover(outgoing, failure)
         self._announce(outgoing.result)
 
