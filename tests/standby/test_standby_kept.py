@@ -81,9 +81,15 @@ def test_a_single_run_fails_if_it_leaves_out_an_unfinished_restore(sites):
     sites.run(scenario)
 
 
-def test_a_restored_queue_does_not_replace_a_newer_standby(sites):
+@pytest.mark.parametrize("later_restores", [0, 3])
+def test_a_restored_queue_does_not_replace_a_newer_standby(sites, monkeypatch, later_restores):
+    monkeypatch.setattr("raftq.metadata.partition_moves.FINISHED_KEPT", 1)
+
     async def scenario(east, west):
         repository = new_repository()
+        await east.create_queue("other")
+        other_backup = await create(east, repository)
+        await east.delete_queue("other")
         await east.create_queue("q")
         await east.send("q", b"0")
         backup = await create(east, repository)
@@ -91,6 +97,9 @@ def test_a_restored_queue_does_not_replace_a_newer_standby(sites):
         await sync(east, west)
         await east.delete_queue("q", force=True)
         await restore(east, repository, backup)
+        for _ in range(later_restores):
+            await restore(east, repository, other_backup)
+            await east.delete_queue("other")
         with pytest.raises(QueueExists, match="promote the standby to keep them"):
             await sync(east, west)
         assert (await west.describe_queue("q")).depth == 2

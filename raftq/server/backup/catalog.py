@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from raftq.errors import InvalidArgument
 from raftq.limits import KIB
 from raftq.metadata import MetadataMachine, Queue, commands
-from raftq.metadata.records import OUTSIDE, Settings, TransactionUse
+from raftq.metadata.records import OUTSIDE, QueueHistory, Settings, TransactionUse
 from raftq.security import scram
 from raftq.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.server.access.master_keys import MasterKeys
@@ -132,15 +132,13 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> Iterator[bytes]:
     catalog = _empty_catalog(metadata, cluster)
     importing = {row.queue for row in metadata.standbys.values() if not row.move}
     left_out = {row.queue for row in metadata.departures.values() if row.has_left and row.move}
-    imported = set()
     for row in metadata.partition_moves():
         if row.phase == "copying" and row.parts[0].source == OUTSIDE:
             importing.add(row.parts[0].queue)
         elif not row.is_finished:
             catalog["obstacle"] = f"move {row.move} has not finished; see `raftq queue moves`"
-        if row.phase == "switched" and row.parts[0].source == OUTSIDE:
-            imported.add(row.parts[0].queue)
     uses, queues = dict(metadata.transaction_use), metadata.queues()
+    histories = metadata.queue_history.copy()
     pending, separator = b'{"queues":[', b""
     for start in range(0, len(queues), SLICE_QUEUES):
         if start:
@@ -155,7 +153,8 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> Iterator[bytes]:
                 catalog["incomplete"].append(each.name)
             if each.queue not in importing:
                 rows.append(_row(each, uses.get(each.queue)))
-                catalog["imported"] += [each.name] if each.queue in imported else []
+                if _was_imported(histories.get(each.queue)):
+                    catalog["imported"].append(each.name)
                 if each.adding:
                     catalog["obstacle"] = f"queue {each.name!r} is growing"
         if rows:
@@ -163,6 +162,12 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> Iterator[bytes]:
             separator = b","
     rest = {name: value for name, value in catalog.items() if name != "queues"}
     yield pending + b"]," + msgspec.json.encode(rest)[1:]
+
+
+def _was_imported(history: QueueHistory | None) -> bool:
+    """The cluster's list of moves would not do: one large restore pushes its own first queues out."""
+    moves = history.moves if history else ()
+    return any(move.is_switched and move.source == OUTSIDE for move in moves)
 
 
 def _empty_catalog(metadata: MetadataMachine, cluster: int) -> ops.Catalog:

@@ -59,7 +59,7 @@ class Catalog(TypedDict):
     """`obstacle` says why a cut may miss a queue now. `settings` has those that differ from their defaults.
 
     `incomplete` names the queues whose messages have yet to arrive from a backup or another cluster.
-    `imported` names those that have arrived, as far as the list of moves goes back.
+    `imported` names those that have arrived, as far as each queue's own history of moves goes back.
     The queues in `deleting` may still have messages for their dead-letter queues.
     `forwarding` has those of them whose delete is forced, each with the name of its dead-letter queue.
     Those in `creating` may lack some of their partitions.
