@@ -4,11 +4,14 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
+from types import SimpleNamespace
+
 from raftq.batch import Stamp
 from raftq.spark.audits.acknowledged import LogExtent, _Bucket
 from raftq.spark.audits.buckets import BatchRecord
 from raftq.spark.audits.stored import StateLoad
 from raftq.spark.audits.tally import Tally
+from raftq.spark.backups.scan import LedgerReceipt, Scanned, _Digests
 from raftq.spark.ledger import Row
 from raftq.spark.logs.copies import GroupCopies, choose, note
 
@@ -55,7 +58,10 @@ def single_at(offset, *, group, index, chain):
 
 
 @pytest.mark.parametrize("offsets", [(0, 4), (4, 9)])
-def test_a_send_that_was_retried_after_a_move_is_found_in_its_singles(offsets):
+@pytest.mark.parametrize(("producer", "present"), [(1, 2), (0, 0)])
+def test_the_singles_of_a_send_that_was_retried_after_a_move_are_known_by_their_producer(
+    offsets, producer, present
+):
     load = StateLoad(queue=7, partition=0, index=90, chain=b"load")
     extent = LogExtent(held={}, loads={load}, bounds={}, unkept={})
     stored = [single_at(offset, group=SOURCE, index=5, chain=None) for offset in offsets]
@@ -69,7 +75,7 @@ def test_a_send_that_was_retried_after_a_move_is_found_in_its_singles(offsets):
         chain=load.chain,
         group=TARGET,
         digest=123,
-        producer=1,
+        producer=producer,
         epoch=0,
         sequence=0,
     )
@@ -78,5 +84,16 @@ def test_a_send_that_was_retried_after_a_move_is_found_in_its_singles(offsets):
     bucket.check([row])
     assert tally.findings == []
     assert list(bucket.unrecorded()) == []
-    assert tally.figures["acknowledged", "present"] == 2
-    assert tally.figures["acknowledged", "unchecked"] == 8
+    assert tally.figures["acknowledged", "present"] == present
+    assert tally.figures["acknowledged", "unchecked"] == 10 - present
+
+
+@pytest.mark.parametrize(
+    ("producer", "sequence", "is_lost"), [(1, 24, False), (2, 24, True), (1, 34, True)]
+)
+def test_a_single_of_another_send_does_not_hide_a_loss_from_a_backup(producer, sequence, is_lost):
+    receipt = LedgerReceipt(start=10, stop=20, digest=123, producer=1, sequence=20)
+    single = SimpleNamespace(count=1, header=SimpleNamespace(producer=producer, sequence=sequence))
+    found = Scanned()
+    _Digests([receipt], found).add(14, single)
+    assert found.altered == ([receipt] if is_lost else [])

@@ -36,6 +36,7 @@ Rules:
 7. A replica may have split a kept batch into *singles*, one for each message that it still keeps, and a move
    copies those. A row has one digest for all its bodies, so they are compared by producer and sequence
    number instead. Otherwise the singles of a later send would pass for a lost one that had their offsets.
+   Without a producer, as in a transaction, a single counts only if it comes from the row's index.
    Where some replica has the whole batch, its singles are ignored, or their messages would count twice.
 """
 
@@ -613,8 +614,12 @@ class _Bucket:
             incomplete.count_outcomes(self._extent, self._tally)
 
     def _chosen_singles(self, row: Row) -> _Ranges:
-        singles = self._singles_of(row)
-        return [(single.offset, single.offset + 1) for single in singles if single.is_chosen]
+        return [
+            (single.offset, single.offset + 1)
+            for single in self._singles_of(row)
+            if single.is_chosen
+            and ((row.producer and single.producer) or single.index == row.index)
+        ]
 
     def _report_missing(self, row: Row, group: int | None, text: str) -> None:
         detail = f"missing: {text}"

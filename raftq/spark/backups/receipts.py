@@ -70,7 +70,7 @@ class _ReceiptRouter:
         if not row.count:
             return
         key, start, stop = row[:2], row.offset, row.offset + row.count
-        receipt = start, stop, row.digest
+        receipt = start, stop, row.digest, row.producer, row.sequence
         output.add((*key, buckets_of(start, stop).start), receipt)
         if ranges := self._ranges.get(key):
             near = ranges[bisect_right(self._reach[key], start) : bisect_left(ranges, (stop,))]
@@ -85,7 +85,13 @@ def _list_scans(count: int, output: Output) -> None:
 
 
 def _distinct(items: Iterable[Any]) -> list[LedgerReceipt]:
-    return sorted(map(LedgerReceipt._make, set(items) - {None}), key=lambda each: each[:2])
+    """Two ledgers may have one send, and only one of them its sender."""
+    receipts = map(LedgerReceipt._make, set(items) - {None})
+    by_sender = sorted(
+        receipts, key=lambda each: (bool(each.producer), each.producer, each.sequence)
+    )
+    by_content = {(each.start, each.stop, each.digest): each for each in by_sender}
+    return sorted(by_content.values(), key=lambda each: each[:2])
 
 
 def _scan(
@@ -102,8 +108,7 @@ def _scan(
             receipts = _distinct(items)
             is_anonymous = complete.speaks_for(scan.share.place.queue, None)
             acked = ExpectedOffsets(() if is_anonymous else named, [each[:2] for each in receipts])
-            digested = [each for each in receipts if each.digest is not None]
-            scan = ScanPieces(scan.share, digested, acked if named or is_anonymous else None)
+            scan = ScanPieces(scan.share, receipts, acked if named or is_anonymous else None)
         found.append((number, scan.run(repository)))
     return found
 
@@ -117,5 +122,5 @@ def check_receipts(
         if contents := saved.get(key[:2]):
             contents.check(_distinct(items), tally, are_before_cut=are_before_cut)
         elif key[0] != _SCAN:
-            unsaved[key[:2]] += sum(stop - start for start, stop, _ in _distinct(items))
+            unsaved[key[:2]] += sum(each.stop - each.start for each in _distinct(items))
     return tally, unsaved

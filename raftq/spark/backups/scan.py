@@ -19,11 +19,21 @@ _UNSIGNED = (1 << 64) - 1
 
 
 class LedgerReceipt(NamedTuple):
-    """The offsets in a row of a ledger, and the digest of their bodies if it has one."""
+    """The offsets in a row of a ledger, the digest of their bodies if it has one, and their sender or 0."""
 
     start: int
     stop: int
     digest: int | None
+    producer: int = 0
+    sequence: int = 0
+
+    def is_other_send(self, offset: int, header: batch.Header) -> bool:
+        """Whether the batch at one of its offsets has another sender, or another number of its own."""
+        if not self.producer or not header.producer:
+            return False
+        if header.producer != self.producer & _UNSIGNED:
+            return True
+        return self.sequence > 0 and header.sequence != self.sequence + offset - self.start
 
 
 class SequenceRun(NamedTuple):
@@ -75,7 +85,7 @@ class ScanPieces(NamedTuple):
 
     share: BackupShare
     receipts: Sequence[LedgerReceipt] = ()
-    """Those with a digest that overlap the share, by offset."""
+    """Those that overlap the share, by offset."""
     expected: ExpectedOffsets | None = None
 
     def run(self, repository: Repository) -> Scanned:
@@ -158,14 +168,22 @@ class _Digests:
             begun.append((receipt, receipt.start, xxh3_64()))
         self._begun = []
         for receipt, position, digest in begun:
-            if not start <= position < stop:
+            if receipt.stop <= start:
+                continue
+            # Of a split batch, only some singles may be left, and those never complete the digest.
+            is_single = messages.count == 1 and receipt.stop - receipt.start > 1
+            if is_single and receipt.is_other_send(start, messages.header):
+                self._found.altered.append(receipt)
+                continue
+            if receipt.digest is None or not start <= position < stop:
+                self._begun.append((receipt, position, digest))
                 continue
             digest.update(
                 b"".join(messages.bodies(position - start, min(receipt.stop, stop) - start))
             )
             if receipt.stop > stop:
                 self._begun.append((receipt, stop, digest))
-            elif digest.intdigest() == (receipt.digest or 0) & _UNSIGNED:
+            elif digest.intdigest() == receipt.digest & _UNSIGNED:
                 self._found.compared += receipt.stop - receipt.start
             else:
                 self._found.altered.append(receipt)

@@ -75,7 +75,7 @@ class PartitionContents(NamedTuple):
     ) -> None:
         figures = tally.figures["acknowledged"]
         for receipt in receipts:
-            start, stop, _ = receipt
+            start, stop = receipt.start, receipt.stop
             if start >= self.end and not are_before_cut:
                 figures["after_cut"] += stop - start
                 continue
