@@ -104,7 +104,9 @@ def test_bounds_choose_the_messages_and_an_export_continues_after_them(saved, tm
     assert played(tmp_path) == within
     with pytest.raises(OffsetOutOfRange, match=r"offsets \d+ to \d+ of queue 'orders'"):
         export(saved.archive, tmp_path, queues=["orders"], since=later)
-    export(saved.archive, tmp_path, queues=["orders"], since=since)
+    assert not export(saved.archive, tmp_path, queues=["orders"], since=since).warnings
+    [warning] = export(saved.archive, tmp_path, queues=["orders"]).warnings
+    assert "from before the start of this export" in warning
     assert played(tmp_path) == {
         key: [row for row in rows if row["log_time"] >= since] for key, rows in whole.items()
     }

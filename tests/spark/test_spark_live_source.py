@@ -456,3 +456,14 @@ def test_a_deleted_queue_is_data_loss(cluster, stream):
         micro_batch(stream(names), start)
     with pytest.warns(UserWarning, match=gone):
         assert query() == micro_batch(stream(names, failOnDataLoss="false"), start)[1] == [0, 1]
+
+
+def test_a_read_can_leave_out_duplicates(cluster):
+    name = cluster.queue(1, dedup_window=3600)
+    cluster.client.send_many(name, [b"1", b"2", b"3"], dedup_id=["a", "b", "a"])
+    cluster.client.send(name, b"4", dedup_id="b")
+    cluster.client.send(name, b"5")
+    assert numbers(read(cluster.options(name))) == [0, 1, 2, 3, 4, 5]
+    for tasks in ("1", "6"):
+        options = cluster.options(name, skipDuplicates="true", minPartitions=tasks)
+        assert numbers(read(options)) == [0, 1, 2, 5]

@@ -664,3 +664,22 @@ def test_jobs_of_two_users_write_to_one_queue(tmp_path, monkeypatch):
             login = {"user": user, "password": password}
             writer = QueueWriter(options | login | {"writeId": user}, SCHEMA)
             assert writer.write_task(iter([rows([1])]), user, 0, 0) == Written(1, 0)
+
+
+def test_a_repeat_does_not_publish_again_what_another_task_stored_and_has_expired(cluster, run):
+    name = cluster.queue(retain_seconds=3600)
+    run(name, [[], [1, 2]], writeId="job", commit=False)
+    cluster.expire(name)
+    with pytest.raises(raftq.OffsetOutOfRange, match="stored 2 messages"):
+        run(name, [[1, 2]], writeId="job")
+    assert cluster.numbers(name) == []
+
+
+def test_a_repeat_goes_on_if_only_other_senders_messages_have_expired(cluster, plan, run):
+    name = cluster.queue(retain_seconds=3600)
+    first = plan(name, writeId="job")
+    cluster.fill(name, [99])
+    cluster.expire(name)
+    first.task(1, [rows([1, 2])])
+    run(name, [[1, 2, 3]], writeId="job")
+    assert cluster.numbers(name) == [1, 2, 3]

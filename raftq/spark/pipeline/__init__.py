@@ -6,6 +6,7 @@
     mirror_audit.py    compares a mirror with its source
     recordings/        the inputs of export and replay
     live.py, writing/  `format("raftq")` with the option `servers`: the source and the sink
+    duplicate_filter.py  the source's option `skipDuplicates`
     blocks.py          converts stored batches to Arrow and back
 
 Everything that runs in a task is plain Python and Arrow, and needs no JVM.

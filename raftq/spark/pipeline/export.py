@@ -18,7 +18,7 @@ from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
 from raftq.parsing import LOST_AND_FOUND
 from raftq.queue.structures.ranges import union
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline.interval_export import export_intervals
+from raftq.spark.pipeline.interval_export import export_intervals, older_messages
 from raftq.spark.pipeline.recordings import export_files, s3_files
 from raftq.spark.pipeline.recordings.export_files import Location
 from raftq.spark.pipeline.recordings.recording import (
@@ -123,6 +123,8 @@ def export(
             recording = replace(recording, queues=readable)
             before = {part for each in _partitions(root, recording) for part in each.parts}
             progress("exporting", 0, None)
+            if not recording.is_ordered:
+                warnings += older_messages(executors, manifest, recording)
             write = _export_in_order if recording.is_ordered else export_intervals
             skipped = write(executors, root, manifest, recording, failures)
         after = _partitions(root, recording)

@@ -14,7 +14,7 @@ Rules:
 """
 
 from collections.abc import Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -75,6 +75,46 @@ def export_intervals(
         with isolated(name, failures):
             missing += _finish(root, name, manifest.queues[name], allow_gaps=recording.allow_gaps)
     return missing
+
+
+def older_messages(executors: Tasks, manifest: ExportManifest, recording: Recording) -> list[str]:
+    """Warnings of the messages that the run is asked for and leaves out: an export grows only at its end."""
+    starts = {
+        (name, number): start
+        for name in recording.queues
+        for number, (start, _end) in manifest.queues[name].offsets.items()
+        if start > 0
+    }
+    shards = [
+        shard
+        for shard in recording.shards
+        if any(
+            key in starts and (offsets is None or offsets.start < starts[key])
+            for key, offsets in shard.offsets.items()
+        )
+    ]
+    found = executors.map(partial(_queues_with_older, starts), shards) if shards else []
+    return [
+        f"queue {name!r} has messages from before the start of this export, and they were left "
+        "out; export them to a new directory, or give a later --since"
+        for name in sorted({name for names in found for name in names})
+    ]
+
+
+async def _queues_with_older(starts: Mapping[QueuePartition, int], shard: Shard) -> set[str]:
+    """Only a read shows which of an interval's messages are in the span."""
+    names = set()
+    unseen = starts.keys() & shard.offsets.keys()
+    with suppress(Corrupted):  # The export reports damage in the intervals that it needs.
+        async with aclosing(shard.read(None, {})) as windows:
+            async for window in windows:
+                for key in [key for key in unseen if window.get(key)]:
+                    unseen.remove(key)
+                    if blocks.offsets_of(window[key][0]).start < starts[key]:
+                        names.add(key[0])
+                if not unseen:
+                    break
+    return names
 
 
 def _begin(root: Location, name: str, queue: ExportedQueue) -> dict[QueuePartition, Skipped]:

@@ -39,6 +39,7 @@ from raftq.spark.connection import Connection, iterate
 from raftq.spark.headers import header_maps
 from raftq.spark.options import EARLIEST, LATEST, LIVE, Options, Timestamp
 from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.duplicate_filter import DuplicateFilter
 from raftq.spark.tables import arrow_schema
 from raftq.spark.time_zones import parse_zone, zone_of_task
 from raftq.spark.versions import (
@@ -73,6 +74,7 @@ _OPTIONS: Final = (
     "maxOffsetsPerTrigger",
     "minPartitions",
     "failOnDataLoss",
+    "skipDuplicates",
     "table",
     "since",
     "until",
@@ -165,6 +167,7 @@ class _Source:
         self._connection = Connection.of(self._options)
         self._names = self._options.queues()
         self._fails = self._options.flag("failOnDataLoss")
+        self._skips_duplicates = self._options.choice("skipDuplicates", "false", "true") == "true"
         self._times = {
             side: found
             for side in ("starting", "ending")
@@ -315,6 +318,10 @@ class _Source:
                 for gap in skipped.around(range(position, offsets.start)):
                     self._data_loss(blocks.missing(task.queue.name, task.partition, gap, _ADVICE))
 
+        def lacks_records(offsets: range) -> None:
+            self._data_loss(blocks.missing(task.queue.name, task.partition, offsets, _ADVICE))
+
+        duplicates = DuplicateFilter(client.reads(task.queue), task.partition, lacks_records)
         end = task.offsets.stop
         old_gaps = blocks.OldGaps(
             client, task.queue, task.partition, _NO_END if task.is_pass else end
@@ -328,6 +335,8 @@ class _Source:
                 await check(run.offsets)
                 position = run.offsets.stop
                 for block in map(task.wanted_in, run.blocks):
+                    if self._skips_duplicates:
+                        block = await duplicates.originals(block)
                     if not len(block):
                         continue
                     if "body" in self._schema.names:

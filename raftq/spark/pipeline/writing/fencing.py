@@ -112,6 +112,10 @@ class RunFence:
         if self._token is not None:
             await self._counter("tasks", task + 1)
 
+    async def tasks(self) -> range:
+        """The task numbers under which any run may have published."""
+        return range(DRIVER, await self._counter("tasks"))
+
     async def commit(self) -> None:
         """Record that all tasks have ended, which spares the next version the fencing."""
         if self._token is not None:
@@ -119,7 +123,7 @@ class RunFence:
 
     async def _fence_partition(self, partition: int, prefixes: Sequence[str]) -> None:
         """Fence the producer of every task number, and record where their messages end."""
-        tasks = range(DRIVER, await self._counter("tasks"))
+        tasks = await self.tasks()
         end = 0
         for prefix, task in product(prefixes, tasks):
             last_offset = await self._fence_producer(partition, producer_name(prefix, task))

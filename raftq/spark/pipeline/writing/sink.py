@@ -182,7 +182,7 @@ class _Attempt:
         if self._written.published + self._written.skipped >= ROWS_PER_VERSION:
             raise InvalidArgument("a task writes fewer than 2**32 rows; repartition the DataFrame")
         if len(rows):
-            self._history.check_unmatched_rows_are_new()
+            await self._history.check_unmatched_rows_are_new()
         if self._seal is not None:
             rows = blocks.map_bodies(rows, self._seal)
         keyless = self._keyless % self._queue.open_partitions

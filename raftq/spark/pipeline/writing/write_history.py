@@ -91,6 +91,8 @@ class WriteHistory:
         self._earlier_offsets: list[range] = []
         self._is_superseded = False
         self._is_truncated = False
+        self._incomplete_partitions: set[int] = set()
+        """Those in which some of the offsets that earlier runs may have used are no longer stored."""
         self._lacks_removed = False
         """Whether messages that earlier runs may have stored were removed by key, and are compacted."""
 
@@ -207,24 +209,29 @@ class WriteHistory:
         if self._old.prefix in self._earlier_prefixes:
             states += await self._old.states(len(opened))
         found = StoredRows()
-        for partition, (producer, sequence, last_offset) in states:
-            version, remaining = divmod(sequence, ROWS_PER_VERSION)
-            if version != self._write.version or not remaining:
-                continue
-            if self._write.ends is not None and self._write.token is None:
-                # At feature level 1, an earlier run looks like an earlier attempt of this task.
-                self._check_query_is_known()
-            search = self._search(partition, range(last_offset + 1), {producer}, remaining)
-            async for block in search:
-                found.add(partition, block)
-                remaining -= len(block)
-            if remaining:
-                raise OffsetOutOfRange(
-                    f"an earlier attempt stored {remaining} messages in queue {self._queue.name!r}, "
-                    f"partition {partition} that {self._removers} has removed, so they cannot be "
-                    f"matched with rows; {_ADVICE}"
-                )
+        for partition, state in states:
+            await self._add_rows(found, partition, state)
         return found
+
+    async def _add_rows(self, found: StoredRows, partition: int, state: ProducerPosition) -> None:
+        """Add what one producer has stored in this version. Raises: OffsetOutOfRange."""
+        producer, sequence, last_offset = state
+        version, remaining = divmod(sequence, ROWS_PER_VERSION)
+        if version != self._write.version or not remaining:
+            return
+        if self._write.ends is not None and self._write.token is None:
+            # At feature level 1, an earlier run looks like an earlier attempt of this task.
+            self._check_query_is_known()
+        search = self._search(partition, range(last_offset + 1), {producer}, remaining)
+        async for block in search:
+            found.add(partition, block)
+            remaining -= len(block)
+        if remaining:
+            raise OffsetOutOfRange(
+                f"an earlier attempt stored {remaining} messages in queue {self._queue.name!r}, "
+                f"partition {partition} that {self._removers} has removed, so they cannot be "
+                f"matched with rows; {_ADVICE}"
+            )
 
     async def other_rows(self, own: StoredRows) -> StoredRows:
         """What earlier runs have stored, apart from `own`."""
@@ -237,7 +244,17 @@ class WriteHistory:
             found.exclude(own.positions())
         return found
 
-    def check_unmatched_rows_are_new(self) -> None:
+    async def _check_other_tasks(self, partition: int) -> None:
+        """The missing offsets may be those of other senders, so count what each task has stored.
+
+        Raises: OffsetOutOfRange.
+        """
+        for task in await self._fence.tasks():
+            name = producer_name(self._prefix, task)
+            if state := await self._client.producer_state(self._queue, partition, name):
+                await self._add_rows(StoredRows(), partition, state)
+
+    async def check_unmatched_rows_are_new(self) -> None:
         """Raises: OffsetOutOfRange if they may repeat messages that are no longer stored."""
         if self._lacks_removed:
             # Publishing such a row again would overwrite its key's newer value, or undo a deletion.
@@ -251,6 +268,8 @@ class WriteHistory:
                 f"{self._queue.name!r}, and retention has removed messages, so rows cannot be "
                 f"matched with what it stored; use a new writeId for new rows, or {_ADVICE}"
             )
+        while self._incomplete_partitions:
+            await self._check_other_tasks(self._incomplete_partitions.pop())
 
     async def _search(
         self, partition: int, within: range, producers: Collection[int], count: int | None = None
@@ -279,12 +298,15 @@ class WriteHistory:
                             yield blocks.decrypt(block, self._client.keyring, self._queue)
             # With a count, the caller notices by itself that messages are missing.
             if count is None and (gaps := list(united(stored).around(offsets))):
+                self._incomplete_partitions.add(partition)
                 removed = await self._client.removed(self._queue, partition, offsets)
                 self._lacks_removed |= any(map(removed.overlapping, gaps))
             if found == count or (is_passed and count is None):
                 return
             stop, step = offsets.start, 2 * step
-        self._is_truncated |= first > within.start
+        if first > within.start:
+            self._is_truncated = True
+            self._incomplete_partitions.add(partition)
 
 
 @lru_cache(maxsize=1)
