@@ -18,7 +18,7 @@ from raftq.client.api import Messages
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.leases import Leasing
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH_BYTES
-from raftq.client.consuming.reader import Reader
+from raftq.client.consuming.reader import DEFAULT_PARTITION, Reader
 from raftq.client.consuming.receive import Receiver, Receivers, check_receive
 from raftq.client.consuming.settle import DirectSettler, Settling
 from raftq.client.encryption import Keys
@@ -501,7 +501,7 @@ class BaseClient(
         self,
         queue: str,
         *,
-        partition: int | Literal["all"] = 0,
+        partition: int | Literal["all"] = DEFAULT_PARTITION,
         start: Start = "earliest",
         cursor: str | None = None,
         follow: bool = True,
@@ -513,6 +513,7 @@ class BaseClient(
         Args:
             queue: The name of the queue.
             partition: The number of a partition, or "all", which includes those added later.
+                The default draws a warning if the queue has several.
             start: "earliest", "latest", an offset (int) of one partition, or a time (an aware
                 `datetime`, or seconds since 1970 as a float). "latest" is the end when the reader
                 is opened: by this call of a blocking client, otherwise by `Reader.open`,

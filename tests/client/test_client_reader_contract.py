@@ -407,3 +407,16 @@ def test_readers_find_what_a_stalled_leader_has_committed_and_not_yet_written(wr
     with World(groups=1) as world:
         leader = world.leader(1)
         world.carry_out(scenario)
+
+
+def test_a_reader_warns_of_the_partitions_that_its_default_leaves_out(world, caplog):
+    async def scenario(client):
+        await client.create_queue("narrow")
+        await client.create_queue("wide", partitions=2)
+        await client.reader("narrow").open()
+        await client.reader("wide", partition=0).open()
+        assert "gets only the first" not in caplog.text
+        await client.reader("wide").open()
+        assert "'wide' gets only the first of its 2 partitions" in caplog.text
+
+    world.carry_out(scenario)

@@ -9,6 +9,7 @@ from support.server_world import CLIENT_PORT, NAMES, read_bodies
 from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, offsets_of
 
 from raftq import AsyncClient
+from raftq.client.administration.cursor_lags import lags_among_removed
 from raftq.client.browse import FINISHED, WAITING, Browser, Position
 from raftq.client.reading import requests
 from raftq.client.reading.duplicates import Duplicates
@@ -289,10 +290,12 @@ def test_a_cursor_does_not_lag_by_removed_messages(world):
             await client.reader("log", start=start, cursor=f"from-{start}").commit()
         lags = cursor_lags(world.leading("log")[1], "log")
         assert lags == {"from-0": len(LEFT), "from-8": 5, "from-15": 0}
-        shown = cursor_rows(await client.describe_queue("log"), await client.cursors("log"))
-        assert max(lag for *_, lag in shown) == len(LEFT)
+        log = await client.describe_queue("log")
+        shown = cursor_rows(log, await client.cursors("log"), await lags_among_removed(client, log))
+        assert {name: lag for name, *_, lag in shown} == lags
         reasons = " ".join(reason.text for reason in await client.why("log"))
         assert f"'from-0' is {len(LEFT)} behind" in reasons
+        assert "'from-8' is 5 behind" in reasons
         with pytest.raises(QueueNotEmpty, match=f"with {len(LEFT)} of {len(LEFT)} messages"):
             await client.delete_queue("log")
 

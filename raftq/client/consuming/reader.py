@@ -17,12 +17,12 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from operator import index
 from types import TracebackType
 from typing import Any, Final, Generic, Literal, Self
 
-from raftq.client.consuming.reconnect import Reconnect
+from raftq.client.consuming.reconnect import Reconnect, log
 from raftq.client.message import AnyMessage
 from raftq.client.options import Start, read_start
 from raftq.client.ports import SECOND_US
@@ -37,6 +37,13 @@ from raftq.wire.control import check_cursor
 WAIT_SECONDS: Final = 2.0
 """Shorter than one attempt, so that a long poll is never mistaken for an unresponsive node."""
 GROWTH_POLL_SECONDS: Final = 2.0
+
+
+class _Unchosen(int):
+    """Tells the default of an argument from an equal number that the caller has passed."""
+
+
+DEFAULT_PARTITION: Final[int] = _Unchosen(0)
 
 
 class Reader(Generic[AnyMessage]):
@@ -62,6 +69,7 @@ class Reader(Generic[AnyMessage]):
     ) -> None:
         self.queue = queue
         self.partition = _read_partition(partition)
+        self._has_chosen_partition = partition is not DEFAULT_PARTITION
         self.cursor = None if cursor is None else check_cursor(cursor)
         self._start = read_start(start)
         if partition == "all" and isinstance(self._start, int) and self._start:
@@ -181,6 +189,8 @@ class Reader(Generic[AnyMessage]):
                 raise InvalidArgument(
                     f"{self.queue!r} has {count} partitions; there is no partition {number}"
                 )
+        if not self._has_chosen_partition and len(reads.info.groups) > 1:
+            _warn_of_unread_partitions(self.queue, len(reads.info.groups))
         await self._add_partitions(reads, self._start)
         return reads
 
@@ -362,3 +372,13 @@ def _read_partition(partition: int | Literal["all"]) -> int | Literal["all"]:
         if (number := index(partition)) >= 0:
             return number
     raise InvalidArgument(f"partition must be a number from 0, or 'all', not {partition!r:.100}")
+
+
+@lru_cache(256)
+def _warn_of_unread_partitions(queue: str, count: int) -> None:
+    log.warning(
+        'a reader of %r gets only the first of its %d partitions; pass partition="all", or '
+        "partition=0 if that is meant",
+        queue,
+        count,
+    )

@@ -18,17 +18,21 @@ def without_unused_backlog(queue: QueueStats) -> QueueStats:
 
 
 def cursor_rows(
-    queue: QueueDescription, cursors: Mapping[str, Mapping[int, int]]
+    queue: QueueDescription,
+    cursors: Mapping[str, Mapping[int, int]],
+    exact_lags: Mapping[tuple[str, int], int] = {},
 ) -> list[tuple[str, int, int, int]]:
     """The name, partition, offset and lag of readers' cursors."""
     is_log = queue.config.get("retain") == "log"
-    return [
-        (name, row.partition, at, _lag(row, at, is_log=is_log))
-        for name, offsets in cursors.items()
-        if not is_marker(queue=queue.name, cursor=name)
-        for row in queue.partitions
-        if (at := offsets.get(row.partition)) is not None
-    ]
+    rows = []
+    for name, offsets in cursors.items():
+        if is_marker(queue=queue.name, cursor=name):
+            continue
+        for row in queue.partitions:
+            if (offset := offsets.get(row.partition)) is not None:
+                lag = exact_lags.get((name, row.partition), _lag(row, offset, is_log=is_log))
+                rows.append((name, row.partition, offset, lag))
+    return rows
 
 
 def _lag(row: PartitionDescription, offset: int, *, is_log: bool) -> int:

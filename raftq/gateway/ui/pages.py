@@ -7,6 +7,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final
 
+from raftq.client.administration.cursor_lags import lags_among_removed
 from raftq.client.administration.stats import QueueStats, SubscriptionStats
 from raftq.client.results import DEFAULT_SUBSCRIPTION, KeyBacklog, Reason
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
@@ -223,7 +224,8 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     if not context["queue"].unavailable_partitions:
         description = await client.describe_queue(name, subscription=subscription)
         if may_receive and not (description.restoring_from or description.is_standby):
-            cursors = cursor_rows(description, await client.cursors(name))
+            lags = await lags_among_removed(client, description)
+            cursors = cursor_rows(description, await client.cursors(name), lags)
             if description.ready and not _BY_KEY.isdisjoint(description.config):
                 keys = await client.largest_keys(name, subscription=subscription)
     points = await sampler.read([context["queue"]], subscription)

@@ -34,7 +34,8 @@ from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.executors import require
 from raftq.server.routing.locks import Locks
 from raftq.server.routing.server_call import ServerCall
-from raftq.server.stats.hosted import check_available, check_count
+from raftq.server.stats.hosted import check_available, check_count, hosted
+from raftq.server.stats.logs import cursor_lags
 from raftq.server.subscriptions.copies import activate_expiry
 from raftq.wire import operations as ops
 from raftq.wire.cursors import RESERVED_PREFIXES
@@ -179,6 +180,11 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
             if not cursor.startswith(RESERVED_PREFIXES)
         ]
     }
+    for partition in hosted(call.machine, fields["queue"], fields["partitions"]):
+        if partition.removed and partition.config.is_log:
+            name = call.context.metadata.name_of(partition.queue) or ""
+            for cursor, lag in cursor_lags(partition, name).items():
+                reply.setdefault("lags", []).append((partition.number, cursor, lag))
     if 0 in fields["partitions"]:
         reply["reading_all"] = marked(call.machine.cursors(fields["queue"], Partition(0)))
     return reply

@@ -128,6 +128,8 @@ async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
     replies = await call.cluster.gather([ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]])
     for partition, cursor, offset in sorted(row for reply in replies for row in reply["cursors"]):
         found["cursors"].setdefault(cursor, []).append([partition, offset])
+    for partition, cursor, lag in (row for reply in replies for row in reply.get("lags", ())):
+        found.setdefault("lags", {}).setdefault(cursor, []).append((partition, lag))
     if reading_all := [cursor for reply in replies for cursor in reply.get("reading_all", ())]:
         found["reading_all"] = reading_all
     return found

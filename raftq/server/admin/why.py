@@ -80,14 +80,17 @@ async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> Log | No
     for reply in await call.cluster.each(
         [ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]]
     ):
-        for number, cursor, offset in reply["cursors"] if isinstance(reply, dict) else ():
+        if not isinstance(reply, dict):
+            continue
+        exact = {(number, cursor): lag for number, cursor, lag in reply.get("lags", ())}
+        for number, cursor, offset in reply["cursors"]:
             if not is_marker(queue=queue.name, cursor=cursor):
                 row = rows[number]
                 lag = cursor_lag(offset, first=row["first_offset"], end=row["next_offset"])
                 if row.get("removed"):
-                    # Only the leader knows which offsets are removed. It reports the largest lag.
+                    # A leader of 0.6.0 reports only the largest lag.
                     lag = min(lag, row["log"]["cursor_lag"] or 0)
-                lags[cursor] += lag
+                lags[cursor] += exact.get((number, cursor), lag)
     return Log(
         sum(
             row["next_offset"] - row["first_offset"] - row.get("removed", 0)

@@ -124,9 +124,15 @@ GROUP_OFFSETS_AT = Operation(
 """One group's part of `offsets_at`."""
 
 CursorRow = Annotated[tuple[int, str, int], "partition, cursor, offset"]
-GroupCursors = TypedDict(
-    "GroupCursors", {"cursors": list[CursorRow], "reading_all": NotRequired[list[str]]}
-)
+LagRow = Annotated[tuple[int, str, int], "partition, cursor, lag"]
+
+
+class GroupCursors(TypedDict):
+    cursors: list[CursorRow]
+    reading_all: NotRequired[list[str]]
+    lags: NotRequired[list[LagRow]]
+
+
 GROUP_CURSORS = Operation(
     "group_cursors", InGroup, GroupCursors, "node", "group leader", linearizable=True
 )

@@ -729,12 +729,14 @@ class GetCursors(KnownQueue):
 class Cursors(TypedDict):
     cursors: dict[str, list[Position]]
     reading_all: NotRequired[list[str]]
+    lags: NotRequired[dict[str, list[Annotated[tuple[int, int], "partition, lag"]]]]
     next: NotRequired[int | None]
 
 
 CURSORS = Operation("cursors", GetCursors, Cursors, "receive", "all group leaders")
 """The committed positions of readers, by cursor. Paged by partition. `id` and `partitions` are as in
-`offsets_at`. The page with partition 0 has `reading_all`, the cursors that were committed with `reads_all`."""
+`offsets_at`. The page with partition 0 has `reading_all`, the cursors that were committed with `reads_all`.
+`lags` has the unread messages in partitions with removed offsets, where they do not follow from a position."""
 
 
 class CommitCursor(KnownQueue):
