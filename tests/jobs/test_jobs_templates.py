@@ -31,7 +31,11 @@ def in_thread(function):
 
 
 def adapting(function):
-    return wraps(function)(lambda *args, **kwargs: sync_to_async(function)(*args, **kwargs))
+    @wraps(function)
+    async def wrapper(*args, **kwargs):
+        return await sync_to_async(function)(*args, **kwargs)
+
+    return wrapper
 
 
 @contextmanager

@@ -9,14 +9,13 @@ from support.server_world import CLIENT_PORT, NAMES, read_bodies
 from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, offsets_of
 
 from raftq import AsyncClient
-from raftq.client.administration.cursor_lags import lags_among_removed
 from raftq.client.browse import FINISHED, WAITING, Browser, Position
 from raftq.client.reading import requests
 from raftq.client.reading.duplicates import Duplicates
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import Address
 from raftq.errors import OffsetOutOfRange, QueueNotEmpty
-from raftq.gateway.ui.logs import cursor_rows
+from raftq.gateway.ui.logs import cursor_rows, lags_among_removed
 from raftq.server.admin import offsets as offset_operations
 from raftq.server.stats.logs import cursor_lags, log_status
 from raftq.storage.group_log import GroupLog

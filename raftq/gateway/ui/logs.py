@@ -4,7 +4,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from raftq.client.administration.stats import QueueStats
+from raftq.client.client import AsyncClient
 from raftq.client.results import DEFAULT_SUBSCRIPTION, PartitionDescription, QueueDescription
+from raftq.client.transport.paging import fetch_pages
+from raftq.wire import operations as ops
 from raftq.wire.cursors import cursor_lag, is_marker
 
 
@@ -17,10 +20,25 @@ def without_unused_backlog(queue: QueueStats) -> QueueStats:
     return replace(queue, subscriptions={**queue.subscriptions, DEFAULT_SUBSCRIPTION: emptied})
 
 
+async def lags_among_removed(
+    client: AsyncClient, queue: QueueDescription
+) -> dict[tuple[str, int], int]:
+    """By cursor and partition, the lags that only the leaders know. Those of 0.6.0 report none. Raises: RaftqError."""
+    if not any(partition.removed for partition in queue.partitions):
+        return {}
+    send = client._call  # noqa: SLF001 - the client has no public call for lags.
+    return {
+        (cursor, partition): lag
+        for page in await fetch_pages(send, ops.CURSORS(name=queue.name))
+        for cursor, lags in page.get("lags", {}).items()
+        for partition, lag in lags
+    }
+
+
 def cursor_rows(
     queue: QueueDescription,
     cursors: Mapping[str, Mapping[int, int]],
-    exact_lags: Mapping[tuple[str, int], int] = {},
+    exact_lags: Mapping[tuple[str, int], int],
 ) -> list[tuple[str, int, int, int]]:
     """The name, partition, offset and lag of readers' cursors."""
     is_log = queue.config.get("retain") == "log"

@@ -7,7 +7,6 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final
 
-from raftq.client.administration.cursor_lags import lags_among_removed
 from raftq.client.administration.stats import QueueStats, SubscriptionStats
 from raftq.client.results import DEFAULT_SUBSCRIPTION, KeyBacklog, Reason
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
@@ -16,7 +15,7 @@ from raftq.gateway.ui.attention import most_urgent
 from raftq.gateway.ui.banners import banner
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.health import lacks_leader, problems
-from raftq.gateway.ui.logs import cursor_rows, without_unused_backlog
+from raftq.gateway.ui.logs import cursor_rows, lags_among_removed, without_unused_backlog
 from raftq.gateway.ui.sampler import Sampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit

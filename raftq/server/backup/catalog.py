@@ -165,7 +165,7 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> Iterator[bytes]:
 
 
 def _was_imported(history: QueueHistory | None) -> bool:
-    """The cluster's list of moves would not do: one large restore pushes its own first queues out."""
+    """The cluster's list of moves would not do: it forgets most of a large restore at the next move."""
     moves = history.moves if history else ()
     return any(move.is_switched and move.source == OUTSIDE for move in moves)
 
