@@ -287,45 +287,6 @@ class Kept(NamedTuple):
     """It has `keep_last`, so its kept files are rewritten sooner."""
 
 
-class Retained(Protocol):
-    """A live view of the messages that one partition of a log retains. None that has gone returns."""
-
-    queue: QueueId
-    partition: Partition
-    codec: int
-    """The strongest codec with which its batches may have been sent."""
-
-    @property
-    def is_current(self) -> bool:
-        """Whether the partition is still in service here, with the same options."""
-        ...
-
-    @property
-    def span(self) -> range:
-        """The offsets that count against its size.
-
-        It ends where `keep_last` has got to. A burst of overwrites would otherwise expire other keys.
-        """
-        ...
-
-    @property
-    def may_have_gaps(self) -> bool:
-        """Whether messages can go other than from its start, or batches can grow by splitting."""
-        ...
-
-    def first_from(self, start: int) -> int:
-        """An offset from `start` on, such that none in between is retained."""
-        ...
-
-    def ranges(self, start: int, stop: int) -> list[tuple[int, int]]:
-        """The retained parts of [start, stop), ascending."""
-        ...
-
-    def count(self, start: int, stop: int) -> int:
-        """The number of offsets in `ranges`."""
-        ...
-
-
 class Bound(NamedTuple):
     """A partition and the lowest offset that it keeps."""
 
@@ -412,10 +373,6 @@ class Retaining(Protocol):
 
     def expiring(self) -> Iterator[Kept]:
         """Those of `kept` with messages and a limit on their age or size."""
-        ...
-
-    def retained(self, queue: QueueId, partition: Partition) -> Retained | None:
-        """None unless the partition is in service here."""
         ...
 
     def settled(

@@ -58,6 +58,7 @@ from raftq.batch.format import (
     with_queue,
 )
 from raftq.batch.headers import EncodedHeaders, Headers, HeaderValue, decode_headers, encode_headers
+from raftq.batch.measuring import Remainder, largest_single
 from raftq.batch.singles import Singles, read_singles, verify_singles
 from raftq.batch.splitting import encode_single, singles_size
 from raftq.errors import Corrupted, UnsupportedVersion
@@ -92,9 +93,11 @@ __all__ = [
     "Header",
     "HeaderValue",
     "Headers",
+    "Remainder",
     "Singles",
     "Stamp",
     "absolute_time",
+    "blobs_start",
     "column",
     "columns_bytes",
     "decode_headers",
@@ -105,6 +108,7 @@ __all__ = [
     "encode_stamp",
     "is_single_of",
     "key_hash",
+    "largest_single",
     "read_header",
     "read_identity",
     "read_singles",

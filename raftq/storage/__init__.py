@@ -9,7 +9,7 @@ Modules
     entry point   group_log, sizes
     formats       unit, segment, index_file, patch, horizon, snapshots, small_file, recovered
     writing       log_writer, append, spare, ballast
-    reading       reading, imported, extent; the in-memory indexes are index and batch_index
+    reading       reading, imported, extent, retained_size; the in-memory indexes are index and batch_index
     startup       recovery, walk, replay, file_cache
     corruption    damage, scrub, patches
     compaction    compaction, erasure, old_snapshots; kept holds the live batches of truncated entries

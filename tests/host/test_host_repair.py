@@ -433,9 +433,6 @@ class Forgetful(Toy):
     def erasure_command(self, within_us):
         raise AssertionError("nothing is erased")
 
-    def retained(self, queue, partition):
-        return None
-
     def expiring(self):
         return ()
 

@@ -9,8 +9,8 @@ import pytest
 from support.server_world import SECOND, SHORT_LOGS, World
 
 from raftq.errors import Busy
-from raftq.host.snapshots.retained_size import RetainedSize
 from raftq.server.keys.superseded import WindowSearch
+from raftq.storage.retained_size import RetainedSize
 
 EXPIRING = replace(SHORT_LOGS, expire_micros=SECOND // 2)
 ERASING = replace(EXPIRING, erase_within_micros=2 * SECOND)

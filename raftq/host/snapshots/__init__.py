@@ -11,7 +11,6 @@ truncation_plan.py   splits one truncation among several commands
 passing.py           decides whether a truncation should pass messages that are still needed
 keeper.py            copies such messages to kept files, and then deletes their segments
 expiry.py            expires the messages of log queues by age and size
-retained_size.py     measures what a log retains, where that is not what it stores
 proposer.py          tracks the proposals of truncation and expiry that are in flight
 reclaim.py           lets compaction reach the newest segments when the disk is short of space
 moved.py             does the same for the batches of a partition that has moved away

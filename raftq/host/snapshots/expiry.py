@@ -8,7 +8,7 @@ Rules:
 1. Age is measured in log time, so that a leader with a wrong clock expires nothing early.
 2. A message expires by size only if both the stored and the retained bytes call for that. The first are
    cheap to look up, but include removed messages and the growth by splitting.
-3. Retained bytes are measured (`retained_size.py`) beside the rounds. That reads batches, and a large log
+3. Retained bytes are measured (`storage/retained_size.py`) beside the rounds. That reads batches, and a large log
    would otherwise delay all expiry by age.
 4. A measurement is dropped if its partition moves or gets new options. It would ignore a raised limit.
 """
@@ -19,12 +19,12 @@ from typing import Final
 from raftq.errors import RaftqError
 from raftq.host.history import log_time
 from raftq.host.snapshots.proposer import Proposer
-from raftq.host.snapshots.retained_size import RetainedSize
 from raftq.host.view import ReplicaView
 from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.limits import KIB
 from raftq.machine import Bound, Kept, Retaining
 from raftq.observability.logs import logger
+from raftq.storage.retained_size import Measurable, RetainedSize
 
 _log = logger("raftq.host")
 
@@ -99,7 +99,8 @@ class Expiry:
     def _measures(self, needs: Kept, stored_floor: Offset) -> bool:
         """Return whether the partition's stored bytes may mislead. If so, have it measured (rule 2)."""
         place = (needs.queue, needs.partition)
-        retained = self._machine.retained(*place)
+        machine = self._machine
+        retained = machine.retained(*place) if isinstance(machine, Measurable) else None
         if retained is None or not retained.may_have_gaps:
             return False
         if stored_floor > retained.span.start and place not in self._measuring:

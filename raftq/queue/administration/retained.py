@@ -6,7 +6,7 @@ from raftq.queue.state.partition import Partition
 
 
 class RetainedMessages:
-    """A live view of one partition of a log. Implements `raftq.machine.Retained`."""
+    """A live view of one partition of a log. Implements `raftq.storage.retained_size.Retained`."""
 
     def __init__(
         self, partition: Partition, find_in_service: Callable[[], Partition | None]

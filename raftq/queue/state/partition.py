@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
 from typing import Final
 
-from raftq.batch.codecs import CODECS, ZSTD
+from raftq.batch import CODECS
 from raftq.ids import Partition as PartitionNumber
 from raftq.ids import QueueId
 from raftq.queue.commands.removal import KEY_DELETED, SUPERSEDED
@@ -222,7 +222,7 @@ class Partition:
         """The messages that were in flight or dead when `delete_key` removed them. A requeue needs the reason."""
         self.examined_to = 0
         """`keep_last` has been applied to the key of every message below this offset."""
-        self.strongest_codec = CODECS[config.compression] if self.version <= 1 else ZSTD
+        self.strongest_codec = CODECS[config.compression if self.version <= 1 else "zstd"]
         """The strongest that it may ever have had, which a split batch no longer shows.
 
         It is derived, and only a leader's proposals depend on it. A snapshot lacks the earlier options.

@@ -15,7 +15,6 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftq.errors import RaftqError
-from raftq.host.snapshots.retained_size import RetainedSize
 from raftq.ids import GroupId, QueueId
 from raftq.limits import MIB
 from raftq.metadata import MetadataMachine
@@ -27,6 +26,7 @@ from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
 from raftq.server.stats.hosted import hosted, numbers_in
 from raftq.storage.group_log import GroupLog
+from raftq.storage.retained_size import RetainedSize
 from raftq.wire import operations as ops
 
 _REPORT_ROWS: Final = 2_000

@@ -19,15 +19,20 @@ They raise OSError, Corrupted and NotInstalled.
 
 from collections.abc import Generator, Iterator
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
-from raftq.batch import Header, read_header, unpacked, unpacked_bytes
-from raftq.batch.format import blobs_start
-from raftq.batch.measuring import Remainder, largest_single
+from raftq.batch import (
+    Header,
+    Remainder,
+    blobs_start,
+    largest_single,
+    read_header,
+    unpacked,
+    unpacked_bytes,
+)
 from raftq.errors import ProtocolError
-from raftq.ids import Offset
+from raftq.ids import Offset, Partition, QueueId
 from raftq.limits import KIB
-from raftq.machine import Retained
 from raftq.storage.group_log import GroupLog
 from raftq.storage.reading import StoredBatch
 
@@ -36,6 +41,54 @@ _ITEM_COST_BYTES: Final = 4 * KIB
 """Looking at one batch or stretch takes about as long as reading this much."""
 _STRETCH_COST_BYTES: Final = 1_024 * KIB
 _DOUBT_ONE_IN: Final = 16
+
+
+class Retained(Protocol):
+    """A live view of the messages that one partition of a log retains. None that has gone returns."""
+
+    queue: QueueId
+    partition: Partition
+    codec: int
+    """The strongest codec with which its batches may have been sent."""
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the partition is still in service here, with the same options."""
+        ...
+
+    @property
+    def span(self) -> range:
+        """The offsets that count against its size.
+
+        It ends where `keep_last` has got to. A burst of overwrites would otherwise expire other keys.
+        """
+        ...
+
+    @property
+    def may_have_gaps(self) -> bool:
+        """Whether messages can go other than from its start, or batches can grow by splitting."""
+        ...
+
+    def first_from(self, start: int) -> int:
+        """An offset from `start` on, such that none in between is retained."""
+        ...
+
+    def ranges(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """The retained parts of [start, stop), ascending."""
+        ...
+
+    def count(self, start: int, stop: int) -> int:
+        """The number of offsets in `ranges`."""
+        ...
+
+
+@runtime_checkable
+class Measurable(Protocol):
+    """A state machine whose logs can retain less than a replica stores."""
+
+    def retained(self, queue: QueueId, partition: Partition) -> Retained | None:
+        """None unless the partition is in service here."""
+        ...
 
 
 class _Stretch(NamedTuple):
