@@ -169,14 +169,21 @@ class PartitionClient(AsyncClient):
             stop = min(stretch.offsets.stop, max(left.stop, stretch.log_end))
             return stretch._replace(offsets=range(left.start, stop)), None
 
-        end = offsets.stop
+        may_lack_keys = False
         async with aclosing(self.stretches(queue, partition, offsets)) as stretches:
             async for stretch in stretches:
-                # Removed offsets that have expired before the first response are not listed.
-                if stretch.removed or stretch.offsets.start == offsets.start:
-                    end = max(end, stretch.log_end)
+                # Removed offsets are no longer listed once they have expired.
+                is_compacted = stretch.removed or queue.config.get("keep_last")
+                if is_compacted and stretch.log_end > offsets.stop:
+                    may_lack_keys = True
                 yield stretch
-        catch_up = CatchUp[None](f"{queue.name!r}/{partition}", range(offsets.stop, end))
+        if not may_lack_keys:
+            return
+        reads = self.reads(queue)
+        held = await reads.held(Partition(partition))
+        catch_up = CatchUp[None](
+            f"{queue.name!r}/{partition}", range(offsets.stop, held.stop), reads.read_bytes
+        )
         while not catch_up.is_done:
             stretch, _ = await catch_up.take(fetch)
             yield stretch

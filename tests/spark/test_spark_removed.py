@@ -1,7 +1,9 @@
 """Spark's live source, exports, replays and the mirror audit, on logs with removed offsets."""
 
+import asyncio
 import json
 from contextlib import nullcontext
+from functools import partial
 from itertools import chain
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -11,7 +13,7 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
-from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill
+from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, overwrite
 
 from raftq.client.reading import requests
 from raftq.client.reading.skipped import Skipped
@@ -29,6 +31,7 @@ from raftq.spark.pipeline.writing.fencing import take_token
 from raftq.spark.pipeline.writing.write_history import WriteRun
 from raftq.storage.group_log import GroupLog
 
+KEYS = [b"%d" % number for number in range(8)]
 KEY = ("log", 0)
 AUDITED_LOG = LOG | {"audit_retention": 3_600}
 """Its removed messages stay stored."""
@@ -89,6 +92,83 @@ def test_a_query_reports_a_loss_beside_removed_offsets(world):
             with pytest.raises(OffsetOutOfRange, match="2 to 2"):
                 await query(world, client, startingOffsets=at(0))
             assert await query(world, client) == [[0], [4]]  # The gap is older than the query.
+
+    world.play(scenario, PipelineClient)
+
+
+async def tasks_of(world, client, **options):
+    """For each task of a batch read, a function that runs it and yields its rows."""
+    reader = live.LiveReader({"servers": world.url, "queue": "log", **options}, live.SCHEMA)
+    ranges = await reader._plan(client)
+    with patch.object(Connection, "call", lambda *_: ranges):
+        tasks = reader.partitions()
+
+    async def run(task):
+        for each in await reader._ranges(client, task):
+            async for rows in reader._read_range(client, each):
+                for row in rows.select(["key", "offset"]).to_pylist():
+                    yield row
+
+    return [partial(run, task) for task in tasks]
+
+
+@pytest.mark.parametrize("options", [{}, {"minPartitions": "3"}, {"until": "2200-01-01"}], ids=str)
+def test_a_query_has_every_key_whenever_its_tasks_run(world, options, monkeypatch):
+    monkeypatch.setattr(requests, "READ_BYTES", 1)
+
+    async def keys_of(client, task):
+        keys = []
+        async for row in task():
+            keys.append(row["key"])
+            await overwrite(world, client, KEYS)
+            assert len(keys) <= 2 * len(KEYS)
+        return set(keys)
+
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await overwrite(world, client, [*KEYS, b"deleted"])
+        await client.delete_key("log", b"deleted")
+        tasks = await tasks_of(world, client, **options)
+        assert len(tasks) == int(options.get("minPartitions", 1))
+        shares = [await keys_of(client, task) for task in reversed(tasks)]
+        assert sorted(chain(*shares)) == KEYS
+        assert await keys_of(client, tasks[-1]) == shares[0]  # Spark repeats a task.
+
+    world.play(scenario, PipelineClient)
+
+
+@pytest.mark.parametrize("bound", ["endingOffsets", "endingTimestamp"])
+def test_a_query_stays_within_an_end_that_it_is_given(world, bound, monkeypatch):
+    monkeypatch.setattr(requests, "READ_BYTES", 1)
+
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await overwrite(world, client, KEYS)
+        soon_ms = client.wall_us() // 1_000 + 2_000
+        ends = {"endingOffsets": at(len(KEYS)), "endingTimestamp": str(soon_ms)}
+        [task] = await tasks_of(world, client, **{bound: ends[bound]})
+        offsets = []
+        async for row in task():
+            offsets.append(row["offset"])
+            await asyncio.sleep(4)
+            await overwrite(world, client, KEYS)
+        assert offsets == [0, 1]
+
+    world.play(scenario, PipelineClient)
+
+
+def test_what_expires_beyond_the_end_of_a_query_is_no_loss(world):
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await fill(client, 2)
+        reader = live.LiveReader({"servers": world.url, "queue": "log"}, live.SCHEMA)
+        [task] = await reader._plan(client)
+        await overwrite(world, client, [b"1"])
+        batches = reader._read_range(client, task)
+        assert (await anext(batches))["offset"].to_pylist() == [0]
+        await overwrite(world, client, [b"1"])
+        await client.trim("log", before=3, force=True)
+        assert [rows["offset"].to_pylist() async for rows in batches] == [[3]]
 
     world.play(scenario, PipelineClient)
 

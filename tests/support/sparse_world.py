@@ -83,6 +83,15 @@ async def fill(client, *sizes, name="log", body_bytes=0):
         offset += size
 
 
+async def overwrite(world, client, keys):
+    """Send each key in a batch of its own, and remove its older messages at once."""
+    _, partition = world.leading("log")
+    for key in keys:
+        offset = partition.next_offset
+        await client.send("log", b"%d" % offset, key=key)
+        await client.delete_key("log", key, before=offset)
+
+
 async def offsets_of(reader):
     messages = [message async for message in reader]
     return [message.offset for message in messages]

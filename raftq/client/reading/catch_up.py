@@ -19,7 +19,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
-from raftq.client.reading import requests
 from raftq.client.reading.requests import Stretch
 from raftq.client.reading.skipped import Skipped
 from raftq.env.spool import Spool
@@ -36,10 +35,11 @@ _log = logging.getLogger("raftq.client")
 class CatchUp(Generic[Note]):
     """Reads at least `offsets` of the partition called `name`. The caller keeps a small note with each stretch."""
 
-    def __init__(self, name: str, offsets: range) -> None:
+    def __init__(self, name: str, offsets: range, read_bytes: int) -> None:
         self.position = offsets.start
         """Where the next stretch that `take` returns begins."""
         self._name = name
+        self._read_bytes = read_bytes
         self._unfetched = offsets
         self._lap_end = offsets.stop
         self._laps = 0
@@ -65,7 +65,7 @@ class CatchUp(Generic[Note]):
                 self._name,
             )
         while self._unfetched and self._laps < _LAPS_MAX:
-            stretch, note = await fetch(self._unfetched, requests.READ_BYTES << self._laps)
+            stretch, note = await fetch(self._unfetched, self._read_bytes << self._laps)
             self._put(stretch, note)
         reply = decode_batches(memoryview(self._spool.take()))
         offsets, note = self._spooled.popleft()

@@ -212,7 +212,7 @@ class PartitionReader(Generic[AnyMessage]):
         catch_up = self._catch_up
         # It is past the reader if a batch could not be unpacked, and must be fetched again.
         if catch_up is None or catch_up.is_done or catch_up.position > self._next:
-            catch_up = CatchUp(self._name, range(self._next, self.end))
+            catch_up = CatchUp(self._name, range(self._next, self.end), self._reads.read_bytes)
             self._catch_up = catch_up
         return await catch_up.take(fetch)
 

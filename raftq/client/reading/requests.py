@@ -91,6 +91,8 @@ class QueueReads:
 
     def __init__(self, router: Router, info: QueueInfo, seconds: float) -> None:
         self.info = info
+        self.read_bytes = READ_BYTES
+        """The usual size of a response."""
         self._router = router
         self._seconds = seconds
 
@@ -125,7 +127,7 @@ class QueueReads:
         router = self._router
         info = self.info
         group = self._group_of(partition)
-        max_bytes = min(READ_BYTES if max_bytes is None else max_bytes, _BUFFER_BYTES // share)
+        max_bytes = min(self.read_bytes if max_bytes is None else max_bytes, _BUFFER_BYTES // share)
         may_have_removed = bool(info.config.get("index_keys"))
 
         async def attempt(deadline: RetryDeadline) -> Batches:

@@ -172,10 +172,8 @@ async def fetch_runs(
 ) -> AsyncGenerator[Run, None]:
     """The retained messages in a range of offsets. A pass reads on for keys that are overwritten meanwhile."""
     read = client.stretches_of_pass if is_pass else client.stretches
-    end = offsets.stop
     async with aclosing(read(queue, partition, offsets)) as stretches:
         async for stretch in stretches:
-            end = stretch.offsets.stop
             if stretch.removed:
                 for run in _runs_in(stretch):
                     yield Run(run, _sparse_blocks(stretch, run))
@@ -183,10 +181,6 @@ async def fetch_runs(
             for block in decode(fields_of(stretch.batches)):
                 if len(block := trim(block, stretch.offsets)):
                     yield Run(offsets_of(block), [block])
-    if (
-        end > offsets.stop
-    ):  # The caller learns where the pass has ended, and so of a gap before that.
-        yield Run(range(end, end), [])
 
 
 async def fetch(

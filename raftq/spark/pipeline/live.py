@@ -323,16 +323,15 @@ class _Source:
 
         duplicates = DuplicateFilter(client.reads(task.queue), task.partition, lacks_records)
         end = task.offsets.stop
-        old_gaps = blocks.OldGaps(
-            client, task.queue, task.partition, _NO_END if task.is_pass else end
-        )
+        old_gaps = blocks.OldGaps(client, task.queue, task.partition, end)
         position = None if task.from_earliest else task.offsets.start
         runs = blocks.fetch_runs(
             client, task.queue, task.partition, task.offsets, is_pass=task.is_pass
         )
         async with aclosing(runs):
             async for run in runs:
-                await check(run.offsets)
+                # The options do not ask for what a pass reads beyond `end`, so a gap there is no loss.
+                await check(range(min(run.offsets.start, end), min(run.offsets.stop, end)))
                 position = run.offsets.stop
                 for block in map(task.wanted_in, run.blocks):
                     if self._skips_duplicates:
