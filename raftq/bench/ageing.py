@@ -8,12 +8,14 @@ import asyncio
 import itertools
 import os
 import random
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from statistics import fmean
 from typing import Final, NamedTuple, Unpack
 
+from raftq.batch import read_header
 from raftq.bench.brokers.driver import NotMeasured, queue_name
 from raftq.bench.brokers.job_queue import Features, SingleSender
 from raftq.bench.brokers.ours_wire import WireLink, WireRaftq
@@ -26,8 +28,11 @@ from raftq.bench.tasks import receive_and_ack
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.options import QueueOptions
+from raftq.client.partitions import PartitionClient
+from raftq.ids import Offset, Partition
 from raftq.limits import PRODUCER_WINDOW
 from raftq.tasks import together
+from raftq.wire.reading import encode_batches
 
 GROWTH: Final = 10
 JOB_BYTES: Final = 1_000
@@ -46,7 +51,6 @@ _BATCH: Final = 100
 _BATCHED_JOB_BYTES: Final = 2_500
 _DEAD_SHARE: Final = 0.01
 _SEED: Final = 1
-_KEEPS_LAST: Final = QueueOptions(partitions=1, index_keys=True, keep_last=1, audit_retention=0)
 _KEPT: Final = "*.kept*"
 _SNAPSHOTS: Final = "snapshot-*"
 _POLL_SECONDS: Final = 0.2
@@ -274,6 +278,10 @@ async def _settle(client: AsyncClient, jobs: int, fails: Callable[[], bool]) -> 
     return rejected
 
 
+def _keeps_last(audit_retention: float) -> QueueOptions:
+    return QueueOptions(partitions=1, index_keys=True, keep_last=1, audit_retention=audit_retention)
+
+
 class _KeyWriter:
     """Overwrites random keys, a batch at a time, and remembers each key's newest offset."""
 
@@ -309,22 +317,44 @@ class _KeyWriter:
                 raise NotMeasured("keep_last does not catch up")
         await until_idle(self._node)
 
-    async def check(self) -> None:
-        """Raises: NotMeasured unless the log has exactly the newest message of each key."""
+    async def load(self) -> Row:
+        """Measure one pass. Raises: NotMeasured unless it has exactly the newest message of each key."""
         await self.until_removed()
         async with self._node.setup_client() as client:
+            began = time.perf_counter()
             reader = client.reader(_QUEUE, follow=False)
             retained = [(message.key, message.offset) async for message in reader]
+            seconds = time.perf_counter() - began
         if len(retained) != len(self._newest) or dict(retained) != self._newest:
             raise NotMeasured(
                 f"the log has {len(retained):,} messages, which are not the newest of its "
                 f"{len(self._newest):,} keys"
             )
+        return {
+            "keys_values_megabytes": round(len(retained) * len(self._values[0]) / 1e6, 3),
+            "keys_load_megabytes": round(await self._sent_bytes() / 1e6, 3),
+            "keys_load_seconds": round(seconds, 3),
+        }
+
+    async def _sent_bytes(self) -> int:
+        """The size of the responses to a pass."""
+        sent = 0
+        offset = 0
+        async with PartitionClient(self._node.nodes.url) as client:
+            reads = client.reads(await client.queue_info(_QUEUE))
+            while offset < self.written:
+                reply = await reads.read(Partition(0), Offset(offset), omits_removed=True)
+                sent += sum(map(len, encode_batches(reply)))
+                last = reply.batches[-1]
+                offset = last.base_offset + read_header(last.data).count
+        return sent
 
 
-async def newest_values(writes: int, progress: Progress, *, keys: int, value_bytes: int) -> Row:
+async def newest_values(
+    writes: int, progress: Progress, *, keys: int, value_bytes: int, audit_retention: float = 0
+) -> Row:
     """A log with `keep_last=1` after ten times `writes`, relative to the same log after `writes`."""
-    async with _node(**_KEEPS_LAST) as node:
+    async with _node(**_keeps_last(audit_retention)) as node:
         writer = _KeyWriter(node, keys, value_bytes)
 
         async def advance(total: int) -> None:
@@ -332,7 +362,7 @@ async def newest_values(writes: int, progress: Progress, *, keys: int, value_byt
             await writer.write(total - writer.written)
 
         row = await _grow(node, "keys", writes, advance, until_done=writer.until_removed)
-        await writer.check()
+        row |= await writer.load()
     return {"messages": writes, "keys": keys} | row | _factors(row, "keys", "keys_1x")
 
 
@@ -343,9 +373,11 @@ async def compaction(messages: int, progress: Progress) -> Row:
     return {"messages": messages} | row
 
 
-async def splitting(writes: int, progress: Progress, *, keys: int, value_bytes: int) -> Row:
+async def splitting(
+    writes: int, progress: Progress, *, keys: int, value_bytes: int, audit_retention: float = 0
+) -> Row:
     """`compaction` for a log with `keep_last=1`, whose batches are split and whose kept files are rewritten."""
-    async with _node(**_KEEPS_LAST) as node:
+    async with _node(**_keeps_last(audit_retention)) as node:
         writer = _KeyWriter(node, keys, value_bytes)
         row = await _sends_in_compactions(
             node, "splitting", writes, writer.write, progress, until_done=writer.until_removed

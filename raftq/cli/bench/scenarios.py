@@ -16,11 +16,13 @@ from raftq.bench.brokers.job_queue import JOB_BYTES
 from raftq.bench.extra import library
 from raftq.bench.results import NODES, Row
 from raftq.cli.bench.reporter import reporting
-from raftq.cli.framework.options import SIZE, JsonOption
+from raftq.cli.framework.options import DURATION, SIZE, JsonOption
 from raftq.env import loop
-from raftq.limits import DEFAULT_MESSAGE_BYTES, DISK_PRESSED_BYTES, MAX_MESSAGE_BYTES
+from raftq.limits import DEFAULT_MESSAGE_BYTES, DISK_PRESSED_BYTES, MAX_MESSAGE_BYTES, MIB
 
 _MESSAGE_BYTES_MIN: Final = 10
+_AUDITED_BYTES_MAX: Final = 2_048 * MIB
+"""Twice the history that a node keeps for the audits of one partition."""
 
 MessageSize = Annotated[int, typer.Option(**SIZE, help="Bytes per message.")]
 
@@ -166,6 +168,9 @@ def ageing(
     as_json: JsonOption = False,
     keys: Annotated[int, typer.Option(min=1, help="Keys in the log with keep_last.")] = 100_000,
     value_size: Annotated[int, typer.Option(**SIZE, help="Bytes per value of a key.")] = 1_000,
+    audit_retention: Annotated[
+        float, typer.Option(**DURATION, help="Of the log with keep_last. A queue's default is 1d.")
+    ] = 0,
 ) -> None:
     """Measure how a local node's disk, memory and restart time change with age.
 
@@ -175,7 +180,8 @@ def ageing(
     compaction: a sender's p99 while a log of --messages is compacted, relative to its usual.
     dead: the disk for ten times --jobs in batches, of which 1% are dead letters, beyond that of
     a twin without them, and relative to their bytes.
-    keys: a log with keep_last=1 after ten times --messages writes, relative to after --messages.
+    keys: a log with keep_last=1 after ten times --messages writes, relative to after --messages,
+    and the bytes and time of one pass over it.
     splitting: as compaction, for the log with keep_last=1.
     A log much shorter than the default is never compacted.
 
@@ -185,7 +191,11 @@ def ageing(
     """
     if not 1 <= value_size <= DEFAULT_MESSAGE_BYTES:
         raise typer.BadParameter(f"--value-size is 1 to {DEFAULT_MESSAGE_BYTES} bytes")
-    keyed: dict[str, Any] = {"keys": keys, "value_bytes": value_size}
+    keyed: dict[str, Any] = {
+        "keys": keys,
+        "value_bytes": value_size,
+        "audit_retention": audit_retention,
+    }
     parts: dict[AgeingPart, tuple[Callable[..., Coroutine[Any, Any, Row]], int]] = {
         AgeingPart.JOBS: (aged.old_messages, jobs),
         AgeingPart.LOG: (aged.long_log, messages),
@@ -200,6 +210,9 @@ def ageing(
         _check_room(3 * aged.EVENT_BYTES * growth * messages, "--messages")
     if AgeingPart.KEYS in chosen or AgeingPart.SPLITTING in chosen:
         _check_room(3 * keys * (value_size + aged.EVENT_BYTES), "--keys")
+        if audit_retention:
+            written = (aged.GROWTH + 1) * messages * (value_size + aged.EVENT_BYTES)
+            _check_room(min(written, _AUDITED_BYTES_MAX), "--messages")
     if plot:  # Fail now, not after minutes.
         library("matplotlib")
         plot.touch()
