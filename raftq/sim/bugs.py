@@ -626,6 +626,8 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         _light(scenario=keys_are_removed_under_size_limit, nodes=1, groups=1, tuning=QUICK_EXPIRY),
         "expired too early",
     ),
+    "pass-never-ends": Bug(_light(scenario=keys_are_removed), "a pass over .* does not end"),
+    "pass-misses-key": Bug(_light(scenario=keys_are_removed), "a reader of .* has missed"),
     "erasure-skips-kept-files": Bug(
         _light(scenario=keys_are_removed, nodes=1, groups=1, tuning=QUICK_ERASURE),
         "erased_before is false",

@@ -77,6 +77,7 @@ from raftq.storage.kept.lookup import KeptLookup
 from raftq.storage.kept.store import KeptStore
 from raftq.storage.log_writer import LogWriter
 from raftq.storage.patches import Patches
+from raftq.wire.reading import LATEST
 from raftq.worker.pool import ProcessPool
 
 Function = Callable[..., Any]
@@ -374,6 +375,16 @@ def _page_with_deleted(
         partition.removed = removed
 
 
+async def _without_catch_up(find_end: Function, partition: PartitionReader[Any]) -> None:
+    await find_end(partition)
+    partition._planned = range(partition._planned.start, LATEST)
+
+
+def _with_fixed_end(keep: Function, partition: PartitionReader[Any], *fetched: object) -> None:
+    keep(partition, *fetched)
+    partition._removed = partition._removed._replace(end=0)
+
+
 MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # Votes, the candidate's own included, count before they are synced.
     "vote_unsynced": [
@@ -530,6 +541,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "latest_at_first_read": [Wrap(Reader, "open", lambda _, it: asyncio.sleep(0, it))],
     # A reader goes on after a batch that it could not decrypt.
     "error_drops_batch": [Wrap(PartitionReader, "_take", _drops_batch)],
+    # A pass fetches what is appended meanwhile at its application's pace.
+    "pass_never_ends": [Wrap(PartitionReader, "find_end", _without_catch_up)],
+    # A pass stops at its first end, although it has met removed offsets.
+    "pass_misses_key": [Wrap(PartitionReader, "_keep", _with_fixed_end)],
     # A cursor is committed to whichever queue has the name.
     "cursor_by_name": [Wrap(QueueReads, "_pinned", lambda _, it, request: it._call(request))],
     # A waiting reader does not notice that it is closed.

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq.client.client import AsyncClient
+from raftq.client.consuming.reader import Reader
 from raftq.client.message import Message
 from raftq.errors import Conflict, OffsetOutOfRange
 from raftq.placement.partitioner import partition_for
@@ -27,6 +28,8 @@ _BURSTS_PER_CUSTOMER: Final = 3
 _BATCH_MESSAGES: Final = (2, 12)
 _DEDUP_IDS: Final = 4
 _KEEP_LAST: Final = (1, 1, 2, 3)
+_OVERTAKINGS_MAX: Final = 6
+"""A slow pass usually sees three rounds of its own writes. Other writers can cause a few more."""
 
 
 class Target(NamedTuple):
@@ -94,6 +97,8 @@ class KeyUsers:
             self.read_from_start: 3,
             self.configure: 0.5 if is_configured else 4,
         }
+        if len(self.logs[target.name]) == 1:  # Messages without a key must reach this partition.
+            weights[self.read_slowly] = 1
         if target.name == PROFILES:
             weights[self.consume] = 2
         elif is_configured:
@@ -143,6 +148,9 @@ class KeyUsers:
         """Half of the deletions have a bound, and half purge dead letters. A read follows at once."""
         offsets = target.log.state(target.key).offsets
         before = self._choose.choice(offsets) if offsets and self._choose.randrange(2) else None
+        await self._delete(client, target, before)
+
+    async def _delete(self, client: AsyncClient, target: Target, before: int | None) -> None:
         deletion = Deletion(target.key) if before is None else Deletion(target.key, before)
         deletion.dead_letters = not self._choose.randrange(2)
         dead: set[int] = set()
@@ -171,11 +179,49 @@ class KeyUsers:
         return {letter.offset for letter in letters if letter.key == target.key}
 
     async def read_from_start(self, client: AsyncClient, target: Target) -> None:
+        async def read(reader: Reader[Message]) -> list[Message]:
+            return [message async for message in reader]
+
+        await self._check_pass(client, target, read)
+
+    async def read_slowly(self, client: AsyncClient, target: Target) -> None:
+        """The key is overwritten whenever this pass nears the log's end. Each response has one batch."""
+
+        async def overtake() -> int:
+            start = len(target.log.messages)
+            # The first two keep the removed one beyond the reader's early request.
+            for key in (None, None, target.key, target.key):
+                await client.send_many(target.name, **self._messages.draw([key]))
+            await self._delete(client, target, target.log.state(target.key).version)
+            return start
+
+        async def read(reader: Reader[Message]) -> list[Message]:
+            reads = await reader._open()  # noqa: SLF001 - no option sets the size of a response.
+            reads.read_bytes = 1
+            messages = []
+            starts = [await overtake()]
+            async for message in reader:
+                messages.append(message)
+                if message.offset >= starts[-1]:
+                    starts.append(await overtake())
+                if len(starts) > _OVERTAKINGS_MAX:
+                    raise ViolationError(f"a pass over {target.name!r} does not end: {starts}")
+            self._counters["passes slower than a writer"] += 1
+            return messages
+
+        await self._check_pass(client, target, read)
+
+    async def _check_pass(
+        self,
+        client: AsyncClient,
+        target: Target,
+        read: Callable[[Reader[Message]], Awaitable[list[Message]]],
+    ) -> None:
         call = KeyCall(target.log)
         reader = client.reader(target.name, partition=target.partition, follow=False)
         try:
             async with reader:
-                messages = [message async for message in reader]
+                messages = await read(reader)
         except OffsetOutOfRange as gap:
             if call.has_met_trim:
                 return
