@@ -3,6 +3,7 @@
 import json
 import time
 from contextlib import contextmanager
+from functools import cache
 
 import compat_aged
 import compat_features
@@ -42,6 +43,7 @@ from compat_sixth_services import check_removed
 from compat_third_services import check_paused
 
 import raftq
+from raftq.backup import credentials
 from raftq.embedded import Node
 from raftq.limits import FEATURE_LEVEL, LOG_LEVEL
 
@@ -278,7 +280,9 @@ def test_a_log_archive_is_audited_read_and_continued(commit, notes, tmp_path):
 
 
 @pytest.mark.parametrize("commit", since(THIRD))
-def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path):
+def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path, monkeypatch):
+    # A key is costly to derive, and both commands need the same.
+    monkeypatch.setattr(credentials, "derive_key", cache(credentials.derive_key))
     passphrase = ("--passphrase-file", tmp_path / "passphrase")
     with clusters(tmp_path / "new") as (east, west), Site(east.url, west.url, tmp_path) as site:
         for name, url in (("east", east.url), ("west", site.west_admin_url)):
