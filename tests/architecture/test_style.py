@@ -3,6 +3,7 @@
 Method: the rules of `style_rules.py` are run over the tree, then over small bad samples.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -255,3 +256,10 @@ def test_a_rule_leaves_what_is_good(rule, source):
 def test_mentions_are_found():
     page = "docs/NOWHERE" + ".md"
     assert list(rules.mentioned_pages(f"one\nsee `{page}`.\n")) == [(2, page)]
+
+
+def test_no_test_module_is_imported():
+    """A run of one file would otherwise import the other's fixtures, marks and skips too."""
+    statement = re.compile(r"^\s*(from|import) test_", re.MULTILINE)
+    importers = [name for name in TESTS if statement.search(PYTHON[name])]
+    assert not importers, "move what they share to a helper module, or to tests/support"
