@@ -3,7 +3,7 @@
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
 from operator import attrgetter
@@ -36,6 +36,7 @@ from raftq.wire.requests import ACKS_QUORUM
 __all__ = [
     "BatchFields",
     "Columns",
+    "Narrow",
     "PartitionClient",
     "PartitionWriter",
     "StoredBatch",
@@ -52,6 +53,9 @@ WINDOW: Final = 8
 """Batches that one writer has in flight."""
 SPARSE_WINDOW: Final = PRODUCER_WINDOW // 2
 """The same for a writer that leaves gaps. Each gap ends a batch, so its batches are small."""
+
+Narrow = Callable[[Stretch], Awaitable[Stretch]]
+"""Adds to the `removed` of a stretch that has just been fetched."""
 
 
 class Columns(NamedTuple):
@@ -153,13 +157,13 @@ class PartitionClient(AsyncClient):
                     yield stretch.batches
 
     def stretches(
-        self, queue: QueueInfo, partition: int, offsets: range
+        self, queue: QueueInfo, partition: int, offsets: range, *, narrow: Narrow | None = None
     ) -> AsyncGenerator[Stretch, None]:
         """As `responses`, without most removed messages. The stretches add up to `offsets`."""
-        return self._stretches(queue, partition, offsets, skips_removed=True)
+        return self._stretches(queue, partition, offsets, skips_removed=True, narrow=narrow)
 
     async def stretches_of_pass(
-        self, queue: QueueInfo, partition: int, offsets: range
+        self, queue: QueueInfo, partition: int, offsets: range, *, narrow: Narrow | None = None
     ) -> AsyncGenerator[Stretch, None]:
         """As `stretches`, and then as many more as it takes to miss no key that is overwritten meanwhile."""
 
@@ -167,10 +171,13 @@ class PartitionClient(AsyncClient):
             onward = range(left.start, OFFSET_MAX)
             stretch = await self._stretch(queue, partition, onward, max_bytes, skips_removed=True)
             stop = min(stretch.offsets.stop, max(left.stop, stretch.log_end))
-            return stretch._replace(offsets=range(left.start, stop)), None
+            stretch = stretch._replace(offsets=range(left.start, stop))
+            if narrow is not None:
+                stretch = await narrow(stretch)
+            return stretch, None
 
         may_lack_keys = False
-        async with aclosing(self.stretches(queue, partition, offsets)) as stretches:
+        async with aclosing(self.stretches(queue, partition, offsets, narrow=narrow)) as stretches:
             async for stretch in stretches:
                 # Removed offsets are no longer listed once they have expired.
                 is_compacted = stretch.removed or queue.config.get("keep_last")
@@ -189,7 +196,13 @@ class PartitionClient(AsyncClient):
             yield stretch
 
     async def _stretches(
-        self, queue: QueueInfo, partition: int, offsets: range, *, skips_removed: bool
+        self,
+        queue: QueueInfo,
+        partition: int,
+        offsets: range,
+        *,
+        skips_removed: bool,
+        narrow: Narrow | None = None,
     ) -> AsyncGenerator[Stretch, None]:
         if not offsets:
             return
@@ -198,6 +211,8 @@ class PartitionClient(AsyncClient):
         try:
             while offsets:
                 stretch = await ahead
+                if narrow is not None:
+                    stretch = await narrow(stretch)
                 offsets = range(stretch.offsets.stop, offsets.stop)
                 if offsets:
                     ahead = asyncio.create_task(fetch(offsets))

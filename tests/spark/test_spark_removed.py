@@ -157,6 +157,39 @@ def test_a_query_stays_within_an_end_that_it_is_given(world, bound, monkeypatch)
     world.play(scenario, PipelineClient)
 
 
+def test_a_query_skips_the_duplicates_that_it_has_spooled(world, monkeypatch):
+    monkeypatch.setattr(requests, "READ_BYTES", 1)
+
+    async def scenario(client):
+        await client.create_queue("log", dedup_window=3_600, **LOG)
+        await overwrite(world, client, KEYS[:3])
+        [task] = await tasks_of(world, client, skipDuplicates="true")
+        offsets = []
+        async for row in task():
+            offsets.append(row["offset"])
+            if row["offset"] == 0:
+                await overwrite(world, client, [KEYS[2]])
+                for dedup_id in "aab":
+                    await client.send("log", b"", key=b"k", dedup_id=dedup_id)
+            elif row["offset"] == 3:
+                await world.remove(range(7))
+                await world.compact(client, range(7))
+        assert offsets == [0, 1, 3, 4, 6]
+
+    world.play(scenario, PipelineClient)
+
+
+def test_a_message_whose_record_of_duplicates_is_gone_is_a_loss(world):
+    async def scenario(client):
+        await client.create_queue("log", dedup_window=3_600, **LOG)
+        await client.send_many("log", [b"0", b"1", b"2"], dedup_id=[None, "a", "b"])
+        records_from_2 = patch("raftq.client.reading.duplicates.Duplicates.learn", return_value=2)
+        with records_from_2, pytest.raises(OffsetOutOfRange, match="offsets 1 to 1"):
+            await query(world, client, skipDuplicates="true")
+
+    world.play(scenario, PipelineClient)
+
+
 def test_what_expires_beyond_the_end_of_a_query_is_no_loss(world):
     async def scenario(client):
         await client.create_queue("log", **LOG)

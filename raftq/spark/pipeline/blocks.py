@@ -22,6 +22,7 @@ from raftq.client.encryption import Keyring
 from raftq.client.partitions import (
     BatchFields,
     Columns,
+    Narrow,
     PartitionClient,
     Stretch,
     fields_of,
@@ -169,10 +170,11 @@ async def fetch_runs(
     offsets: range,
     *,
     is_pass: bool = False,
+    narrow: Narrow | None = None,
 ) -> AsyncGenerator[Run, None]:
     """The retained messages in a range of offsets. A pass reads on for keys that are overwritten meanwhile."""
     read = client.stretches_of_pass if is_pass else client.stretches
-    async with aclosing(read(queue, partition, offsets)) as stretches:
+    async with aclosing(read(queue, partition, offsets, narrow=narrow)) as stretches:
         async for stretch in stretches:
             if stretch.removed:
                 for run in _runs_in(stretch):

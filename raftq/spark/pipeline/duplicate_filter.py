@@ -1,17 +1,16 @@
 """Leaves out of a live read the messages that deduplication has kept from consumers."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
-import numpy as np
-import pyarrow as pa
-
+from raftq.batch import DEDUP, NO_DEDUP, Batch, read_header
 from raftq.client.reading.duplicates import Duplicates
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.requests import QueueReads, Stretch
+from raftq.client.reading.skipped import united
 from raftq.ids import Partition
 
 
 class DuplicateFilter:
-    """Takes one partition's blocks in the order of their offsets.
+    """Takes one partition's stretches in order, as soon as they are fetched: a removal ends a message's record.
 
     It also leaves out the messages with a dedup id whose records are gone, because a duplicate among
     them would pass for a new message. `on_gap` gets their offsets.
@@ -22,18 +21,30 @@ class DuplicateFilter:
         self._on_gap = on_gap
         self._recorded_from = 0
 
-    async def originals(self, block: pa.RecordBatch) -> pa.RecordBatch:
-        """Raises: UnsupportedVersion if the node does not report duplicates."""
-        has_id = block["dedup_hash"].is_valid().to_numpy(zero_copy_only=False)
-        if not has_id.any():
-            return block
-        offsets = block["offset"].to_numpy()
-        start, stop = int(offsets[0]), int(offsets[-1]) + 1
-        if stop > self._duplicates.known_until:
-            self._recorded_from = await self._duplicates.learn(start, stop)
-        is_folded = np.isin(offsets, list(self._duplicates.folded.within(start, stop)))
-        is_unknown = has_id & (is_folded | (offsets < self._recorded_from))
-        if len(unknown := offsets[is_unknown]):
-            self._on_gap(range(int(unknown[0]), int(unknown[-1]) + 1))
-        is_duplicate = np.isin(offsets, list(self._duplicates.recorded(start, stop)))
-        return block.filter(pa.array(~(is_duplicate | is_unknown)))
+    async def originals(self, stretch: Stretch) -> Stretch:
+        """Add the unwanted offsets to `removed`. Raises: UnsupportedVersion if the node does not report them."""
+        if not any(read_header(stored.data).flags & DEDUP for stored in stretch.batches):
+            return stretch
+        duplicates = self._duplicates
+        offsets = stretch.offsets
+        if offsets.stop > duplicates.known_until:
+            self._recorded_from = await duplicates.learn(offsets.start, offsets.stop)
+        if removed_since := duplicates.removed.offsets.overlapping(offsets):
+            log_end = max(stretch.log_end, duplicates.removed.end)
+            stretch = stretch._replace(removed=stretch.removed | removed_since, log_end=log_end)
+        if unknown := list(self._without_records(stretch)):
+            self._on_gap(range(unknown[0], unknown[-1] + 1))
+        unwanted = sorted(duplicates.recorded(offsets.start, offsets.stop).union(unknown))
+        left_out = united((offset, offset + 1) for offset in unwanted)
+        return stretch._replace(removed=stretch.removed | left_out)
+
+    def _without_records(self, stretch: Stretch) -> Iterator[int]:
+        for _, base, _, data in stretch.batches:
+            folded = self._duplicates.folded.within(base, base + read_header(data).count)
+            if not folded and base >= self._recorded_from:
+                continue
+            for offset, dedup_hash in enumerate(Batch(data).dedup_hashes, base):
+                is_read = offset in stretch.offsets and offset not in stretch.removed
+                lacks_record = offset in folded or offset < self._recorded_from
+                if is_read and lacks_record and dedup_hash != NO_DEDUP:
+                    yield offset

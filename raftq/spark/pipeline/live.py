@@ -326,7 +326,12 @@ class _Source:
         old_gaps = blocks.OldGaps(client, task.queue, task.partition, end)
         position = None if task.from_earliest else task.offsets.start
         runs = blocks.fetch_runs(
-            client, task.queue, task.partition, task.offsets, is_pass=task.is_pass
+            client,
+            task.queue,
+            task.partition,
+            task.offsets,
+            is_pass=task.is_pass,
+            narrow=duplicates.originals if self._skips_duplicates else None,
         )
         async with aclosing(runs):
             async for run in runs:
@@ -334,8 +339,6 @@ class _Source:
                 await check(range(min(run.offsets.start, end), min(run.offsets.stop, end)))
                 position = run.offsets.stop
                 for block in map(task.wanted_in, run.blocks):
-                    if self._skips_duplicates:
-                        block = await duplicates.originals(block)
                     if not len(block):
                         continue
                     if "body" in self._schema.names:
