@@ -9,8 +9,11 @@ import gc
 import itertools
 from typing import Final
 
-RUNS_FROZEN: Final = 200
-"""After this many runs, all objects are unfrozen once, because some have become garbage."""
+RUNS_FROZEN: Final = 500
+"""After this many runs, all objects are unfrozen once, because some have become garbage.
+
+In a process that has loaded all tests, that collection takes more than a second.
+"""
 
 _runs = itertools.count(1)
 
