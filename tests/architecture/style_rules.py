@@ -86,12 +86,33 @@ def nodes_of(source: str) -> list[ast.AST]:
     return list(ast.walk(tree_of(source)))
 
 
+def statements_in(node: ast.AST) -> Iterator[ast.AST]:
+    """All statements below a node. Expressions, which make up most of a tree, are not visited."""
+    for field in ("body", "orelse", "handlers", "finalbody", "cases"):
+        for child in getattr(node, field, ()):
+            yield child
+            yield from statements_in(child)
+
+
+@lru_cache(maxsize=1)
+def functions_of(source: str) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:
+    kinds = ast.FunctionDef | ast.AsyncFunctionDef
+    return [node for node in statements_in(tree_of(source)) if isinstance(node, kinds)]
+
+
+def lines_with(source: str, *words: str) -> Iterator[tuple[int, str]]:
+    """The numbered lines that contain one of the words. Finding them is faster than any pattern."""
+    if any(word in source for word in words):
+        for number, line in enumerate(source.splitlines(), 1):
+            if any(word in line for word in words):
+                yield number, line
+
+
 def functions_are_short(source: str) -> Iterator[Finding]:
-    for node in nodes_of(source):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            count = (node.end_lineno or node.lineno) - node.lineno + 1
-            if count > MAX_FUNCTION_LINES:
-                yield Finding(node.lineno, f"{node.name} has {count} lines: split it; aim for 70")
+    for node in functions_of(source):
+        count = (node.end_lineno or node.lineno) - node.lineno + 1
+        if count > MAX_FUNCTION_LINES:
+            yield Finding(node.lineno, f"{node.name} has {count} lines: split it; aim for 70")
 
 
 def no_bare_levels(source: str) -> Iterator[Finding]:
@@ -110,6 +131,8 @@ def no_bare_levels(source: str) -> Iterator[Finding]:
         name = ast.unparse(node).rpartition(".")[2]
         return name.isdigit() or (name.isupper() and name != "FEATURE_LEVEL")
 
+    if "level" not in source:
+        return
     for node in nodes_of(source):
         if isinstance(node, ast.Compare):
             operands = [node.left, *node.comparators]
@@ -124,14 +147,14 @@ def has_docstring(source: str) -> Iterator[Finding]:
 
 def no_left_over_marks(source: str) -> Iterator[Finding]:
     marks = re.compile(rf"\b({'|'.join(LEFT_OVER_MARKS)})\b")
-    for number, line in enumerate(source.splitlines(), 1):
+    for number, line in lines_with(source, *LEFT_OVER_MARKS):
         if found := marks.search(line):
             yield Finding(number, f"{found[0]}: do it now, or write an issue and say why not now")
 
 
 def no_machine_paths(source: str) -> Iterator[Finding]:
     absolute = re.compile(rf"(?<![\w.])({'|'.join(MACHINE_PATHS)})")
-    for number, line in enumerate(source.splitlines(), 1):
+    for number, line in lines_with(source, *MACHINE_PATHS):
         if found := absolute.search(line):
             yield Finding(number, f"{found[0]}: a path of one machine; use a relative one")
 
@@ -141,7 +164,7 @@ def no_vague_failures(source: str) -> Iterator[Finding]:
     vague = re.compile(
         r"\s*with pytest\.raises\((Exception|BaseException|\w*Violat\w+|SimulationError)\):"
     )
-    for number, line in enumerate(source.splitlines(), 1):
+    for number, line in lines_with(source, "pytest.raises"):
         if found := vague.match(line):
             yield Finding(number, f"any {found[1]} passes: name the expected one with `match`")
 
@@ -150,11 +173,9 @@ def no_own_waiting(source: str) -> Iterator[Finding]:
     """A loop that only sleeps until a parameter of its function, when called, returns true."""
     if "sleep(" not in source:
         return
-    for function in nodes_of(source):
-        if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
-            continue
+    for function in functions_of(source):
         parameters = {parameter.arg for parameter in function.args.args}
-        for loop in ast.walk(function):
+        for loop in statements_in(function):
             if isinstance(loop, ast.While) and only_polls(loop, parameters):
                 yield Finding(
                     loop.lineno, "a condition is polled by hand: use tests/support/waiting.py"
@@ -315,7 +336,7 @@ def no_set_iteration(source: str) -> Iterator[Finding]:
     tree = tree_of(source)
     nothing = SetNames(frozenset(), frozenset())
     everywhere = SetNames(frozenset(), named_sets(tree, nothing).attributes)
-    functions = [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.Lambda)]
+    functions = [n for n in nodes_of(source) if isinstance(n, ast.FunctionDef | ast.Lambda)]
     found: dict[tuple[int, int], Finding] = {}
     for scope in [tree, *functions]:
         known = everywhere if scope is tree else named_sets(scope, everywhere)
@@ -341,12 +362,15 @@ def no_floats(source: str) -> Iterator[Finding]:
 
 def no_own_backoff(source: str) -> Iterator[Finding]:
     """A pause that is assigned a multiple of itself."""
-    for node in nodes_of(source):
+    pause = re.compile("pause|delay|backoff")
+    if not pause.search(source):
+        return
+    for node in statements_in(tree_of(source)):
         if isinstance(node, ast.Assign | ast.AugAssign):
             name = ast.unparse(node.targets[0] if isinstance(node, ast.Assign) else node.target)
             own = re.escape(name)
             multiple = rf"\b\d \* {own}\b|\b{own} (\*|<<)=? \d\b"
-            if re.search("pause|delay|backoff", name) and re.search(multiple, ast.unparse(node)):
+            if pause.search(name) and re.search(multiple, ast.unparse(node)):
                 yield Finding(node.lineno, f"{name} grows by itself: use raftq.backoff.Backoff")
 
 
@@ -370,7 +394,6 @@ def no_current_task(source: str) -> Iterator[Finding]:
 
 def mentioned_pages(source: str) -> Iterator[tuple[int, str]]:
     """Every mention of a Markdown file, by its path or its name."""
-    for number, line in enumerate(source.splitlines(), 1):
-        if ".md" in line:  # The pattern is slow, because it starts anew at every letter.
-            for found in re.finditer(r"[\w./-]*\w\.md\b", line):
-                yield number, found[0]
+    for number, line in lines_with(source, ".md"):
+        for found in re.finditer(r"[\w./-]*\w\.md\b", line):
+            yield number, found[0]

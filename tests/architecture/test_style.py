@@ -205,6 +205,8 @@ BAD_SAMPLES = [
     (rules.no_bare_levels, "(status.get('feature_level') or 1) < 3\n"),
     (rules.no_own_backoff, "pause = min(2 * pause, LIMIT)\n"),
     (rules.no_own_backoff, "self._delay *= 2\n"),
+    (rules.no_own_backoff, "try: f()\nexcept E:\n  if x: pass\n  else: pause *= 2\n"),
+    (rules.no_own_backoff, "try: f()\nfinally:\n  match x:\n    case 1: pause *= 2\n"),
     (rules.no_own_requests, "Request(kind, body, answered)\n"),
     (rules.no_own_requests, "links.link(node).request(kind, 1, body, answered)\n"),
     (rules.no_current_task, "async def f():\n    async with asyncio.timeout(1): ...\n"),
