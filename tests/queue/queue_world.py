@@ -320,11 +320,12 @@ def check_retention(partition):
 
 
 def check_digest(machine):
-    """The digest kept up item by item is that of the whole state."""
-    kept_up = machine.digest()
-    for item in machine._state.items():
+    """Every digest that an item has kept is still the digest of that item."""
+    kept = {item: item.digest for item in machine._state.items() if item.digest}
+    for item in kept:
         item.digest = b""
-    assert kept_up == machine.digest(), "a change was not announced"
+    machine.digest()
+    assert kept == {item: item.digest for item in kept}, "a change was not announced"
 
 
 def copy_of(machine):
