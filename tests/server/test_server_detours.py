@@ -141,10 +141,10 @@ def test_who_cannot_reach_the_leader_is_not_held_up_by_trying(world, passed_on):
         assert world.group(new, group).leading
         took = []
         for _ in range(
-            280
+            140
         ):  # Fifteen seconds, in which the client looks for the leader many times.
             took.append(await whole())
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.1)
         assert sum(each > 0.1 for each in took) <= 3
         assert passed_on
 

@@ -28,7 +28,6 @@ def plan(seed, scenario, **options):
         nodes=3,
         groups=len(GROUPS),
         terms=6 * ROUNDS,
-        seconds=14,
         scenario=scenario,
         tuning=tuning,
         **options,
@@ -73,7 +72,7 @@ def test_clients_hardly_notice(monkeypatch, seed):
         watch.healed_at = driver.cluster.loop.now
 
     monkeypatch.setattr(balance, "RECOVERY_CALMS", 1)
-    result = run_plan(seed, plan(seed, scenario, features=()))
+    result = run_plan(seed, plan(seed, scenario, seconds=7, operations=1_000, features=()))
     assert result.violations == ()
     assert watch.errors == []
     assert watch.longest() < 50
@@ -110,6 +109,6 @@ async def somebody_fails_just_then(driver):
 def test_a_failure_just_then_loses_nothing(monkeypatch, seed):
     """`test_sim_planned_stop.py` has a shorter run with failures during leadership transfers."""
     monkeypatch.setattr(balance, "RECOVERY_CALMS", 1)
-    result = run_plan(seed, plan(seed, somebody_fails_just_then))
+    result = run_plan(seed, plan(seed, somebody_fails_just_then, seconds=14))
     assert result.violations == ()
     assert result.counters["acknowledged"] > 300

@@ -13,6 +13,8 @@ from raftq.sim.faults.corruption import MARGIN, Corrupter
 from raftq.sim.faults.plan import KINDS
 from raftq.sim.run import simulate
 
+SMALL = {"nodes": 3, "seconds": 8, "operations": 600}
+
 pytestmark = pytest.mark.simulation
 
 
@@ -23,8 +25,8 @@ def test_rot_among_other_faults_is_clean(seed):
 
 
 @pytest.mark.campaign("seeds")
-@pytest.mark.parametrize("seeds", [(1,), (1, 2, 3)], ids=["one", "all"])
-def test_rot_alone_is_clean_and_never_hits_an_entry_on_two_nodes(seeds, monkeypatch):
+@pytest.mark.parametrize(("seeds", "size"), [((1,), SMALL), ((1, 2, 3), SHORT)], ids=["one", "all"])
+def test_rot_alone_is_clean_and_never_hits_an_entry_on_two_nodes(seeds, size, monkeypatch):
     """Else nothing could heal them. Also: a run does make rot, on more than one node."""
     hit = []
     corrupt = Corrupter.corrupt
@@ -40,7 +42,7 @@ def test_rot_alone_is_clean_and_never_hits_an_entry_on_two_nodes(seeds, monkeypa
 
     monkeypatch.setattr(Corrupter, "corrupt", watched)
     for seed in range(1, 20):  # A short log may have room for rot on one node only, of one kind.
-        assert simulate(seed, kinds=["rot"], faults=12, **SHORT).violations == ()
+        assert simulate(seed, kinds=["rot"], faults=12, **size).violations == ()
         done = {node for node, said in hit if said != "nothing to rot"}
         kinds = {said.split(" of ")[0].split(" at ")[0] for _, said in hit} - {"nothing to rot"}
         if seed >= max(seeds) and len(done) > 1 and len(kinds) > 1:

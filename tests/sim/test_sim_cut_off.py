@@ -14,6 +14,8 @@ from raftq.sim.run import Plan, run_plan
 from raftq.sim.workloads.hosts import HOSTS
 
 SEEDS = range(1, 4)
+DRAWN = 0
+"""The number of nodes with which the seed chooses three or five."""
 MEDIAN_MAX = 800
 WORST_MAX = 1_200
 
@@ -23,7 +25,7 @@ pytestmark = pytest.mark.simulation
 def scenario(watch, way, cut_seconds):
     async def leader_is_cut_off(driver):
         await driver.leader()
-        await driver.pause(2.0, 3.0)
+        await driver.pause(1.0, 1.5)
         leader = await driver.leader()
         watch.hurt_at = driver.cluster.loop.now
         if way == "both ways":
@@ -42,19 +44,20 @@ def scenario(watch, way, cut_seconds):
 
 @pytest.mark.campaign("seeds")
 @pytest.mark.parametrize(
-    ("seeds", "cut_seconds", "operations"),
-    [(SEEDS[:1], 3, 400), (SEEDS, 8, 2_000)],
+    ("seeds", "nodes", "cut_seconds", "operations"),
+    [(SEEDS[:1], 3, 3, 400), (SEEDS, DRAWN, 8, 2_000)],
     ids=["one", "all"],
 )
 @pytest.mark.parametrize("way", [pytest.param("both ways", marks=pytest.mark.soak), "deaf", "mute"])
 def test_clients_wait_for_an_election_and_meet_no_error(
-    way, seeds, cut_seconds, operations, monkeypatch
+    way, seeds, nodes, cut_seconds, operations, monkeypatch
 ):
     longest = []
     for seed in seeds:
         with monkeypatch.context() as patch:
             watch = Stopwatch(patch)
             plan = Plan(
+                nodes=nodes,
                 seconds=2 * cut_seconds,
                 operations=operations,
                 scenario=scenario(watch, way, cut_seconds),

@@ -1,16 +1,20 @@
 """Goal: every kind of fault, in turn or alone and often, is survived; and snapshots, where they are small."""
 
+import math
+
 import pytest
 from sim_seed import SHORT
 
 from raftq.host.tuning import Tuning
+from raftq.limits import SECOND
 from raftq.sim import run
-from raftq.sim.faults.plan import KINDS, SETTLE_MICROS, Fault
+from raftq.sim.faults.plan import KINDS, QUIET_SHARE, Fault
 from raftq.sim.run import Plan, run_plan, simulate
 
 FAULTS = 6
 SMALL = {"nodes": 3, "seconds": 8, "operations": 300}
 PARTS = 5
+WARM_UP_MICROS = 750_000
 TURN_MICROS = 1_500_000
 
 pytestmark = pytest.mark.simulation
@@ -21,11 +25,13 @@ def test_every_kind_in_turn_is_clean(part, monkeypatch):
     """The faults do not overlap, so each finds a free node. No part has both destructive kinds."""
     kinds = list(KINDS)[part::PARTS]
     faults = [
-        Fault(at=SETTLE_MICROS + turn * TURN_MICROS, duration=TURN_MICROS - 1, kind=kind)
+        Fault(at=WARM_UP_MICROS + turn * TURN_MICROS, duration=TURN_MICROS - 1, kind=kind)
         for turn, kind in enumerate(kinds)
     ]
     monkeypatch.setattr(run, "draw_plan", lambda *_, **__: faults)
-    result = simulate(1 + part, nodes=3, seconds=15, operations=300, kinds=kinds)
+    last_end = faults[-1].at + TURN_MICROS
+    seconds = math.ceil(last_end * QUIET_SHARE / (QUIET_SHARE - 1) / SECOND)
+    result = simulate(1 + part, nodes=3, seconds=seconds, operations=20 * seconds, kinds=kinds)
     assert result.violations == ()
     assert [kind for kind in kinds if f"fault {kind}" not in result.counters] == []
 

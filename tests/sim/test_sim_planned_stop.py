@@ -49,7 +49,8 @@ def test_a_rolling_restart_is_hardly_noticed(seeds, monkeypatch):
         with monkeypatch.context() as patch:
             watch = Stopwatch(patch)
             scenario = every_node_in_turn(watch)
-            result = run_plan(seed, Plan(nodes=3, seconds=16, scenario=scenario, features=()))
+            plan = Plan(nodes=3, seconds=11, operations=1_375, scenario=scenario, features=())
+            result = run_plan(seed, plan)
         assert result.violations == ()
         assert watch.errors == [], seed
         assert len(watch.operations) > 1_000

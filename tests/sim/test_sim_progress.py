@@ -18,6 +18,7 @@ from raftq.sim.progress.conditions import ENDINGS, Conditions, Cost, draw_condit
 from raftq.sim.progress.exercises import ONE_COMMIT, Exercise, Large, Small
 from raftq.sim.progress.run import run_progress
 from raftq.sim.progress.testbed import SimTestbed
+from raftq.sim.reexec import HASH_SEED
 
 pytestmark = pytest.mark.simulation
 
@@ -179,7 +180,9 @@ def test_a_slow_failover_is_a_violation(monkeypatch):
         (["--fleet", "--backups"], 2, "--backups"),
     ],
 )
-def test_the_command(words, status, text):
+def test_the_command(words, status, text, monkeypatch):
+    if status:  # A refusal needs no second start of the interpreter.
+        monkeypatch.setenv("PYTHONHASHSEED", HASH_SEED)
     command = [sys.executable, "-m", "raftq", "simulate", "--seed", "1", *words]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == status

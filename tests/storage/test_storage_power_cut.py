@@ -128,7 +128,9 @@ def test_a_story_cut_at_every_operation_keeps_its_promises(story):
         if not was_cut:
             break
         cuts = crash_at
-        for how, seed in (("kill", 1), *(("power", seed) for seed in SEEDS), ("both", 9)):
+        crash(world, "kill")
+        run_to_the_end(world, "kill")
+        for how, seed in (*(("power", seed) for seed in SEEDS), ("both", 9)):
             world, _ = play(story, seed, crash_at)
             crash(world, how)
             run_to_the_end(world, how)
