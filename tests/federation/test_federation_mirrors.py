@@ -234,6 +234,14 @@ async def test_a_log_that_lost_its_first_messages_reports_the_gap(world, a, b):
     assert mirror.stats.skipped >= 3
 
 
+@pytest.mark.soak_cases(
+    "a/q b/q-0-2",
+    "a/q b/q-1-3",
+    "a/q b/r c/s-0-3",
+    "a/q b/r c/s-1-2",
+    "a/q a/r b/q b/r-0-2",
+    "a/q a/r b/q b/r-1-3",
+)
 @pytest.mark.parametrize("level", [2, 3])
 @pytest.mark.parametrize("pause", [0, 1])
 @pytest.mark.parametrize("ring", ["a/q b/q", "a/q b/r c/s", "a/q a/r b/q b/r"])

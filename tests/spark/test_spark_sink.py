@@ -160,6 +160,7 @@ def test_killed_tasks_store_each_row_once_in_whatever_order_rows_come(
     assert sorted(cluster.numbers(name)) == sorted(numbers * 6)
 
 
+@pytest.mark.soak_cases("4", "5")
 @pytest.mark.parametrize("seed", range(6))
 def test_reruns_store_each_row_once_however_rows_are_divided(cluster, run, monkeypatch, seed):
     chance, encrypted = random.Random(seed), seed % 3 == 0
