@@ -1,8 +1,6 @@
 """A result agrees with the queue, whatever the middleware, the worker and the cache do."""
 
 import json
-import subprocess
-import sys
 import threading
 from contextlib import contextmanager
 from functools import wraps
@@ -14,8 +12,10 @@ from django.core.cache import cache
 from django.core.cache.backends.locmem import LocMemCache
 from django_in_process import receiving, working
 from support.waiting import until
+from typer.testing import CliRunner
 
 import raftq
+from raftq.cli.main import app
 from raftq.client.client import BaseClient
 from raftq.client.producing.outgoing import SentBatch
 from raftq.contrib.django import cache_writer, declared, fates
@@ -209,8 +209,9 @@ def test_a_result_from_before_a_restore_takes_no_other_task_s_status(
 
 def test_a_restored_queue_tells_what_has_become_of_a_task(echo, cluster, client, queue, tmp_path):
     def backup(action, *flags):
-        command = [sys.executable, "-m", "raftq", "backup", action, tmp_path / "backup"]
-        subprocess.run([*command, "--url", cluster.url, *flags], check=True)
+        command = ["backup", action, str(tmp_path / "backup"), "--url", cluster.url, *flags]
+        done = CliRunner().invoke(app, command)
+        assert done.exit_code == 0, done.output
 
     result = echo.enqueue("x")
     backup("create")

@@ -1,8 +1,6 @@
 """An operator deletes, replaces or restores a queue or the log of results while the application runs."""
 
 import asyncio
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import permutations
@@ -12,8 +10,10 @@ import jobs_world as world
 import pytest
 from jobs_world import working
 from support.waiting import until
+from typer.testing import CliRunner
 
 import raftq
+from raftq.cli.main import app
 from raftq.jobs import JobNotFound
 from raftq.jobs.core.queues import provide_queue
 from raftq.jobs.outcomes import Outcome, latest_outcome
@@ -148,8 +148,9 @@ def test_jobs_keep_their_ids_and_results_through_a_restore(
     jobs, cluster, client, queue, log, tmp_path
 ):
     def backup(action, *flags):
-        command = [sys.executable, "-m", "raftq", "backup", action, tmp_path / "backup"]
-        subprocess.run([*command, "--url", cluster.url, *flags], check=True)
+        command = ["backup", action, str(tmp_path / "backup"), "--url", cluster.url, *flags]
+        done = CliRunner().invoke(app, command)
+        assert done.exit_code == 0, done.output
 
     task = jobs.task(keep_result=True)(echo)
     finished = task.enqueue("finished")
