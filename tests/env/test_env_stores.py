@@ -34,6 +34,17 @@ def store(request, tmp_path, monkeypatch):
     return DirectoryStore(tmp_path)
 
 
+@pytest.mark.parametrize("put", [DirectoryStore.write, DirectoryStore.create])
+def test_a_file_is_synced_before_it_gets_its_name_and_its_directory_after(
+    tmp_path, monkeypatch, put
+):
+    path = tmp_path / "record"
+    syncs = []
+    monkeypatch.setattr(os, "fsync", lambda fd: syncs.append((os.fstat(fd).st_ino, path.exists())))
+    put(DirectoryStore(tmp_path), "record", b"data")
+    assert syncs == [(path.stat().st_ino, False), (tmp_path.stat().st_ino, True)]
+
+
 @pytest.mark.parametrize("data", [b"", b"first"])
 def test_create_can_be_repeated_and_never_replaces(store, data):
     store.create("f/a", data)

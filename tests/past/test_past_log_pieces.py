@@ -22,6 +22,7 @@ from raftq.past.record import begin, replay_to
 from raftq.past.states import queue_at
 from raftq.queue.machine import QueueMachine
 from raftq.wire import cbor, requests
+from raftq.wire.errors import NotLeader
 from raftq.wire.frames import FrameKind
 
 HOUR = 3_600 * SECOND
@@ -369,6 +370,15 @@ def test_pieces_come_out_of_the_budget_of_who_catches_up(world):
     world.run(5)
     assert not heard
     assert budget.spent_bytes == before, "nothing is read for who has left"
+
+
+def test_a_leader_that_is_cut_off_reports_no_extent(world):
+    leader = world.leader(1)
+    wire = world.connect(leader)
+    wire.control(do="log_extent", group=1)
+    world.isolate(leader)
+    with pytest.raises(NotLeader):
+        wire.try_control(do="log_extent", group=1)
 
 
 def ask_for_entries(wire):

@@ -10,12 +10,14 @@ from queue_twins import Twins
 from queue_world import SECOND, copy_of
 
 from raftq.batch import encode
-from raftq.errors import Corrupted, UnsupportedVersion
+from raftq.errors import Busy, Corrupted, UnsupportedVersion
 from raftq.queue import commands
 from raftq.queue.administration import tick
 from raftq.queue.commands import move
+from raftq.queue.commands.removal import KEY_DELETED, encode_remove_messages
 from raftq.queue.config import QueueConfig
 from raftq.queue.moving import loading, pieces, rewrite
+from raftq.queue.replies import Removed
 from raftq.queue.state import deliveries
 from raftq.queue.state.transit import COPYING
 from raftq.queue.structures import chunks
@@ -102,6 +104,21 @@ def site_with(**options):
 def move_to(site, target, number=1):
     Transfer(number, site.group, target, 1).run()
     site.group = target
+
+
+def test_a_removal_that_was_planned_before_a_move_and_back_is_refused():
+    def plan():
+        arrival = home.machine.partition_state(1, 0).arrival
+        return encode_remove_messages(1, 0, arrival, KEY_DELETED, ranges=[(0, 1)])
+
+    site = site_with(retain="log", index_keys=True)
+    home = site.group
+    site.send(b"\x01", site.batch(0, [b"value"], keys=[b"key"]))
+    stale = plan()
+    move_to(site, Group(2, home.clock))
+    move_to(site, home, number=2)
+    assert isinstance(site.send(stale), Busy)
+    assert site.send(plan()) == Removed(1)
 
 
 def test_a_message_whose_expiry_a_tick_has_postponed_is_not_delivered_after_a_move(monkeypatch):

@@ -11,6 +11,7 @@ from raftq.errors import Busy, InvalidArgument
 from raftq.limits import KIB, MIB, SECOND
 from raftq.server import read_buffer_memory
 from raftq.server.admin import group_operations
+from raftq.server.buffers.responses import Recipient
 from raftq.server.dead_letters.read import dead_letter_reply
 from raftq.sim.environment.line import Line
 from raftq.wire import cbor, reading, requests
@@ -189,6 +190,27 @@ def test_a_client_that_pipelines_and_does_not_read_takes_only_its_share(one):
     one.until(lambda: all(asked), 60)
     assert {heard[0][0] for heard in asked} == {FrameKind.BATCHES}
     one.assert_bounded_and_freed()
+
+
+def test_a_shortage_disconnects_a_stalled_client_and_spares_a_slow_one(one):
+    unsent = {"slow": 2 * HALF, "stalled": HALF}
+
+    def respond_to(name):
+        recipient = Recipient(
+            one.buffers().responses,
+            measure=lambda: unsent.get(name, 0),
+            disconnect=lambda: unsent.pop(name),
+        )
+        recipient.add_response(unsent[name])
+        recipient.refresh()
+
+    for name in unsent:
+        one.world.machines["n1"].process.call(respond_to, name)
+    for _ in range(12):
+        unsent["slow"] -= KIB
+        one.world.run(1)
+        assert "slow" in unsent
+    assert "stalled" not in unsent
 
 
 def test_stalled_clients_whose_connections_are_closing_are_disconnected_too(one):
@@ -505,6 +527,16 @@ def test_a_send_that_does_not_fit_is_refused_from_its_header_on_and_the_connecti
     assert second.publish(one.queue, [b"small"]).base_offset == 0
     first.transport.write(first_rest)
     assert requests.decode_published(first.reply(stored)[1]).base_offset == 1
+    one.assert_bounded_and_freed()
+
+
+def test_small_sends_that_wait_for_the_disk_take_only_their_quarter(one):
+    one.world.machines["n1"].disk.stall(SECOND)
+    sends = [one.admin.ask_publish(one.queue, [bytes(15 * KIB)]) for _ in range(60)]
+    one.world.run(0.5)
+    assert HALF // 8 < one.buffers().requests.used <= HALF // 4
+    with pytest.raises(Busy, match="buffer memory"):
+        one.admin.reply(sends[-1])
     one.assert_bounded_and_freed()
 
 

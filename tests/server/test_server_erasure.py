@@ -15,7 +15,7 @@ from support.waiting import until_async
 from raftq.embedded.metrics import metrics_page
 from raftq.ids import NEVER
 from raftq.partition_copy import PartitionCopy
-from raftq.storage.segment import spare_name
+from raftq.storage.segment import segment_name, spare_name
 from raftq.storage.sizes import Sizes
 from raftq.wire import operations as ops
 
@@ -432,6 +432,51 @@ def test_a_follower_that_was_cut_off_holds_the_report_back_and_then_erases(world
     assert describe(world).erased_before is not None
 
 
+def test_a_follower_that_has_not_applied_an_ack_holds_the_report_back(world):
+    send_secret(world)
+    follower = next(name for name in NAMES if name != world.leader(1))
+    lagging = world.group(follower, 1).raft
+    world.run(PERIOD)
+    with patch("raftq.raft.follower.applies_later", lambda replica: replica is lagging):
+        world.carry_out(ack_secret)
+        acked_at = wall_seconds(world)
+        world.run(PERIOD)
+        assert nodes_with(world) == {follower}
+        assert describe(world).erased_before < acked_at
+    check_erased(world)
+    assert describe(world).erased_before > acked_at
+
+
+def test_a_leader_that_is_cut_off_begins_no_round(world):
+    """Its successor may delete messages before the cutoff that it would name."""
+    send_secret(world)
+    world.run(PERIOD)
+    leader = world.leader(1)
+    rounds = world.nodes[leader].erasure._replicas[1].eraser.rounds
+    previous = rounds.erased_before
+    world.until(lambda: rounds.erased_before != previous)  # No request for a round is under way.
+    erased_before = rounds.erased_before
+    world.isolate(leader)
+    rounds.abandon()  # The next round is due before the leader steps down.
+    world.run(PERIOD)
+    assert rounds.erased_before == erased_before
+
+
+def test_a_torn_write_in_a_segment_without_messages_is_erased(single):
+    single.carry_out(lambda client: client.create_queue("q", audit_retention=0))
+    single.run(PERIOD)
+    sequence, position = single.group("n1", 1).log.tail
+    single.kill("n1")
+    # Only a later sector of the write has reached the disk.
+    single.machines["n1"].disk.overwrite(
+        f"group-1/{segment_name(sequence)}", position + 8_192, MARKER
+    )
+    single.start()
+    single.leader(1)
+    assert holders(single)
+    check_erased(single)
+
+
 def test_a_follower_that_was_down_erases_its_old_files(world):
     send_secret(world)
     follower = next(name for name in NAMES if name != world.leader(1))
@@ -579,6 +624,21 @@ def test_erasure_ends_and_keeps_live_messages_after_packing_crashes_and_lost_rep
 
 
 # --- What delays it -------------------------------------------------------------------------------
+
+
+def test_the_report_waits_until_the_disk_has_freed_the_deleted_files(single):
+    send_secret(single)
+    machine = single.machines["n1"]
+    waiting = []
+    with patch.object(machine.disk, "after_discards", waiting.append):
+        single.carry_out(ack_secret)
+        acked_at = wall_seconds(single)
+        single.run(PERIOD)
+        assert (describe(single).erased_before or 0) < acked_at
+    for done in waiting:
+        machine.process.call(done, None)
+    check_erased(single)
+    assert describe(single).erased_before > acked_at
 
 
 def test_a_mirrors_hold_delays_it(single):

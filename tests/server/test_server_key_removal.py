@@ -317,6 +317,42 @@ def test_keep_last_rests_between_entries_unless_a_writer_is_busy(world, monkeypa
     assert [began[entry + 1] > ended[entry] for entry in range(3)] == [rests] * 3
 
 
+def test_no_removal_follows_a_refused_one_in_its_entry(world, monkeypatch):
+    keys = [key for number in range(40) for key in (b"hot", b"%d" % number)]
+    real = proposing.Plan._propose
+    refused = []
+
+    def refuse_once(propose, done):
+        if refused:
+            return propose()
+        refused.append(retained(world))
+        return done(raftq.Busy("too many proposals"), None)
+
+    async def scenario(client):
+        async def propose(plan, commands):
+            if len(commands) > 1:
+                before_removals(monkeypatch, refuse_once)
+            try:
+                replies = await real(plan, commands)
+            except raftq.Busy:
+                after_refusal.set_result(retained(world))
+                raise
+            if not refused:  # A busy writer makes the next entry take several commands.
+                await client.send_many("log", [b""] * 600)
+            return replies
+
+        after_refusal = asyncio.get_running_loop().create_future()
+        await client.create_queue("log", **LOG)
+        await client.send_many("log", [b""] * len(keys), keys=keys)
+        monkeypatch.setattr(proposing.Plan, "_propose", propose)
+        await client.update_queue("log", keep_last=1)
+        assert [await after_refusal] == refused
+        await examined(world)
+        assert await offsets(client, b"hot") == [len(keys) - 2]
+
+    run(world, scenario)
+
+
 def test_a_raised_limit_voids_a_command_in_flight(world, monkeypatch):
     held = []
 

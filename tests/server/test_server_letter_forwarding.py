@@ -3,7 +3,7 @@
 from itertools import chain, repeat, takewhile
 
 import pytest
-from support.server_world import World
+from support.server_world import SECOND, World
 
 from raftq import batch
 from raftq.batch import builder as batch_builder
@@ -250,6 +250,29 @@ def test_whatever_befalls_a_leader_nothing_is_lost_or_doubled(whose, fault, stri
             assert [row[0] for row in stored(client, graveyard)] == sent
             assert counts(client, queue) == (0, len(sent))
         assert world.failures == []
+
+
+def test_a_letter_stays_until_a_quorum_of_the_other_queue_has_it(monkeypatch):
+    publish = forwarder._SubscriptionForwarder._publish
+
+    async def publish_to_stalled_followers(*arguments):
+        for name in world.names:
+            if not world.group(name, target).leading:
+                world.machines[name].disk.stall(2 * SECOND, path_contains=f"group-{target}/")
+        return await publish(*arguments)
+
+    monkeypatch.setattr(forwarder._SubscriptionForwarder, "_publish", publish_to_stalled_followers)
+    with World() as world:
+        client = world.connect()
+        graveyard = client.create("graveyard", partitions=1, acks="leader")
+        queue = client.create("orders", partitions=1, dead_letter_queue="graveyard")
+        target = graveyard["partitions"][0]["group"]
+        assert target != queue["partitions"][0]["group"]
+        sentence(client, queue, [b"letter"])
+        world.run(1)
+        assert counts(client, queue) == (1, 0)
+        forwarded(world)
+        assert [row[0] for row in stored(client, graveyard)] == [b"letter"]
 
 
 def test_letters_are_here_or_there_when_forwarding_ends():

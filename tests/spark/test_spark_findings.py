@@ -102,6 +102,14 @@ def test_one_message_in_a_quiet_queue_is_no_burst():
     assert finding.causes == ["consumers_gone"]
 
 
+@pytest.mark.parametrize(("together", "cause"), [(3, "overloaded"), (12, "arrivals_rose")])
+def test_a_burst_must_exceed_chance(together, cause):
+    waits = [Wait(due, due, due + 8, session=1) for due in range(0, 600, 20)]
+    starts = range(600, 600 + 8 * together, 8)
+    waits += [Wait(600, start, start + 8, session=1) for start in starts]
+    assert report_of(waits).findings[0].causes == [cause]
+
+
 def test_a_slowdown_that_prefetching_hides_from_the_slo_is_named():
     waits = run_fleet(seconds=SECONDS, seed=4, prefetch=1000, job=during(600, 720, 6, 1))
     report = report_of(waits)
