@@ -66,6 +66,13 @@ def soak_if(condition):
     return pytest.mark.soak if condition else ()
 
 
+def releases_from(first, *, unmarked=()):
+    """Runs a test for each release from `first` on, but outside `soak` only for the last and `unmarked`."""
+    usual = (*unmarked, RELEASES[-1])
+    commits = [pytest.param(each, marks=soak_if(each not in usual)) for each in since(first)]
+    return pytest.mark.parametrize("commit", commits)
+
+
 def levels(node):
     return {group.machine.level for group in list(node.server.host.groups.values())}
 
@@ -171,7 +178,7 @@ def test_a_sharded_registry_hands_its_records_over(tmp_path):
 
 
 @pytest.mark.usefixtures("notes")
-@pytest.mark.parametrize("commit", since(FOURTH))
+@releases_from(FOURTH, unmarked=[FOURTH])
 def test_a_lost_shard_is_rebuilt_from_the_released_notes(tmp_path):
     with (
         compat_registry.running(tmp_path / "registry", ("home", "a")),
@@ -197,6 +204,7 @@ def test_messages_are_read_from_repaired_and_packed_patches(tmp_path):
         assert not any(group["holes"] for group in client.status()["groups"])
 
 
+@releases_from(SECOND, unmarked=[SECOND])
 def test_mirrors_continue_after_their_target_has_forgotten_them(commit, notes, tmp_path):
     assert time.time_ns() - notes["stopped_at_ns"] > 30 * 24 * 60 * A_MINUTE_NS
     with clusters(tmp_path) as (east, west), Site(east.url, west.url, tmp_path) as site:
@@ -279,8 +287,9 @@ def test_a_log_archive_is_audited_read_and_continued(commit, notes, tmp_path):
     assert history(0)[4:] == ["redriven", "delivered", "acknowledged"]
 
 
-@pytest.mark.parametrize("commit", since(THIRD))
+@releases_from(THIRD, unmarked=[THIRD, FIFTH])
 def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path, monkeypatch):
+    """Releases 0.3.0 and 0.4.0 wrote backups in the same format."""
     # A key is costly to derive, and both commands need the same.
     monkeypatch.setattr(credentials, "derive_key", cache(credentials.derive_key))
     passphrase = ("--passphrase-file", tmp_path / "passphrase")
@@ -325,15 +334,9 @@ def with_five_more_messages(notes, root, queue):
 @pytest.mark.together("spark")
 @pytest.mark.campaign("phase")
 @pytest.mark.parametrize("phase", PHASES)
-@pytest.mark.parametrize(
-    "commit",
-    [
-        pytest.param(each, marks=soak_if(each not in (SECOND, RELEASES[-1])))
-        for each in since(SECOND)
-    ],
-)
+@releases_from(SECOND)
 def test_a_stream_continues(spark, notes, tmp_path, phase):
-    """Releases 0.3.0 to 0.6.0 wrote the same checkpoints, and named their producers alike."""
+    """All releases wrote the same checkpoints. `test_spark_sink.py` has the producer names of 0.2.0."""
     from raftq.spark.source import register
 
     register(spark)
@@ -354,9 +357,7 @@ def test_a_stream_continues(spark, notes, tmp_path, phase):
 @pytest.mark.together("spark")
 @pytest.mark.campaign("phase")
 @pytest.mark.parametrize("phase", PHASES)
-@pytest.mark.parametrize(
-    "commit", [pytest.param(each, marks=soak_if(each in (THIRD, FOURTH))) for each in since(SECOND)]
-)
+@releases_from(SECOND, unmarked=[SECOND, FIFTH])
 def test_an_export_continues(spark, notes, tmp_path, phase):
     """Releases 0.3.0 to 0.5.0 wrote exports in the same format."""
     import pyarrow.parquet as pq
