@@ -3,11 +3,14 @@
 import asyncio
 import inspect
 from contextlib import contextmanager, nullcontext
+from contextvars import copy_context
 from functools import cache, partial, update_wrapper, wraps
 from itertools import product
+from threading import Thread
 
 import pytest
 from asgiref.sync import sync_to_async
+from prometheus_client import Summary
 
 from raftq.errors import InvalidArgument
 from raftq.jobs import Jobs
@@ -97,8 +100,20 @@ def rebuilding(function):
     return wrapper
 
 
-def without_source(function):
-    wrapper = with_session(function)
+def as_target(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        Thread(target=function, args=args, kwargs=kwargs).start()
+
+    return wrapper
+
+
+def in_context(function):
+    return wraps(function)(lambda *args, **kwargs: copy_context().run(function, *args, **kwargs))
+
+
+def without_source(function, decorate=with_session):
+    wrapper = decorate(function)
     wrapper.__code__ = wrapper.__code__.replace(co_filename="<absent>")
     return wrapper
 
@@ -124,6 +139,9 @@ class Mailer:
 CLEAR = [
     plain,
     Mailer().send,
+    in_context(plain),
+    without_source(plain, passing),
+    Summary("seconds", "", registry=None).time()(plain),
     *(
         decorate(plain)
         for decorate in (passing, in_thread, adapting, sync_to_async, cache, in_transaction())
@@ -174,7 +192,9 @@ def test_a_template_has_the_value_that_the_function_gets(function):
         assert key_of(function, f"{{{name}}}", *call) == str(received(function, *call)[name])
 
 
-@pytest.mark.parametrize("decorate", [rebuilding, without_source])
+@pytest.mark.parametrize(
+    "decorate", [rebuilding, without_source, partial(without_source, decorate=rebuilding)]
+)
 def test_an_unclear_decorator_needs_a_keyword_where_it_matters(decorate):
     function = decorate(session_first)
     with pytest.raises(InvalidArgument, match="pass 'user' by keyword"):
@@ -242,3 +262,34 @@ def test_only_a_repeated_user_is_a_duplicate():
         ids = [task.enqueue(user, "welcome").id for user in (1, 2, 3, 1)]
     assert len(set(ids)) == 3
     assert ids[0] == ids[3]
+
+
+def test_arguments_are_followed_into_a_thread_and_a_converted_keyword():
+    converting = wraps(plain)(lambda user, template: plain(user, template=template.lower()))
+    for function in (as_target(plain), converting):
+        assert key_of(function, "{template}", (7, "welcome"), {}) == "welcome"
+
+
+def test_a_wrapper_that_takes_an_argument_never_lends_it_to_a_template():
+    taking = wraps(plain)(lambda _tenant, *args: plain(*args))
+    assert key_of(without_source(taking, lambda same: same), "{user}", ("acme", 7), {}) == "7"
+    unclear = wraps(plain)(lambda _tenant, *args: plain(*map(str, args)))
+    with pytest.raises(InvalidArgument, match="pass 'user' by keyword"):
+        key_of(unclear, "{user}", ("acme", 7), {})
+
+
+def test_a_default_that_a_decorator_replaces_is_refused():
+    @wraps(plain)
+    def assigning(*args, language=None):
+        language = language or "de"
+        return plain(*args, language=language)
+
+    @wraps(plain)
+    def updating(*args, **kwargs):
+        kwargs.update(language="de")
+        return plain(*args, **kwargs)
+
+    for function in (assigning, updating):
+        with pytest.raises(InvalidArgument, match="no argument 'language'"):
+            key_of(function, "{language}", (7,), {})
+    assert key_of(assigning, "{language}", (7,), {"language": "fr"}) == "fr"

@@ -74,7 +74,8 @@ def _sources(
         # Lists compare by identity first, so a default need not be equal to itself.
         if any([reading[name]] != [readings[0][name]] for reading in readings):
             raise TypeError(
-                f"a decorator of the task may move its arguments, so pass {name!r} by keyword"
+                f"a decorator of the task may move its arguments, so pass {name!r} by keyword, "
+                "or replace the template by a function of the call's arguments"
             )
     return readings[0]
 
@@ -94,6 +95,7 @@ def _reading(
         parameter = signature.parameters.get(keyword)
         if parameter is None or parameter.kind is not Parameter.POSITIONAL_ONLY:
             sources[keyword] = given
+    # Numbered fields count the call's positional arguments, and then the remaining parameters.
     rest = [value for value in bound.args[: len(inner_call.args)] if _is_keyword(value)]
     rest += bound.args[len(inner_call.args) :]
     for position, source in enumerate([*call.args, *rest]):

@@ -6,10 +6,12 @@ unclear, it returns every plausible call, and `binding` uses only what they agre
 """
 
 import ast
+import dis
 import inspect
 import linecache
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
+from itertools import pairwise
 from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +20,10 @@ from raftq.worker.loading import signature_of
 SUPPLIED: Final = object()
 """Stands for a value that exists only once the job runs."""
 
-_TRANSPARENT_PACKAGES: Final = frozenset({"asgiref", "functools", "pydantic", "tenacity"})
+_TRANSPARENT_PACKAGES: Final = frozenset({
+    "asgiref", "async_lru", "cachetools", "ddtrace", "functools", "newrelic", "pybreaker", "pydantic",
+    "retry", "retrying", "tenacity",
+})  # fmt: skip
 """Their wrappers move no argument, but call the function too indirectly to show it."""
 
 _RUNNERS: Final = frozenset({"partial", "run_in_executor", "submit", "to_thread"})
@@ -49,7 +54,7 @@ class _Unclear(Exception):
 
 def innermost_calls(function: Any, call: Arguments) -> Iterator[tuple[Any, Arguments]]:
     """Yield the function inside all decorators, with each call that it may get."""
-    if isinstance(function, MethodType):
+    if type(function) is MethodType:  # `isinstance` would also accept a proxy of a method.
         yield from innermost_calls(function.__func__, call.after(function.__self__))
     elif isinstance(function, partial):
         merged = Arguments(function.args + call.args, function.keywords | call.kwargs)
@@ -64,7 +69,7 @@ def innermost_calls(function: Any, call: Arguments) -> Iterator[tuple[Any, Argum
 
 
 def _shows_inner_signature(function: Any) -> bool:
-    """A wrapper that declares another signature has said what its callers' arguments mean."""
+    """Whether it is a wrapper without a signature of its own, which would name the arguments."""
     if not hasattr(function, "__wrapped__"):
         return False
     shown = signature_of(function, follow_wrapped=True)
@@ -74,13 +79,8 @@ def _shows_inner_signature(function: Any) -> bool:
 
 def _passed_on(wrapper: Any, call: Arguments) -> list[Arguments]:
     """The calls that one wrapper may make. Raises: TypeError if it does not take `call`."""
-    if type(wrapper) is FunctionType:
-        body, own_call = wrapper, call
-        module = wrapper.__globals__.get("__name__", "")  # `wraps` has replaced `__module__`.
-    else:
-        body, own_call = type(wrapper).__call__, call.after(wrapper)
-        module = str(type(wrapper).__module__)
-    if module.partition(".")[0] in _TRANSPARENT_PACKAGES:
+    body, own_call = _implementation(wrapper, call)
+    if not _TRANSPARENT_PACKAGES.isdisjoint([_package(body), _package(wrapper)]):
         return [call]
     try:
         found = list(_Body(body, own_call, wrapper.__wrapped__).calls(depth=0))
@@ -94,11 +94,48 @@ def _passed_on(wrapper: Any, call: Arguments) -> list[Arguments]:
         guesses.append(rest.after(*call.args[:position], SUPPLIED))
     if _splits_a_sequence(body):
         guesses.append(Arguments(call.args[1:], call.kwargs))
+    if count := _count_own_parameters(wrapper):
+        guesses.append(Arguments(call.args[count:], call.kwargs))
     return guesses
 
 
+def _implementation(wrapper: Any, call: Arguments) -> tuple[Any, Arguments]:
+    """The function that the decorator's author wrote, and the arguments that it gets.
+
+    The libraries `wrapt` and `decorator` generate a wrapper that only calls this function.
+    """
+    wrapped = wrapper.__wrapped__
+    if type(wrapper) is not FunctionType:
+        if hasattr(type(wrapper), "_self_wrapper"):
+            return wrapper._self_wrapper, Arguments((wrapped, SUPPLIED, call.args, call.kwargs), {})  # noqa: SLF001
+        return type(wrapper).__call__, call.after(wrapper)
+    variables = _closure(wrapper)
+    if _package(wrapper) == "decorator" and "caller" in variables:
+        return variables["caller"], call.after(wrapped, *variables.get("extras", ()))
+    if wrapper.__globals__.get("_func_") is wrapped:  # Version 4, which Prometheus's client has.
+        return wrapper.__globals__.get("_call_"), call.after(wrapped)
+    return wrapper, call
+
+
+def _package(function: object) -> str:
+    """The package that has its code. `wraps` has replaced a function's `__module__`."""
+    if type(function) is FunctionType:
+        module = function.__globals__.get("__name__")
+    else:
+        module = type(function).__module__
+    return str(module).partition(".")[0]
+
+
+def _count_own_parameters(wrapper: Any) -> int:
+    """The number of its parameters before `*args` that the function inside does not have."""
+    if type(wrapper) is not FunctionType or not wrapper.__code__.co_flags & inspect.CO_VARARGS:
+        return 0
+    names = wrapper.__code__.co_varnames[: wrapper.__code__.co_argcount]
+    return len(set(names) - set(signature_of(wrapper, follow_wrapped=True).parameters))
+
+
 def _with_converted_arguments(inner: Arguments, outer: Arguments) -> Arguments:
-    """A value that takes the place of an argument, as a row takes that of its id, stands for it."""
+    """Put back each argument that the wrapper has converted, as in `function(int(user))`."""
     kept = {id(value) for value in (*inner.args, *inner.kwargs.values())}
     if len(inner.args) != len(outer.args):
         return inner
@@ -113,7 +150,7 @@ def _splits_a_sequence(function: object) -> bool:
     """Whether it may keep its first argument for itself, as by `first, *rest = args`."""
     for node in _nodes(function):
         match node:
-            case ast.Slice() | ast.Starred(ctx=ast.Store()):
+            case ast.Slice(lower=ast.expr()) | ast.Starred(ctx=ast.Store()):
                 return True
             case ast.Call(func=ast.Attribute(attr="pop"), args=[ast.Constant(value=0)]):
                 return True
@@ -126,11 +163,15 @@ class _Body:
     def __init__(self, function: Any, call: Arguments, wrapped: Callable[..., Any]) -> None:
         if isinstance(function, MethodType):
             function, call = function.__func__, call.after(function.__self__)
-        self._nodes = _nodes(function)
-        if not self._nodes:
+        if type(function) is not FunctionType:
             raise _Unclear
+        self._code = function.__code__
+        self._nodes = _nodes(function)
         self._wrapped = wrapped
-        self._parameters = _parameters(function, call)
+        bound = _bind(function, call)
+        self._given_names = set(bound.arguments)
+        bound.apply_defaults()
+        self._parameters = bound.arguments
         self._outer_names = function.__globals__ | _closure(function)
         self._assigned_names: set[str] = set()
         self._added_keywords: dict[str, Any] = {}
@@ -142,16 +183,55 @@ class _Body:
                     ast.Attribute(owner, "setdefault"), [ast.Constant(str(keyword)), _]
                 ) if isinstance(self._argument(owner), dict):
                     self._added_keywords[keyword] = SUPPLIED
+                case ast.Call(ast.Attribute(owner, "update"), _, keywords) if isinstance(
+                    self._argument(owner), dict
+                ):
+                    self._added_keywords |= {each.arg: SUPPLIED for each in keywords if each.arg}
 
     def calls(self, depth: int) -> Iterator[Arguments]:
         """Yield each call of the wrapped function. Raises: _Unclear."""
+        if not self._nodes:
+            yield self._call_without_source()
         for node in self._nodes:
             if not isinstance(node, ast.Call):
                 continue
             if self._lookup(node.func) is self._wrapped:
                 yield self._arguments(node.args, node.keywords)
+            elif _callee_name(node) in {"Thread", "Process"}:
+                yield from self._calls_as_target(node)
             elif self._hands_over(node):
                 yield from self._indirect_calls(node, depth)
+
+    def _call_without_source(self) -> Arguments:
+        """Recognize `function(*args, **kwargs)` in bytecode, as in a frozen program. Raises: _Unclear."""
+        _, args, kwargs = inspect.getargs(self._code)
+        variables = self._outer_names | self._parameters
+        steps = [each for each in dis.get_instructions(self._code) if each.opname != "PUSH_NULL"]
+        if args is None or any("STORE" in each.opname and each.argval == args for each in steps):
+            raise _Unclear
+        uses = [
+            steps[position + 1 : position + 3]
+            for position, step in enumerate(steps)
+            if step.opname.startswith(("LOAD_DEREF", "LOAD_FAST", "LOAD_GLOBAL"))
+            and variables.get(step.argval) is self._wrapped
+        ]
+        calls = [use for use in uses if use[0].argval == args]
+        is_plain = all(use[-1].opname in {"BUILD_MAP", "CALL_FUNCTION_EX"} for use in calls)
+        # `function(session, *args)` on another branch would extend a list by them.
+        is_extended = any(
+            step.argval == args and following.opname == "LIST_EXTEND"
+            for step, following in pairwise(steps)
+        )
+        if not calls or not is_plain or is_extended:
+            raise _Unclear
+        return Arguments(self._parameters[args], self._parameters[kwargs] if kwargs else {})
+
+    def _calls_as_target(self, node: ast.Call) -> Iterator[Arguments]:
+        """Follow `Thread(target=function, args=args, kwargs=kwargs)`."""
+        given = {each.arg: each.value for each in node.keywords}
+        if {"target", "args"} <= given.keys() and self._lookup(given["target"]) is self._wrapped:
+            keywords = [ast.keyword(None, given["kwargs"])] if "kwargs" in given else []
+            yield self._arguments([ast.Starred(given["args"], ast.Load())], keywords)
 
     def _hands_over(self, node: ast.Call) -> bool:
         """Whether it passes the function on with arguments, as `retry(function, *args)` does."""
@@ -164,7 +244,7 @@ class _Body:
 
     def _indirect_calls(self, node: ast.Call, depth: int) -> Iterator[Arguments]:
         call = self._arguments(node.args, node.keywords)
-        if _callee_name(node) in _RUNNERS:
+        if _callee_name(node) in _RUNNERS or ast.unparse(node.func).endswith("copy_context().run"):
             position = [value is self._wrapped for value in call.args].index(True)
             yield Arguments(call.args[position + 1 :], call.kwargs)
             return
@@ -188,6 +268,8 @@ class _Body:
         kwargs: dict[str, Any] = {}
         for keyword in keywords:
             value = self._argument(keyword.value)
+            if value is SUPPLIED and keyword.arg in self._given_names:  # As in `user=int(user)`.
+                value = self._parameters[keyword.arg]
             if keyword.arg is not None:
                 kwargs[keyword.arg] = value
             elif isinstance(value, dict):
@@ -200,8 +282,10 @@ class _Body:
         """Only parameters are known: a global variable may have another value in the worker."""
         if isinstance(node, ast.Name) and node.id in self._parameters:
             value = self._parameters[node.id]
-            may_have_moved = type(value) is tuple and node.id in self._assigned_names
-            return SUPPLIED if may_have_moved else value
+            # An assignment converts a given argument, but it rearranges `args` or replaces a default.
+            is_single = node.id in self._given_names and type(value) is not tuple
+            is_kept = is_single or type(value) is dict or node.id not in self._assigned_names
+            return value if is_kept else SUPPLIED
         return self._wrapped if self._lookup(node) is self._wrapped else SUPPLIED
 
     def _lookup(self, node: ast.expr) -> Any:
@@ -222,13 +306,11 @@ def _callee_name(node: ast.Call) -> str:
     return ast.unparse(node.func).rpartition(".")[2]
 
 
-def _parameters(function: FunctionType, call: Arguments) -> dict[str, Any]:
+def _bind(function: FunctionType, call: Arguments) -> inspect.BoundArguments:
     """Bind by the function's code, whatever signature it declares. Raises: TypeError."""
     bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
     bare.__kwdefaults__ = function.__kwdefaults__
-    bound = inspect.signature(bare).bind_partial(*call.args, **call.kwargs)
-    bound.apply_defaults()
-    return dict(bound.arguments)
+    return inspect.signature(bare).bind_partial(*call.args, **call.kwargs)
 
 
 def _closure(function: FunctionType) -> dict[str, Any]:
