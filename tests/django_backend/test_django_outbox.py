@@ -308,9 +308,69 @@ def test_a_refused_row_holds_up_only_its_key(with_outbox, stored, monkeypatch):
         with outage():
             for order in ("a1", "a2", "a3", "a4", "b1"):
                 pack.enqueue(order)
-        rows.filter(id=rows.earliest("id").id).update(body=b"malformed")
+        refuse_oldest_row()
         pack.get_backend().outbox_relay().relay_all()
     assert stored() == ["b1"]
+
+
+def refuse_oldest_row():
+    oldest = rows.filter(id=rows.earliest("id").id)
+    oldest.update(relay_at=Now() + timedelta(minutes=5), refusals=9, error="QueueFull: full")
+
+
+def test_relaying_ends_although_waiting_rows_are_due_again(with_outbox, monkeypatch):
+    monkeypatch.setattr(relay, "_BATCH_ROWS", 2)
+    monkeypatch.setattr(relay, "_POLL_SECONDS", -1)
+    with with_outbox(**keyed_by_first_letter(ordering="key")):
+        with outage():
+            for order in ("a1", "a2", "a3"):
+                pack.enqueue(order)
+        refuse_oldest_row()
+        relaying = pack.get_backend().outbox_relay()
+        assert [relaying.relay_due_rows(), relaying.relay_due_rows()] == [True, False]
+
+
+@pytest.mark.parametrize("spoil", [lambda _: b"malformed", lambda body: body + b" " * 2000])
+def test_a_key_goes_on_without_a_row_that_cannot_be_sent(with_outbox, stored, spoil):
+    with with_outbox(**keyed_by_first_letter(ordering="key", max_message_bytes=1024)):
+        with outage():
+            for order in ("a1", "a2", "a3"):
+                pack.enqueue(order)
+        oldest = rows.earliest("id")
+        rows.filter(id=oldest.id).update(body=spoil(bytes(oldest.body)))
+        relay_once()
+    assert stored() == ["a2", "a3"]
+
+
+def test_a_new_worker_holds_up_no_tenant_of_a_fair_queue(with_outbox, stored):
+    with with_outbox(**keyed_by_first_letter(fair=True)):
+        with outage():
+            pack.enqueue("a1")
+            pack.enqueue("a2")
+        refuse_oldest_row()
+        relay_once()
+    assert stored() == ["a2"]
+
+
+def test_simultaneous_tasks_of_one_key_need_no_relay(with_outbox, stored, monkeypatch):
+    monkeypatch.setattr(sending, "_TURN_PAUSES_SECONDS", [0.01] * 3000)
+    monkeypatch.setattr(sending, "SEND_SECONDS", 30)
+
+    async def enqueue_together():
+        await asyncio.gather(*map(pack.aenqueue, ("a1", "a2", "a3")))
+
+    with with_outbox(**keyed_by_first_letter(ordering="key")):
+        async_to_sync(enqueue_together)()
+    assert not rows.exists()
+    assert sorted(stored()) == ["a1", "a2", "a3"]
+
+
+def test_a_worker_warns_of_the_rows_of_a_former_alias(with_outbox, caplog):
+    with with_outbox():
+        leave_as_after_a_crash("a1")
+        rows.update(backend="former", relay_at=Now() - timedelta(hours=1))
+        with pack.get_backend().outbox_relay().running():
+            until(lambda: "overdue tasks of the backend 'former'" in caplog.text)
 
 
 def test_a_tenant_of_a_fair_queue_does_not_wait_for_its_rows(with_outbox, stored):

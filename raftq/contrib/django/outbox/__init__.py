@@ -10,7 +10,8 @@ Rules:
 3. Nothing raises after the commit, because the caller would take a task that will run for lost.
    Only the caller's own soft time limit does.
 4. On a queue that is ordered by key, no row is sent while an earlier one has its key. Otherwise the
-   first task after an outage would run before those that wait for the relay.
+   first task after an outage would run before those that wait for the relay. A row that is too large
+   or malformed may never be sent, so its key goes on without it, as after a dead letter.
 
 models   the table
 rows     its queries

@@ -17,8 +17,8 @@ from django import db
 
 from raftq.backoff import Backoff
 from raftq.contrib.django.outbox.records import record_of_row
-from raftq.contrib.django.outbox.rows import OutboxRows
-from raftq.contrib.django.outbox.sending import RELAY_AFTER_SECONDS, Outages
+from raftq.contrib.django.outbox.rows import UNSENDABLE, OutboxRows
+from raftq.contrib.django.outbox.sending import RELAY_AFTER_SECONDS, Outages, QueueUnavailable
 from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import ResultStore
 from raftq.errors import QueueFull, RaftqError
@@ -33,6 +33,7 @@ _POLL_SECONDS: Final = 2.0
 _DATABASE_RETRY_SECONDS: Final = Backoff(first=0.5, limit=15.0)
 _REFUSAL_SECONDS: Final = Backoff(first=5.0, limit=300.0)
 _REPORT_SECONDS: Final = 60.0
+_NEGLECT_SECONDS: Final = 300.0
 _STOP_SECONDS: Final = 0.5
 _BATCH_ROWS: Final = 50
 
@@ -47,6 +48,11 @@ class Relay:
         self._outages = Outages()
         self._stopping = threading.Event()
         self._reported_at = -math.inf
+        self._postponed: set[int] = set()
+        """The rows that have waited for their keys since the last pause.
+
+        Among many, the first are due again before the last are postponed, and `relay_all` would never end.
+        """
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -106,30 +112,47 @@ class Relay:
             if self._outages.is_paused(queue_name):
                 continue
             batch = self._rows.due(queue_name, limit=_BATCH_ROWS)
+            is_repeat = self._postponed.issuperset(row.id for row in batch)
             is_finished = all(self._relay(row) for row in self._in_key_order(batch))
-            if is_finished and len(batch) == _BATCH_ROWS:
+            if is_finished and len(batch) == _BATCH_ROWS and not is_repeat:
                 has_more = True
+        if not has_more:
+            self._postponed.clear()
         return has_more
 
     def _in_key_order(self, batch: list[Any]) -> Iterator[Any]:
-        """Apply rule 4. The caller deletes or postpones each row before it takes the next."""
+        """Yield each row after the earlier ones of its key, or postpone it if one of them must wait.
+
+        The caller deletes or postpones each row before it takes the next.
+        """
         tried: set[int] = set()
         for row in batch:
             while row.id not in tried:
-                earlier = self._rows.first_before(row) if self._keeps_order(row) else None
+                earlier = self._predecessor(row)
                 if earlier is not None and (earlier.id in tried or not earlier.is_due):
                     self._rows.postpone_key(row, seconds=_POLL_SECONDS)
+                    self._postponed.add(row.id)
                     break
                 first = earlier or row
                 tried.add(first.id)
                 yield first
+
+    def _predecessor(self, row: Any) -> Any:
+        """The row that rule 4 puts before this one, or None."""
+        if not self._keeps_order(row) or (earlier := self._rows.first_before(row)) is None:
+            return None
+        if self._cluster.queues.known(row.queue_name) is None:
+            # Otherwise a new worker would hold up a key of a queue that has no order.
+            with suppress(RaftqError, QueueUnavailable), self._outages.watching(row.queue_name):
+                self._cluster.summary(row.queue_name)
+        return earlier if self._keeps_order(row) else None
 
     def _keeps_order(self, row: Any) -> bool:
         return row.key is not None and self._cluster.may_order_by_key(row.queue_name)
 
     def _relay(self, row: Any) -> bool:
         """Return whether to go on with the next row of its queue."""
-        if self._stopping.is_set():
+        if self._stopping.is_set() or self._outages.is_paused(row.queue_name):
             return False
         try:
             with self._outages.watching(row.queue_name):
@@ -162,6 +185,8 @@ class Relay:
             row.task_id,
             str(error),
         )
+        if self._keeps_order(row) and not isinstance(error, UNSENDABLE):
+            log.warning("later tasks with the key of the task %s wait in the outbox", row.task_id)
         self._rows.refuse(row.task_id, error, relay_after_seconds=pause)
 
     def _report_backlog(self) -> None:
@@ -174,4 +199,10 @@ class Relay:
                 "the outbox holds %d tasks, and the oldest has waited %d s",
                 backlog.rows,
                 backlog.oldest_seconds,
+            )
+        for alias in self._rows.neglected_backends(overdue_seconds=_NEGLECT_SECONDS):
+            log.warning(
+                "the outbox holds overdue tasks of the backend %r; run a worker for it, or if it was "
+                "renamed, update the column `backend` of raftq_outbox",
+                alias,
             )

@@ -17,8 +17,13 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from raftq.contrib.django.enqueueing import OutgoingTask
+from raftq.errors import MessageTooLarge
+from raftq.jobs.core.calls import MalformedTask
 
 APP: Final = "raftq.contrib.django.outbox"
+
+UNSENDABLE: Final = (MalformedTask, MessageTooLarge)
+"""A row with one of these errors does not hold up its key."""
 
 _ERROR_CHARACTERS_MAX: Final = 1_000
 
@@ -77,8 +82,10 @@ class OutboxRows:
         return self._all().filter(task_id=task_id).first()
 
     def first_before(self, row: Any) -> Any:
-        """The oldest earlier row with its key, or None. Its `is_due` says whether a relay may send it."""
+        """The oldest row that it must follow, or None. Its `is_due` says whether a relay may send it."""
         earlier = self._with_key_of(row).filter(id__lt=row.id)
+        for error in UNSENDABLE:
+            earlier = earlier.exclude(error__startswith=f"{error.__name__}:")
         return earlier.annotate(is_due=Q(relay_at__lte=Now())).order_by("id").first()
 
     def postpone_key(self, row: Any, *, seconds: float) -> None:
@@ -123,6 +130,12 @@ class OutboxRows:
         """The rows that have been due longest. No position is kept: rows commit in any order."""
         due = self._all().filter(queue_name=queue_name, relay_at__lte=Now())
         return list(due.order_by("relay_at", "id")[:limit])
+
+    def neglected_backends(self, *, overdue_seconds: float) -> list[str]:
+        """The other backends in the table that have a row which has been due for this long."""
+        others = self.model.objects.using(self._database).exclude(backend=self._backend)
+        overdue = others.filter(relay_at__lte=Now() - timedelta(seconds=overdue_seconds))
+        return list(overdue.values_list("backend", flat=True).distinct())
 
     def backlog(self) -> Backlog:
         totals = self._all().aggregate(rows=Count("id"), oldest=Min("created_at"))

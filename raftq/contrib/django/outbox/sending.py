@@ -1,5 +1,6 @@
 """Puts a task into the outbox, and sends it once its row has committed."""
 
+import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterator
@@ -9,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from asgiref.sync import sync_to_async
+from django.utils import timezone
 
 from raftq.backoff import Backoff
 from raftq.contrib.django import transactions
@@ -28,6 +30,9 @@ RELAY_AFTER_SECONDS: Final = 30.0
 
 _PAUSE_SECONDS: Final = Backoff(first=1.0, limit=10.0)
 
+_TURN_PAUSES_SECONDS: Final = (0.005, 0.01, 0.02, 0.04, 0.08, 0.16, 0.16)
+"""Requests that enqueue with one key at the same time wait for each other. The relay would take seconds."""
+
 
 class _Outage(NamedTuple):
     problem: str
@@ -40,7 +45,11 @@ class QueueUnavailable(Exception):
 
 
 class EarlierTaskWaits(Exception):
-    """A send was not tried, because of rule 4."""
+    """A send was not tried, because the outbox has an earlier task with its key."""
+
+
+class EarlierTaskIsBeingSent(EarlierTaskWaits):
+    """That task is new and has not failed, so it will probably be gone in a moment."""
 
 
 class Outages:
@@ -93,12 +102,12 @@ class Outbox:
     def enqueue(self, outgoing: OutgoingTask) -> None:
         """Raises: RaftqError if the task is not valid, or the database's error."""
         if self._add(outgoing):
-            self._settle(outgoing, self._obstacle(outgoing) or self._send(outgoing))
+            self._settle(outgoing, self._wait_for_turn(outgoing) or self._send(outgoing))
 
     async def aenqueue(self, outgoing: OutgoingTask) -> None:
         """The queries need the thread that owns the transactions. The send must not hold it up."""
         if await sync_to_async(self._add)(outgoing):
-            failure = await sync_to_async(self._obstacle)(outgoing) if outgoing.key else None
+            failure = await self._await_turn(outgoing) if outgoing.key else None
             if failure is None:
                 failure = await sync_to_async(self._send, thread_sensitive=False)(outgoing)
             await sync_to_async(self._settle)(outgoing, failure)
@@ -135,7 +144,25 @@ class Outbox:
             _warn_of_leftover(outgoing, error)
             return
         if is_committed:
-            self._settle(outgoing, self._obstacle(outgoing) or self._send(outgoing))
+            self._settle(outgoing, self._wait_for_turn(outgoing) or self._send(outgoing))
+
+    def _wait_for_turn(self, outgoing: OutgoingTask) -> Exception | None:
+        """Return the obstacle that remains after a short wait for other senders."""
+        for pause in _TURN_PAUSES_SECONDS:
+            obstacle = self._obstacle(outgoing)
+            if not isinstance(obstacle, EarlierTaskIsBeingSent):
+                return obstacle
+            time.sleep(pause)
+        return self._obstacle(outgoing)
+
+    async def _await_turn(self, outgoing: OutgoingTask) -> Exception | None:
+        """It does not sleep on the database's thread, which the other senders need."""
+        for pause in _TURN_PAUSES_SECONDS:
+            obstacle = await sync_to_async(self._obstacle)(outgoing)
+            if not isinstance(obstacle, EarlierTaskIsBeingSent):
+                return obstacle
+            await asyncio.sleep(pause)
+        return await sync_to_async(self._obstacle)(outgoing)
 
     @reraising_soft_limit()
     def _obstacle(self, outgoing: OutgoingTask) -> Exception | None:
@@ -148,7 +175,12 @@ class Outbox:
             earlier = row and self._rows.first_before(row)
         except Exception as error:
             return error
-        return EarlierTaskWaits(f"it follows the task {earlier}") if earlier else None
+        if earlier is None:
+            return None
+        is_new = abs(timezone.now() - earlier.created_at).total_seconds() < SEND_SECONDS
+        if is_new and not earlier.error and not earlier.is_due:
+            return EarlierTaskIsBeingSent(f"it follows the task {earlier}")
+        return EarlierTaskWaits(f"it follows the task {earlier}")
 
     def _send(self, outgoing: OutgoingTask) -> Exception | None:
         """Return why it failed. It does not use the outbox's database."""
