@@ -293,3 +293,16 @@ def test_a_default_that_a_decorator_replaces_is_refused():
         with pytest.raises(InvalidArgument, match="no argument 'language'"):
             key_of(function, "{language}", (7,), {})
     assert key_of(assigning, "{language}", (7,), {"language": "fr"}) == "fr"
+
+
+def test_a_helper_behind_a_library_may_supply_an_argument():
+    def in_session(function, *args):
+        return function("session", *args)
+
+    adapted = sync_to_async(in_session)
+    for wrapper in (
+        lambda *args: asyncio.to_thread(in_session, session_first, *args),
+        lambda *args: adapted(session_first, *args),
+    ):
+        with pytest.raises(InvalidArgument, match="pass 'user' by keyword"):
+            key_of(wraps(session_first)(wrapper), "{user}", (7, "welcome"), {})

@@ -9,6 +9,7 @@ import ast
 import dis
 import inspect
 import linecache
+from abc import ABCMeta
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from itertools import pairwise
@@ -122,7 +123,7 @@ def _package(function: object) -> str:
     if type(function) is FunctionType:
         module = function.__globals__.get("__name__")
     else:
-        module = type(function).__module__
+        module = (function if type(function) in {type, ABCMeta} else type(function)).__module__
     return str(module).partition(".")[0]
 
 
@@ -244,8 +245,11 @@ class _Body:
 
     def _indirect_calls(self, node: ast.Call, depth: int) -> Iterator[Arguments]:
         call = self._arguments(node.args, node.keywords)
-        if _callee_name(node) in _RUNNERS or ast.unparse(node.func).endswith("copy_context().run"):
+        is_in_context = ast.unparse(node.func).endswith("copy_context().run")
+        if _callee_name(node) in _RUNNERS or is_in_context or self._is_transparent(node.func):
             position = [value is self._wrapped for value in call.args].index(True)
+            if position != (1 if _callee_name(node) == "run_in_executor" else 0):
+                raise _Unclear  # It runs a helper, as in `to_thread(in_session, function, *args)`.
             yield Arguments(call.args[position + 1 :], call.kwargs)
             return
         if depth == _HELPER_DEPTH_MAX:
@@ -255,6 +259,16 @@ class _Body:
         except TypeError:
             raise _Unclear from None
         yield from helper.calls(depth + 1)
+
+    def _is_transparent(self, callee: ast.expr) -> bool:
+        """Whether a library of retries or caches provides it, as it does `Retrying(stop=stop)`."""
+        if isinstance(callee, ast.Call) and not callee.args:
+            callee = callee.func
+        found = self._lookup(callee)
+        calls_application = type(found) is partial or inspect.getattr_static(
+            found, "__wrapped__", None
+        )
+        return _package(found) in _TRANSPARENT_PACKAGES and not calls_application
 
     def _arguments(self, positional: list[ast.expr], keywords: list[ast.keyword]) -> Arguments:
         args: list[Any] = []
@@ -294,6 +308,8 @@ class _Body:
             return self._parameters.get(node.id, self._outer_names.get(node.id, SUPPLIED))
         if isinstance(node, ast.Call) and node.args and _callee_name(node) in _ADAPTERS:
             return self._lookup(node.args[0])
+        if isinstance(node, ast.Call) and len(node.args) == 1 and not node.keywords:
+            return self._lookup(node.args[0]) if self._is_transparent(node.func) else SUPPLIED
         if not isinstance(node, ast.Attribute):
             return SUPPLIED
         owner = self._lookup(node.value)
