@@ -128,13 +128,22 @@ class ClusterJob:
         records = await self._results.read(self._job_id.token)
         if self._call_id is None and self._receipt is not None and self._receipt.duplicate:
             own = latest_outcome(records, self.id, None, queue_id=self._receipt.queue_id)
-            if own is None and status.state == "unknown":
-                return None  # Nothing shows that another queue's record is of this job.
+            if own is None and status.state == "unknown" and await self._is_queue_gone():
+                return None  # The job may never have run, and the records are of other queues.
             self._call_id = own.call_id if own else await self._original_call_id()
         return latest_outcome(records, self.id, self._call_id)
 
+    async def _is_queue_gone(self) -> bool:
+        """A restored queue that has only forgotten the job must still lead to its result."""
+        assert self._receipt is not None
+        try:
+            queue = await self._client.describe_queue(self._job_id.queue)
+        except QueueNotFound:
+            return True
+        return queue.id != self._receipt.queue_id
+
     async def _original_call_id(self) -> str | None:
-        """After a restore, the original's record names another queue, as a deleted namesake's does."""
+        """Read it from the stored message, because a record from before a restore has another queue id."""
         queue, partition, offset, _ = self._job_id
         with suppress(AccessDenied, QueueNotFound, MalformedTask):
             stored = await read_stored(self._client, queue, partition=partition, offset=offset)

@@ -336,3 +336,22 @@ def test_a_stop_writes_what_is_pending(echo, client, queue, monkeypatch):
         (timer := threading.Timer(0.5, unlocked.set)).start()
     assert result.refresh() or result.return_value == "x"
     timer.join()
+
+
+def test_a_duplicate_keeps_its_result_when_a_restored_queue_forgets_the_task(
+    echo, configured, cluster, client, queue, tmp_path, monkeypatch
+):
+    where = [str(tmp_path / "backup"), "--url", cluster.url]
+    with configured(results="default", tasks={echo.module_path: {"dedup_id": "same"}}):
+        original = echo.enqueue("original")
+        with working():
+            until(lambda: seen(original) == ("SUCCESSFUL",))
+        assert CliRunner().invoke(app, ["backup", "create", *where]).exit_code == 0
+        client.delete_queue(queue, force=True)
+        assert (
+            CliRunner().invoke(app, ["backup", "restore", *where, "--queue", queue]).exit_code == 0
+        )
+        duplicate = echo.enqueue("duplicate")
+        monkeypatch.setattr(BaseClient, "message_status", AsyncMock(return_value=[fates.UNKNOWN]))
+        assert seen(duplicate) == ("SUCCESSFUL",)
+        assert duplicate.return_value == "original"

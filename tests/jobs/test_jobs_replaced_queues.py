@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
+from raftq.client.administration.message_status import UNKNOWN, StatusLookup
 from raftq.jobs import JobNotFound
 from raftq.jobs.core.queues import provide_queue
 from raftq.jobs.outcomes import Outcome, latest_outcome
@@ -145,7 +146,7 @@ def test_a_late_record_from_a_deleted_queue_does_not_replace_a_result():
 
 
 def test_jobs_keep_their_ids_and_results_through_a_restore(
-    jobs, cluster, client, queue, log, tmp_path
+    jobs, cluster, client, queue, log, tmp_path, monkeypatch
 ):
     def backup(action, *flags):
         command = ["backup", action, str(tmp_path / "backup"), "--url", cluster.url, *flags]
@@ -164,6 +165,9 @@ def test_jobs_keep_their_ids_and_results_through_a_restore(
     backup("restore", "--queue", queue, "--queue", log)
     assert waiting.status().state == "ready"
     assert once.enqueue("duplicate").result(WAIT) == "original"
+    with monkeypatch.context() as forgotten:
+        forgotten.setattr(StatusLookup, "run", AsyncMock(return_value=[UNKNOWN]))
+        assert once.enqueue("duplicate").result(WAIT) == "original"
     jobs.worker(burst=True).run()
     for job, value in ((finished, "finished"), (waiting, "waiting")):
         assert job.result(WAIT) == jobs.get(job.id).result(WAIT) == value

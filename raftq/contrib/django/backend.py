@@ -74,12 +74,14 @@ class RaftqBackend(BaseTaskBackend):
             records = LogRecords(partial(shared_queues, self.alias, self.options))
         return ResultStore(self.alias, self.settings, records, self._status_at)
 
-    def _status_at(self, position: fates.Position) -> MessageStatus:
+    def _status_at(
+        self, position: fates.Position, *, detects_forgotten: bool = False
+    ) -> MessageStatus:
         try:
             cluster = shared_queues(self.alias, self.options, timeout_max=fates.ASK_SECONDS)
         except RaftqError:  # A process that only reads results may have no URL or credentials.
             return UNKNOWN
-        return fates.status_at(cluster, position)
+        return fates.status_at(cluster, position, detects_forgotten=detects_forgotten)
 
     @cached_property
     def _outbox_rows(self) -> OutboxRows:

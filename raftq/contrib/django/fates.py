@@ -20,6 +20,9 @@ ASK_SECONDS: Final = 2.0
 _OUTAGE_SECONDS: Final = 5.0
 """After a failed lookup, none is tried for this long. A page with many results would wait for each."""
 
+FORGOTTEN: Final = MessageStatus("unknown", reason="forgotten")
+"""The task has ended long ago, in a queue that was neither deleted nor replaced since."""
+
 _failed_at: Final = WeakKeyDictionary[BackendQueues, float]()
 
 
@@ -57,8 +60,13 @@ def position_of(message: BaseMessage) -> Position:
     )
 
 
-def status_at(cluster: BackendQueues, position: Position) -> MessageStatus:
-    """The status is "unknown" in an outage, on older nodes and in a federation."""
+def status_at(
+    cluster: BackendQueues, position: Position, *, detects_forgotten: bool = False
+) -> MessageStatus:
+    """The status is "unknown" in an outage, on older nodes and in a federation.
+
+    Only with `detects_forgotten`, which can cost another request, may it be `FORGOTTEN`.
+    """
     failed_at = _failed_at.get(cluster)
     is_down = failed_at is not None and time.monotonic() - failed_at < _OUTAGE_SECONDS
     if is_down or cluster.queues.settings.is_federated:
@@ -72,6 +80,9 @@ def status_at(cluster: BackendQueues, position: Position) -> MessageStatus:
     )
     try:
         statuses: list[MessageStatus] = cluster.thread.run(request)
+        if detects_forgotten and statuses[0].state == "unknown":
+            queue = cluster.thread.run(cluster.thread.client.describe_queue(position.queue))
+            return FORGOTTEN if queue.id == position.queue_id else UNKNOWN
     except RaftqError as error:
         if error.retriable:
             _failed_at[cluster] = time.monotonic()

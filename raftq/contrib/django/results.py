@@ -24,7 +24,7 @@ from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
 from raftq.contrib.django.api import TaskResultDoesNotExist, base
 from raftq.contrib.django.declared import UnknownTask, find_task
-from raftq.contrib.django.fates import Position, TaskEnded
+from raftq.contrib.django.fates import FORGOTTEN, Position, TaskEnded
 from raftq.contrib.django.messages import from_seconds
 from raftq.contrib.django.options import Options
 from raftq.contrib.django.records import TIMES, Record, RecordStore, record_of, task_error
@@ -49,7 +49,7 @@ class ResultStore:
         alias: str,
         options: Options,
         records: RecordStore | None,
-        status_at: Callable[[Position], MessageStatus],
+        status_at: Callable[..., MessageStatus],
     ) -> None:
         self.records = records
         self._alias = alias
@@ -128,13 +128,13 @@ class ResultStore:
         """A deleted queue may have had the same dedup id at the same offset, for another task.
 
         But a restore changes the queue's id too. So a record of another queue counts once the
-        duplicate's own queue reports the same end.
+        duplicate's own queue reports the same end, or has forgotten the task.
         """
         sent_to = duplicate.position
         if sent_to is None or shared.position is None or shared.position.is_same_message(sent_to):
             return True
-        status = self._status_at(sent_to)
-        return _FINAL_STATUSES.get(status.state) == shared.status
+        status = self._status_at(sent_to, detects_forgotten=True)
+        return status is FORGOTTEN or _FINAL_STATUSES.get(status.state) == shared.status
 
 
 def _decided_by_queue(stored: Record, status: MessageStatus) -> Record:
