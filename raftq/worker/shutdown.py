@@ -8,6 +8,7 @@ Counted from the end of the grace period, which a second signal cuts short:
     4.5 s   if a handler holds the GIL, the watchdog kills the process
 """
 
+import asyncio
 import atexit
 import faulthandler
 import os
@@ -92,6 +93,8 @@ class StopSignals:
             for number in STOP_SIGNALS:
                 previous = signal.signal(number, self._handle)
                 stack.callback(signal.signal, number, previous or signal.SIG_DFL)
+            with suppress(RuntimeError):  # The loop may run on another thread.
+                stack.enter_context(self._shared_with(asyncio.get_running_loop()))
             mask = signal.pthread_sigmask(signal.SIG_SETMASK, ())
             stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
             self._is_open = True
@@ -103,6 +106,25 @@ class StopSignals:
                 with suppress(OSError):
                     watchdog.socket.shutdown(socket.SHUT_RD)
                 thread.join()
+
+    @contextmanager
+    def _shared_with(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+        """Keep the stop signals although a job adds its own handler to the loop, or removes it."""
+
+        def change(
+            method: Callable[..., object], sig: int, *args: object, **kwargs: object
+        ) -> object:
+            result = method(sig, *args, **kwargs)
+            if sig in STOP_SIGNALS:
+                # The job's callback still runs, because the loop reads its wakeup descriptor.
+                signal.signal(sig, self._handle)
+            return result
+
+        with ExitStack() as stack:
+            for name in ("add_signal_handler", "remove_signal_handler"):
+                setattr(loop, name, partial(change, getattr(loop, name)))
+                stack.callback(delattr, loop, name)
+            yield
 
     def _handle(self, *_: object) -> None:
         self._handled += 1

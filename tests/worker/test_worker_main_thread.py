@@ -20,3 +20,27 @@ thread.serve_during(main())
 
 def test_a_hook_can_add_a_signal_handler():
     assert subprocess.check_output([sys.executable, "-c", PROGRAM], timeout=60) == b"seen\n"
+
+
+SHARING = """
+import asyncio, signal, uvloop
+from raftq.worker.shutdown import ShutdownDeadline, StopSignals
+
+async def main():
+    loop, seen, stops = asyncio.get_running_loop(), asyncio.Event(), []
+    with StopSignals(ShutdownDeadline(60), stops.append, print).installed():
+        loop.add_signal_handler(signal.SIGTERM, seen.set)
+        signal.raise_signal(signal.SIGTERM)
+        await seen.wait()
+        loop.remove_signal_handler(signal.SIGTERM)
+        signal.raise_signal(signal.SIGTERM)
+    print(stops)
+
+asyncio.run(main())
+uvloop.run(main())
+"""
+
+
+def test_a_job_s_signal_handler_does_not_replace_the_worker_s():
+    output = subprocess.check_output([sys.executable, "-c", SHARING], timeout=60)
+    assert output == b"[False, True]\n" * 2
