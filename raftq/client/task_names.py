@@ -5,6 +5,8 @@ import re
 from contextlib import suppress
 from typing import Final
 
+from raftq.client.results import DeadLetter
+
 _FIRST_FIELD: Final = re.compile(rb'\s*\{\s*"task"\s*:\s*("(?:[^"\\]|\\.)*")')
 _SEARCHED_BYTES: Final = 1_024
 
@@ -16,3 +18,16 @@ def task_name(body: bytes) -> str | None:
             name: str = json.loads(found[1])
             return name if name and name.isprintable() else None
     return None
+
+
+def reached_task_limit(letter: DeadLetter) -> bool:
+    """Whether it is a rejected call that was delivered as often as its task's `delivery_limit`.
+
+    The queue does not know that limit, so a worker enforces it by rejecting the message.
+    """
+    if letter.reason != "rejected" or task_name(letter.body) is None:
+        return False
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        limit = json.loads(letter.body)["options"]["delivery_limit"]
+        return bool(0 < limit <= letter.delivery_count)
+    return False

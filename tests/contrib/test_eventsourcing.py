@@ -706,3 +706,13 @@ def test_a_promoted_application_has_one_history(factory, node, tmp_path):
     ]
     for stop, ids in (None, [1, 2, 5, 6, 7]), (3, [1, 2]), (5, [1, 2, 5]):
         assert [each.id for each in recorder.select_notifications(1, 10, stop)] == ids
+
+
+def test_continuing_a_deleted_aggregate_draws_a_warning(factory, other, caplog):
+    recorder = factory.application_recorder()
+    for _ in range(2):
+        recorder.insert_events([event(1), event(2)])
+        factory.client.delete_key(recorder.log, events.key_of("order-1"))
+    assert "repeat the deletion" not in caplog.text
+    other.application_recorder().insert_events([event(3)])
+    assert "earlier events were deleted" in caplog.text

@@ -14,8 +14,10 @@ import jobs_world as world
 import pytest
 from jobs_world import working
 from support.waiting import until
+from typer.testing import CliRunner
 
 import raftq
+from raftq.cli.main import app as command_line
 from raftq.embedded import Node
 from raftq.jobs import JobFailed, JobNotFound, Jobs, Retry, current
 
@@ -600,3 +602,15 @@ def test_a_blocking_call_on_the_loop_of_its_own_node_is_refused(jobs, create, tm
             await embedded.aclose()
 
     asyncio.run(main())
+
+
+def test_a_list_of_dead_letters_tells_a_last_attempt_from_a_rejection(
+    jobs, cluster, client, prefix
+):
+    queue = f"{prefix}default"
+    jobs.task(name="spare", delivery_limit=2)(lambda: None).enqueue()
+    client.receive(queue, wait=60)[0].nack(reject=True)
+    jobs.task(name="failing", delivery_limit=1)(lambda: 1 / 0).enqueue()
+    jobs.worker(burst=True).run()
+    listed = CliRunner().invoke(command_line, ["dead", "list", queue, "--url", cluster.url])
+    assert "2 by rejected\n1 of the rejected had reached" in listed.output

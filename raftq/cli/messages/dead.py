@@ -27,7 +27,7 @@ from raftq.cli.framework.output import (
 )
 from raftq.cli.framework.tables import print_table
 from raftq.client.results import DeadLetter
-from raftq.client.task_names import task_name
+from raftq.client.task_names import reached_task_limit, task_name
 from raftq.parsing import normalize_choice
 
 app = App(help="Inspect, redrive and purge dead letters.")
@@ -87,6 +87,8 @@ def list_dead_letters(
     )
     reasons = Counter(letter.reason for letter in letters)
     print_text(", ".join(f"{count} by {name}" for name, count in sorted(reasons.items())))
+    if exhausted := sum(map(reached_task_limit, letters)):
+        print_text(f"{exhausted} of the rejected had reached their task's own delivery_limit")
 
 
 @app.command()

@@ -4,4 +4,5 @@
 - `outgoing`: one batch. `outbox`: sends and retries one partition's batches in order.
 - `identity`: producer id, epoch and sequence. `receipts`: the results.
 - `response_time`: how long an outbox's responses take.
+- `lifetimes`: warns of a message that ends before it is due.
 """

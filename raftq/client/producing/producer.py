@@ -38,6 +38,7 @@ from raftq.client.options import (
 )
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import Identity
+from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_never_due
 from raftq.client.producing.many import Partitions, as_bytes, check_extras, collect, divide
 from raftq.client.producing.outbox import Outbox
 from raftq.client.producing.outgoing import DEFAULT_LIMITS, Messages, OutgoingBatch, full_at
@@ -379,7 +380,9 @@ class Producer:
         each_header = each(headers, count, "headers")
         if each_header is None and headers is not None:
             each_header = [cast("Headers", headers)] * count
-        extras = read_many_options(options, count, self._clock.wall())
+        now = self._clock.wall()
+        extras = read_many_options(options, count, now)
+        warn_if_any_never_due(self._info, extras, now)
         check_extras(own_keys, each_header)
         messages = Messages(list(bodies), own_keys, each_header, *extras[:5])
         return self._put_all(messages, extras)
@@ -427,7 +430,10 @@ class Producer:
             if key or headers:
                 check_extras([key], [headers])
             if options:
-                extras, shared = read_options(options, self._clock.wall())
+                now = self._clock.wall()
+                extras, shared = read_options(options, now)
+                if (due := extras.due or shared.delay_us) or shared.ttl_us:
+                    warn_if_never_due(self._info, due=due, ttl_us=shared.ttl_us, now=now)
             if route := key or extras.dedup:  # Duplicates must reach the same partition.
                 self._follow_metadata()
                 partition = partition_for(route, len(self._outboxes))

@@ -17,6 +17,7 @@ from raftq.batch.conditions import NONE, Condition
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.options import NOTHING, PLAIN, Extras, Shared, read_options
 from raftq.client.ports import Outside
+from raftq.client.producing.lifetimes import warn_if_never_due
 from raftq.client.producing.many import as_bytes, check_extras
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.receipts import Receipts
@@ -95,7 +96,9 @@ class TransactionBuffer:
                 "a reference"
             )
         check_extras([key], [headers])
-        extras, shared = read_options(options, self._outside.clock.wall())
+        now = self._outside.clock.wall()
+        extras, shared = read_options(options, now)
+        warn_if_never_due(queue, due=extras.due or shared.delay_us, ttl_us=shared.ttl_us, now=now)
         if shared.acks not in {ACKS_QUORUM, ACKS_QUEUE}:
             raise InvalidArgument(
                 "acks cannot be set in a transaction, which always waits for a quorum"

@@ -8,6 +8,7 @@ A constraint is reported as broken only after a read. A remembered head may be o
 restored, and that lacks the version in question.
 """
 
+import logging
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -49,6 +50,8 @@ from raftq.errors import (
 from raftq.ids import Partition
 
 Result = TypeVar("Result")
+
+_log: Final = logging.getLogger("raftq.client")
 
 _FIRST_VERSIONS: Final = (0, 1)
 """An aggregate whose first event is saved is almost certainly new, so its key is not read first."""
@@ -250,6 +253,18 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int]:
         offsets = _insert(self.client, partial(self._prepare, stored_events, **kwargs))
         return [offset + 1 for offset in offsets[: len(stored_events)]]
+
+    def _checked_head(self, key: bytes, new: list[int], *, may_recall: bool) -> Head:
+        """It only warns of a deleted history, because a snapshot may have replaced those events."""
+        head = super()._checked_head(key, new, may_recall=may_recall)
+        is_deleted = head.token is not None and head.highest is None
+        if is_deleted and min(new) not in _FIRST_VERSIONS:
+            _log.warning(
+                "saving events to %r for an aggregate whose earlier events were deleted; "
+                "if it was erased, repeat the deletion",
+                self.log,
+            )
+        return head
 
     def select_notifications(
         self,

@@ -8,7 +8,7 @@ from urllib.parse import quote, urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from raftq.client.task_names import task_name
+from raftq.client.task_names import reached_task_limit, task_name
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
 from raftq.redaction import redact
@@ -93,6 +93,7 @@ def _templates(prefix: str) -> Environment:
     templates.filters.update(
         preview=preview,
         task_name=task_name,
+        reached_task_limit=reached_task_limit,
         number=_number,
         duration=_duration,
         utc=_utc,

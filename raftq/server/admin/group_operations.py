@@ -38,6 +38,7 @@ from raftq.server.stats.hosted import check_available, check_count, hosted
 from raftq.server.stats.logs import cursor_lags
 from raftq.server.subscriptions.copies import activate_expiry
 from raftq.wire import operations as ops
+from raftq.wire.cbor import MAX_ITEMS
 from raftq.wire.cursors import RESERVED_PREFIXES
 
 DEAD_PAGE_BYTES = 512 * 1024
@@ -180,8 +181,10 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
             if not cursor.startswith(RESERVED_PREFIXES)
         ]
     }
+    # A cursor and its lag take eight values, and a larger response could not be decoded.
+    has_room = len(reply["cursors"]) < MAX_ITEMS // 10
     for partition in hosted(call.machine, fields["queue"], fields["partitions"]):
-        if partition.removed and partition.config.is_log:
+        if has_room and partition.removed and partition.config.is_log:
             name = call.context.metadata.name_of(partition.queue) or ""
             for cursor, lag in cursor_lags(partition, name).items():
                 reply.setdefault("lags", []).append((partition.number, cursor, lag))

@@ -165,7 +165,7 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> Iterator[bytes]:
 
 
 def _was_imported(history: QueueHistory | None) -> bool:
-    """The cluster's list of moves would not do: it forgets most of a large restore at the next move."""
+    """Whether it came from a backup or another cluster. The cluster's own list has only 100 moves."""
     moves = history.moves if history else ()
     return any(move.is_switched and move.source == OUTSIDE for move in moves)
 

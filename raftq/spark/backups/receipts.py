@@ -85,7 +85,7 @@ def _list_scans(count: int, output: Output) -> None:
 
 
 def _distinct(items: Iterable[Any]) -> list[LedgerReceipt]:
-    """Two ledgers may have one send, and only one of them its sender."""
+    """One receipt for each send, by offset. Among copies, it prefers one that names the producer."""
     receipts = map(LedgerReceipt._make, set(items) - {None})
     by_sender = sorted(
         receipts, key=lambda each: (bool(each.producer), each.producer, each.sequence)

@@ -28,7 +28,7 @@ class LedgerReceipt(NamedTuple):
     sequence: int = 0
 
     def is_other_send(self, offset: int, header: batch.Header) -> bool:
-        """Whether the batch at one of its offsets has another sender, or another number of its own."""
+        """Whether the batch at this offset has another producer or sequence number than the row says."""
         if not self.producer or not header.producer:
             return False
         if header.producer != self.producer & _UNSIGNED:

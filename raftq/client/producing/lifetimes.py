@@ -1,0 +1,47 @@
+"""Warns of a send whose message will expire, or leave its log, before it is due."""
+
+import logging
+from functools import lru_cache
+from itertools import repeat
+from typing import Final
+
+from raftq.client.options import ManyExtras
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.limits import DELAY_MICROS_MAX
+
+_log: Final = logging.getLogger("raftq.client")
+
+
+def warn_if_never_due(queue: QueueInfo, *, due: int, ttl_us: int, now: int) -> None:
+    """`due` is a delay or a time, as in a batch, or 0 for the queue's delay."""
+    config = queue.config
+    delay_us = due - now if due > DELAY_MICROS_MAX else due or config.get("delay_us")
+    if not delay_us:
+        return
+    if 0 < ttl_us < delay_us:
+        _warn(queue.name, "its ttl")
+    elif 0 < (config.get("message_ttl_us") or 0) < delay_us:
+        _warn(queue.name, "the queue's message_ttl")
+    elif 0 < (config.get("retain_seconds_us") or 0) < delay_us:
+        _warn(queue.name, "the queue's retain_seconds")
+
+
+def warn_if_any_never_due(queue: QueueInfo, extras: ManyExtras, now: int) -> None:
+    shared = extras.shared
+    if extras.expire is None and extras.due is None:
+        warn_if_never_due(queue, due=shared.delay_us, ttl_us=shared.ttl_us, now=now)
+        return
+    dues = extras.due or repeat(shared.delay_us)
+    ttls = extras.expire or repeat(shared.ttl_us)
+    for due, ttl_us in zip(dues, ttls, strict=False):
+        warn_if_never_due(queue, due=due, ttl_us=ttl_us, now=now)
+
+
+@lru_cache(256)
+def _warn(queue: str, limit: str) -> None:
+    _log.warning(
+        "a message to %r is delayed for longer than %s, so it can be removed before it is due; "
+        "shorten the delay, or raise that limit",
+        queue,
+        limit,
+    )

@@ -1,0 +1,33 @@
+"""A send warns if its message can be removed before it is due."""
+
+import pytest
+from support.secured_world import SecuredWorld
+
+from raftq.client.producing.lifetimes import warn_if_never_due
+from raftq.client.transport.queue_info import QueueInfo
+
+
+def test_each_way_to_send_warns_once_of_a_delay_beyond_a_lifetime(caplog):
+    async def scenario(client):
+        await client.create_queue("brief", message_ttl=60)
+        await client.create_queue("brief-log", retain_seconds=60)
+        await client.send_many("brief", [b"a", b"b"], delay=[1, 30], ttl=[2, None])
+        assert "before it is due" not in caplog.text
+        for _ in range(2):
+            await client.send("brief", b"a", delay=30, ttl=10)
+        await client.send_many("brief", [b"a", b"b"], delay=[1, 90])
+        async with client.transaction() as tx:
+            await tx.send("brief-log", b"a", delay=90)
+
+    with SecuredWorld(secured=False, groups=1) as world:
+        world.carry_out(scenario)
+    for limit in ("its ttl", "message_ttl", "retain_seconds"):
+        assert caplog.text.count(f"{limit}, so it can be removed") == 1
+
+
+@pytest.mark.parametrize(("ahead_us", "warns"), [(-1, False), (10, False), (11, True)])
+def test_a_delivery_time_counts_from_now(caplog, ahead_us, warns):
+    now = 2 * 10**15
+    queue = QueueInfo("timed", 1, (1,), {"delay_us": 100}, 1)
+    warn_if_never_due(queue, due=now + ahead_us, ttl_us=10, now=now)
+    assert ("before it is due" in caplog.text) == warns
