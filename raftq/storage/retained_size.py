@@ -8,10 +8,12 @@ Rules:
 
 1. A batch counts as if only its retained messages had been sent (`batch/measuring.py`), whether this replica
    has split it or not. Otherwise a change of leader would expire messages.
-2. A message that has gone since its stretch was read is taken to be the largest there. A guess that is too
-   small would expire messages early.
-3. A stretch is read again only once rule 2 leaves a sixteenth of it in doubt. Otherwise scattered removals
+2. For each message that has gone since a stretch was read, the size of its largest message is subtracted.
+   Subtracting too little would expire messages early.
+3. A stretch is read again only once rule 2 subtracts a sixteenth of its size. Otherwise scattered removals
    would have the whole log read in every round.
+4. A mirror must begin a new batch after each offset that its source has removed. Those batches count as one,
+   or their headers would expire messages that the source retains under the same limit.
 
 The generators yield the cost of their work in bytes, and entries may be applied whenever they do.
 They raise OSError, Corrupted and NotInstalled.
@@ -19,6 +21,8 @@ They raise OSError, Corrupted and NotInstalled.
 
 from collections.abc import Generator, Iterator
 from contextlib import suppress
+from functools import partial
+from itertools import pairwise
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from raftq.batch import (
@@ -39,7 +43,10 @@ from raftq.storage.reading import StoredBatch
 _READ_BYTES: Final = 64 * KIB
 _ITEM_COST_BYTES: Final = 4 * KIB
 """Looking at one batch or stretch takes about as long as reading this much."""
+_RANGE_COST_BYTES: Final = KIB
 _STRETCH_COST_BYTES: Final = 1_024 * KIB
+_COPIED_RUN_BYTES_MAX: Final = 1_024 * KIB
+"""Rule 4 joins batches up to this size, because they are in memory together."""
 _DOUBT_ONE_IN: Final = 16
 
 
@@ -66,7 +73,12 @@ class Retained(Protocol):
 
     @property
     def may_have_gaps(self) -> bool:
-        """Whether messages can go other than from its start, or batches can grow by splitting."""
+        """Whether any offset after the start of `span` may be stored although it does not count."""
+        ...
+
+    @property
+    def unsplit_from(self) -> int:
+        """No replica has split a batch from this offset on."""
         ...
 
     def first_from(self, start: int) -> int:
@@ -105,21 +117,37 @@ class _Stretch(NamedTuple):
     """The most by which `size` falls when one message goes."""
 
 
-class _Singles:
-    """Successive batches of one message that may have been split from one batch."""
+class _Part(NamedTuple):
+    """A stored batch with retained messages. A *run* of parts may have been sent as one batch."""
 
-    def __init__(self, stored: StoredBatch, header: Header, codec: int) -> None:
-        self.origin = _origin(stored, header)
-        self.remainder = Remainder(header.flags, codec)
-        self.stored: list[_Stretch] = []
-        """Each of them, at its stored size."""
+    stored: StoredBatch
+    header: Header
+    ranges: list[tuple[int, int]]
+    """The retained offsets."""
+    may_be_single: bool
+    """Whether splitting may have made it."""
+
+    @property
+    def start(self) -> int:
+        return self.ranges[0][0]
+
+    @property
+    def stop(self) -> int:
+        return self.ranges[-1][1]
+
+    @property
+    def messages(self) -> int:
+        return sum(stop - start for start, stop in self.ranges)
 
 
 class _Sent(NamedTuple):
     """What is retained of one batch that a producer has sent."""
 
     stretch: _Stretch
-    singles: _Singles | None = None
+    part_stops: list[int]
+    """The offset at which each of its parts ends."""
+    remainder: Remainder | None
+    """None if it is stored as it was sent."""
 
 
 class RetainedSize:
@@ -133,8 +161,9 @@ class RetainedSize:
 
     def floor(self, limit: int) -> Generator[int, None, Offset]:
         """Return the offset from which the retained messages fit in `limit` bytes, or 0 if all do."""
-        stop = self.retained.span.stop
-        yield from self._extend(stop)
+        if not self.retained.may_have_gaps:
+            return (yield from self._floor_without_gaps(limit))
+        yield from self._extend(self.retained.span.stop)
         if sum(stretch.size for stretch in self._stretches) <= limit:
             return Offset(0)
         yield from self._refresh()
@@ -146,13 +175,28 @@ class RetainedSize:
                 room -= size
                 continue
             batches = yield from self._batches_of(stretch)
-            for batch, singles in reversed(batches):
-                if batch.size <= room:
-                    room -= batch.size
-                elif singles is None:
-                    return Offset(batch.stop)
-                else:
-                    return Offset((yield from _floor_among(singles, room)))
+            for batch in reversed(batches):
+                if batch.stretch.size > room:
+                    return Offset((yield from _floor_within(batch, room)))
+                room -= batch.stretch.size
+        return Offset(0)
+
+    def _floor_without_gaps(self, limit: int) -> Generator[int, None, Offset]:
+        """Measure only the oldest batch, which a trim may have cut. The others count as they are stored."""
+        retained = self.retained
+        begin_of_newest = partial(
+            self._log.extent.begin_of_newest, retained.queue, retained.partition
+        )
+        for item in self._read(retained.span.start, retained.span.stop):
+            if isinstance(item, int):
+                yield item
+                continue
+            oldest = item.stretch
+            room = limit - oldest.size
+            if room < 0 or begin_of_newest(room) > oldest.stop:
+                # A removal since the read began would make the stored sizes too large.
+                return Offset(0) if retained.may_have_gaps else begin_of_newest(limit)
+            break
         return Offset(0)
 
     def message_bytes(self) -> Generator[int, None, tuple[int, int]]:
@@ -208,7 +252,10 @@ class RetainedSize:
         return stretches
 
     def _adjoin(self, stretch: _Stretch, following: _Sent) -> bool:
-        """Whether nothing is retained between the two. Lost offsets in a stretch would hide its removals."""
+        """Whether nothing is retained between the two.
+
+        Offsets that a forced recovery has lost pass for retained. Inside a stretch they would make `_doubt` too low.
+        """
         start = following.stretch.start
         return stretch.stop == start or not self.retained.count(stretch.stop, start)
 
@@ -225,32 +272,27 @@ class RetainedSize:
 
     def _read(self, start: int, stop: int) -> Iterator[_Sent | int]:
         """Yield each batch with a retained message in [start, stop), and the costs in between."""
-        singles = None
+        run: list[_Part] = []
+        run_bytes = 0
         for stored in self._stored(start, stop):
             base = stored.base_offset
-            yield _ITEM_COST_BYTES + len(stored.data)
             ranges = self.retained.ranges(max(base, start), min(base + stored.count, stop))
+            yield _ITEM_COST_BYTES + len(stored.data)
             if not ranges:
                 continue
             header = read_header(stored.data)
-            may_be_single = stored.count == 1 and not header.codec
-            if singles and not (may_be_single and singles.origin == _origin(stored, header)):
-                yield from self._rejoined(singles, stop)
-                singles = None
-            if may_be_single:
-                singles = singles or _Singles(stored, header, self.retained.codec)
-                singles.remainder.add(stored.data, header, [(0, 1)])
-                singles.stored.append(_whole(stored, header))
-                continue
-            # Nobody can read a batch whose payload is invalid. It must not stop retention.
-            with suppress(ProtocolError):
-                if ranges == [(base, base + stored.count)]:
-                    yield _Sent(_whole(stored, header))
-                else:
-                    yield _Sent(_part(stored, header, ranges))
-                    yield header.body_bytes
-        if singles:
-            yield from self._rejoined(singles, stop)
+            may_be_single = (
+                stored.count == 1 and not header.codec and base < self.retained.unsplit_from
+            )
+            part = _Part(stored, header, ranges, may_be_single)
+            if run and not _continues(run[-1], part, run_bytes):
+                yield from self._measure_run(run, stop)
+                run = []
+                run_bytes = 0
+            run.append(part)
+            run_bytes += max(len(stored.data), header.body_bytes)
+        if run:
+            yield from self._measure_run(run, stop)
 
     def _stored(self, start: int, stop: int) -> Iterator[StoredBatch]:
         """The batches that overlap [start, stop), without most of those that are wholly removed."""
@@ -264,52 +306,83 @@ class RetainedSize:
             yield from batches
             start = batches[-1].base_offset + batches[-1].count
 
-    def _rejoined(self, singles: _Singles, read_stop: int) -> Iterator[_Sent]:
-        start = singles.stored[0].start
-        stop = singles.stored[-1].stop
-        # A batch is split only to drop a message. With no gap in or beside them, these were sent alone,
-        # unless the read has ended before the gap.
-        around = (max(start - 1, 0), stop + 1)
-        if self.retained.ranges(*around) == [around] and stop < read_stop:
-            yield from map(_Sent, singles.stored)
-        else:
-            yield _Sent(_stretch_of(singles.remainder, start, stop, len(singles.stored)), singles)
+    def _measure_run(self, run: list[_Part], read_stop: int) -> Iterator[_Sent | int]:
+        # Nobody can read a batch whose payload is invalid. It must not stop retention.
+        with suppress(ProtocolError):
+            if self._is_stored_as_sent(run, read_stop):
+                yield from map(_whole, run)
+            else:
+                yield from self._measure_remainder(run)
+
+    def _is_stored_as_sent(self, run: list[_Part], read_stop: int) -> bool:
+        if any(_follows_sequence_gap(*pair) for pair in pairwise(run)):
+            return False
+        first = run[0]
+        if not first.may_be_single:
+            return first.messages == first.stored.count
+        if run[-1].stop >= read_stop:
+            return False  # More singles of the same batch may follow.
+        # A batch is split only to drop a message, so its singles have a gap among or beside them.
+        around = (max(first.start - 1, 0), run[-1].stop + 1)
+        return self.retained.ranges(*around) == [around]
+
+    def _measure_remainder(self, run: list[_Part]) -> Iterator[_Sent | int]:
+        first = run[0]
+        codec = max(part.header.codec for part in run)
+        if first.may_be_single or len(run) > 1:
+            codec = max(codec, self.retained.codec)
+        remainder = Remainder(first.header.flags, codec)
+        messages = 0
+        for part in run:
+            base = part.stored.base_offset
+            positions = [(start - base, stop - base) for start, stop in part.ranges]
+            remainder.add(*unpacked(part.stored.data, part.header), positions)
+            messages += part.messages
+            yield part.header.body_bytes + len(positions) * _RANGE_COST_BYTES
+        stretch = _Stretch(
+            start=first.start,
+            stop=run[-1].stop,
+            messages=messages,
+            size=remainder.size(),
+            message_bytes=remainder.message_bytes,
+            largest=remainder.largest_single,
+        )
+        yield _Sent(stretch, [part.stop for part in run], remainder)
 
 
-def _origin(stored: StoredBatch, header: Header) -> tuple[int, ...]:
-    """What the singles of one batch have in common, also after a move or a restore."""
-    return stored.log_time, header.producer, header.epoch, header.flags
-
-
-def _whole(stored: StoredBatch, header: Header) -> _Stretch:
-    return _Stretch(
-        start=stored.base_offset,
-        stop=stored.base_offset + stored.count,
-        messages=stored.count,
-        size=len(stored.data),
-        message_bytes=unpacked_bytes(stored.data, header) - blobs_start(header),
-        largest=largest_single(stored.data, header),
+def _continues(last: _Part, part: _Part, run_bytes: int) -> bool:
+    """Whether a part belongs to the run that ends with `last`."""
+    if part.header.producer != last.header.producer or part.header.flags != last.header.flags:
+        return False
+    if _follows_sequence_gap(last, part):  # Rule 4.
+        return run_bytes < _COPIED_RUN_BYTES_MAX
+    # The singles of one batch keep its time and epoch, also after a move or a restore.
+    return (
+        last.may_be_single
+        and part.may_be_single
+        and part.stored.log_time == last.stored.log_time
+        and part.header.epoch == last.header.epoch
     )
 
 
-def _part(stored: StoredBatch, header: Header, ranges: list[tuple[int, int]]) -> _Stretch:
-    base = stored.base_offset
-    remainder = Remainder(header.flags, header.codec)
-    positions = [(start - base, stop - base) for start, stop in ranges]
-    remainder.add(*unpacked(stored.data, header), positions)
-    messages = sum(stop - start for start, stop in ranges)
-    return _stretch_of(remainder, ranges[0][0], ranges[-1][1], messages)
+def _follows_sequence_gap(earlier: _Part, later: _Part) -> bool:
+    """Whether their producer has skipped sequences between the two, as a mirror does for removed offsets."""
+    sequences = later.header.sequence - earlier.header.sequence
+    offsets = later.stored.base_offset - earlier.stored.base_offset
+    return bool(later.header.producer) and sequences > offsets
 
 
-def _stretch_of(remainder: Remainder, start: int, stop: int, messages: int) -> _Stretch:
-    return _Stretch(
-        start=start,
-        stop=stop,
-        messages=messages,
-        size=remainder.size(),
-        message_bytes=remainder.message_bytes,
-        largest=remainder.largest_single,
+def _whole(part: _Part) -> _Sent:
+    data = part.stored.data
+    stretch = _Stretch(
+        start=part.start,
+        stop=part.stop,
+        messages=part.stored.count,
+        size=len(data),
+        message_bytes=unpacked_bytes(data, part.header) - blobs_start(part.header),
+        largest=largest_single(data, part.header),
     )
+    return _Sent(stretch, [part.stop], remainder=None)
 
 
 def _joined(earlier: _Stretch, later: _Stretch) -> _Stretch:
@@ -323,16 +396,18 @@ def _joined(earlier: _Stretch, later: _Stretch) -> _Stretch:
     )
 
 
-def _floor_among(singles: _Singles, room: int) -> Generator[int, None, int]:
-    """Bisect for the newest singles that fit. They may be of several batches, so not all may expire."""
+def _floor_within(batch: _Sent, room: int) -> Generator[int, None, int]:
+    """Return the offset from which the parts of a batch fit in `room` bytes, given that the whole does not.
+
+    The parts may have been sent separately after all, so those that fit must stay.
+    """
     too_many_from = 0
-    fitting_from = len(singles.stored)
-    cost = singles.remainder.message_bytes
-    while fitting_from - too_many_from > 1:
+    fitting_from = len(batch.part_stops)
+    while batch.remainder is not None and fitting_from - too_many_from > 1:
         middle = (too_many_from + fitting_from) // 2
-        if singles.remainder.size(middle) > room:
+        if batch.remainder.size(middle) > room:
             too_many_from = middle
         else:
             fitting_from = middle
-        yield cost
-    return singles.stored[too_many_from].stop
+        yield batch.stretch.message_bytes
+    return batch.part_stops[too_many_from]

@@ -159,3 +159,26 @@ def test_a_mirror_of_a_split_log_fits_in_the_same_retain_bytes():
 
     tuning = replace(TUNING, erase_within_micros=2_000_000, expire_micros=1_000_000)
     simulate(scenario, members="", outsiders="ab", tuning=tuning)
+
+
+@pytest.mark.parametrize(("compression", "limit"), [("none", 9_000), ("zstd", 3_500)])
+def test_a_mirror_of_a_compacted_log_fits_in_the_same_retain_bytes(compression, limit):
+    async def keys_of(client):
+        await asyncio.sleep(3)
+        return [each.key async for each in client.reader("q", follow=False)]
+
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue(
+                "q", index_keys=True, keep_last=1, compression=compression, retain_bytes=limit
+            )
+            keys = [b"busy" if number % 5 in (1, 4) else b"%d" % number for number in range(200)]
+            await a.send_many("q", [b"value" * 10] * 200, keys=keys)
+            retained = await keys_of(a)
+            assert len(retained) == 121
+            await Mirror(a, b, "q").run(once=True)
+            assert await keys_of(b) == retained
+            await b.update_queue("q", retain_bytes=limit // 2)
+            assert 50 < len(await keys_of(b)) < 100
+
+    simulate(scenario, members="", outsiders="ab", tuning=replace(TUNING, expire_micros=1_000_000))

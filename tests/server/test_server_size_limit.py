@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 from support.server_world import SECOND, SHORT_LOGS, World
 
+from raftq.batch import CODECS
 from raftq.errors import Busy
 from raftq.server.keys.superseded import WindowSearch
 from raftq.storage.retained_size import RetainedSize
@@ -192,5 +193,50 @@ def test_a_long_log_is_read_once_and_later_removals_make_room(world):
         assert (await offsets_after_expiry(client))[0] == 0
         await send(client, [30, 31])
         assert (await offsets_after_expiry(client))[0] == 2
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("tuning", [EXPIRING, ERASING], ids=["whole", "split"])
+def test_the_trimmed_part_of_a_batch_does_not_count(tuning):
+    async def scenario(client):
+        await client.create_queue("q", retain="log", audit_retention=0)
+        await client.send_many("q", [bytes(20)] * 200)
+        await client.send("q", bytes(500))
+        await client.trim("q", before=150, force=True)
+        await asyncio.sleep(4)
+        await client.update_queue("q", retain_bytes=2_500)
+        assert await offsets_after_expiry(client) == list(range(150, 201))
+        await client.send("q", bytes(1_600))
+        assert await offsets_after_expiry(client) == [200, 201]
+
+    with World("n1", tuning=tuning) as world:
+        world.carry_out(scenario)
+
+
+def test_erasure_does_not_make_a_leader_read_a_log_without_removals():
+    async def scenario(client):
+        await client.create_queue("q", retain_bytes=35_000, audit_retention=0)
+        await asyncio.sleep(2)
+        for _ in range(6):
+            await client.send_many("q", [bytes(5_000)] * 2)
+            await asyncio.sleep(2)
+        assert await offsets_after_expiry(client) == list(range(6, 12))
+
+    with World("n1", tuning=ERASING) as world, patch.object(RetainedSize, "_extend") as extend:
+        world.carry_out(scenario)
+    extend.assert_not_called()
+
+
+def test_single_sends_do_not_count_as_compressed_after_a_change_of_options(world):
+    async def scenario(client):
+        await client.create_queue("q", **LOG, keep_last=1, retain_bytes=12_000)
+        queue = await client.describe_queue("q")
+        partition = world.group("n1", 1).machine.partition_state(queue.id, 0)
+        partition.strongest_codec = CODECS["zstd"]  # As when it is loaded from a snapshot.
+        for number in range(6):
+            await client.send("q", bytes(5_000), key=b"%d" % number)
+            await client.send("q", b"", key=b"busy")
+        assert await offsets_after_expiry(client) == [8, 10, 11]
 
     world.carry_out(scenario)

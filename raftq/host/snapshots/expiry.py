@@ -8,12 +8,13 @@ Rules:
 1. Age is measured in log time, so that a leader with a wrong clock expires nothing early.
 2. A message expires by size only if both the stored and the retained bytes call for that. The first are
    cheap to look up, but include removed messages and the growth by splitting.
-3. Retained bytes are measured (`storage/retained_size.py`) beside the rounds. That reads batches, and a large log
-   would otherwise delay all expiry by age.
-4. A measurement is dropped if its partition moves or gets new options. It would ignore a raised limit.
+3. Measuring the retained bytes (`storage/retained_size.py`) reads batches. No round waits for that, or a large
+   log would delay all expiry by age.
+4. A measurement is dropped if its partition moves or gets new options. Otherwise it could enforce an old limit.
 """
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from raftq.errors import RaftqError
@@ -24,7 +25,7 @@ from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.limits import KIB
 from raftq.machine import Bound, Kept, Retaining
 from raftq.observability.logs import logger
-from raftq.storage.retained_size import Measurable, RetainedSize
+from raftq.storage.retained_size import Measurable, Retained, RetainedSize
 
 _log = logger("raftq.host")
 
@@ -101,9 +102,13 @@ class Expiry:
         place = (needs.queue, needs.partition)
         machine = self._machine
         retained = machine.retained(*place) if isinstance(machine, Measurable) else None
-        if retained is None or not retained.may_have_gaps:
+        if retained is None:
             return False
-        if stored_floor > retained.span.start and place not in self._measuring:
+        if stored_floor <= retained.span.start:
+            return retained.may_have_gaps
+        if not (retained.may_have_gaps or _may_be_cut(self._group, retained, stored_floor - 1)):
+            return False
+        if place not in self._measuring:
             if not self._is_valid(place):
                 self._sizes[place] = RetainedSize(self._group.log, retained)
             self._measuring[place] = self._expire_by_size(needs, self._sizes[place])
@@ -142,11 +147,20 @@ class Expiry:
         floor = min(floor, _floor_by_stored_bytes(self._group, needs))
         if floor <= size.retained.span.start:
             return
-        # Rule 4 is checked again after each wait.
+        # This cost ends the step. `_continue` checks rule 4 again before the next one.
         while self._proposer.is_in_flight("expire by size"):
             yield _HURRY_MAX * _STEP_BYTES
         command = self._machine.expire_command((Bound(needs.queue, needs.partition, floor),))
         self._proposer.propose(command, "expire by size")
+
+
+def _may_be_cut(group: ReplicaView, retained: Retained, offset: int) -> bool:
+    """Whether the message at `offset` may have been sent in one batch with a message that has expired."""
+    last_expired = retained.span.start - 1
+    if last_expired < 0:
+        return False
+    published_at = partial(group.log.extent.published_at, retained.queue, retained.partition)
+    return published_at(Offset(last_expired)) == published_at(Offset(offset))
 
 
 def _floor_by_age(group: ReplicaView, needs: Kept) -> Offset:

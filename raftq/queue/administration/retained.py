@@ -32,7 +32,14 @@ class RetainedMessages:
     @property
     def may_have_gaps(self) -> bool:
         partition = self._partition
-        return partition.is_opted_in or partition.earliest < partition.keep_from
+        all_retained_from = max(partition.removed.end, partition.keep_from)
+        return bool(partition.config.keep_last) or partition.earliest < all_retained_from
+
+    @property
+    def unsplit_from(self) -> int:
+        partition = self._partition
+        # Batches are split only in kept files, but an import can bring their singles into the log.
+        return partition.next_offset if partition.arrival else partition.passed
 
     def first_from(self, start: int) -> int:
         partition = self._partition

@@ -223,9 +223,10 @@ class Partition:
         self.examined_to = 0
         """`keep_last` has been applied to the key of every message below this offset."""
         self.strongest_codec = CODECS[config.compression if self.version <= 1 else "zstd"]
-        """The strongest that it may ever have had, which a split batch no longer shows.
+        """The strongest codec that the queue may ever have had. A split batch no longer shows its own.
 
-        It is derived, and only a leader's proposals depend on it. A snapshot lacks the earlier options.
+        A snapshot lacks the earlier options, so "zstd" is assumed if there were any. Replicas can differ in this
+        field, and only a leader's proposals may depend on it.
         """
 
     def reset_passing(self) -> None:
