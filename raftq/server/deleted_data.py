@@ -11,13 +11,17 @@ Otherwise the report would end when a dead letter is purged or a retention is sh
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.errors import Corrupted
 from raftq.host import Group
 from raftq.ids import Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
-from raftq.queue.administration.leftovers import has_dead_letter, next_leftovers
+from raftq.queue.administration.leftovers import (
+    has_dead_letter,
+    has_dead_letter_of_deleted_key,
+    next_leftovers,
+)
 from raftq.queue.state.partition import Partition
 from raftq.server.context import machine_of
 from raftq.wire import operations as ops
@@ -33,17 +37,31 @@ _EXPLANATIONS: Final = {
 }
 
 
+class _Due(NamedTuple):
+    since: Micros
+    floor: int
+    """The partition's floor at that time."""
+
+
 class DueTimes:
     """A leader's record of the wall-clock time since which each partition's deleted messages are all due."""
 
     def __init__(self, group: Group) -> None:
         self._group = group
-        self._times: dict[tuple[QueueId, PartitionNumber], Micros | None] = {}
+        self._times: dict[tuple[QueueId, PartitionNumber], _Due | None] = {}
 
     def of(self, partition: Partition) -> Micros | None:
         """Return None if no round has found them due yet, and 0 if there are none."""
-        default = None if _deleted_end(partition) else Micros(0)
-        return self._times.get((partition.queue, partition.number), default)
+        place = (partition.queue, partition.number)
+        if place not in self._times:
+            return None if _deleted_end(partition) else Micros(0)
+        due = self._times[place]
+        if due is None:
+            return None
+        # Under a limit the floor rises all the time, and the report on a deleted key would never end.
+        has_limit = partition.config.retain_seconds_us or partition.config.retain_bytes
+        was_trimmed = partition.floor > due.floor and not has_limit
+        return None if was_trimmed else due.since
 
     def note_deletion(self, partition: Partition) -> None:
         self._times[partition.queue, partition.number] = None
@@ -59,14 +77,14 @@ class DueTimes:
             elif any(_keepers(self._group, partition)):
                 self._times[place] = None
             elif self.of(partition) is None:
-                self._times[place] = began_at
+                self._times[place] = _Due(began_at, partition.floor)
 
 
 def add_deleted_data(row: ops.PartitionStatus, group: Group, partition: Partition) -> None:
     """Add the reasons to a row, which must already have its `erasure`, if any."""
     has_erasure = "erasure" in row
     if not (has_erasure or partition.config.index_keys):
-        return  # Any log with a retention has expired messages, and nobody has asked to be rid of them.
+        return  # Otherwise every log with a limit would report its expired messages.
     reasons = list(_keepers(group, partition))
     if not has_erasure and _deleted_end(partition):
         reasons.append(_reason("compaction"))
@@ -75,7 +93,11 @@ def add_deleted_data(row: ops.PartitionStatus, group: Group, partition: Partitio
 
 
 def add_pending_erasure(row: ops.PartitionStatus) -> None:
-    """Apply the rule to a row whose `erased_before` is final, and name the first reason as its blocker."""
+    """Add the reason "erasure" while deleted messages wait only for a round.
+
+    The row's `erased_before` must already cover the groups that it has moved from. If the row has no
+    blocker, its first reason becomes that.
+    """
     erasure = row.get("erasure")
     if erasure is None:
         return
@@ -106,13 +128,13 @@ def _keepers(group: Group, partition: Partition) -> Iterator[ops.DeletedData]:
     end = _deleted_end(partition)
     if not end:
         return
-    # A full search takes many steps. The first covers most partitions, and `deleted_in_use` the deleted keys.
-    first_leftovers = next_leftovers(partition, partition.needed_from, end)
-    ranges = [(offset, offset + 1) for offset in first_leftovers.offsets]
-    ranges += islice(
-        partition.deleted_in_use.covered(first_leftovers.stop, end), _EXAMINED_RANGES_MAX
-    )
-    if any(has_dead_letter(partition, start, stop) for start, stop in ranges):
+    # A full search could stall the leader, so only one step is taken. That covers most partitions.
+    # Beyond it, only the messages that `delete_key` has left are examined.
+    leftovers = next_leftovers(partition, partition.needed_from, end)
+    ranges = [(offset, offset + 1) for offset in leftovers.offsets]
+    found_dead_letter = any(has_dead_letter(partition, start, stop) for start, stop in ranges)
+    ranges += islice(partition.deleted_in_use.covered(leftovers.stop, end), _EXAMINED_RANGES_MAX)
+    if found_dead_letter or has_dead_letter_of_deleted_key(partition):
         yield _reason("dead_letters")
     elif not all(partition.is_gone(start, stop) for start, stop in ranges):
         yield _reason("unsettled")

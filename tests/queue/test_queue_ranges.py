@@ -167,3 +167,15 @@ def test_a_union_joins_ranges_that_overlap_or_touch_and_ignores_empty_ones():
     ranges = [(20, 30), [5, 8], (12, 12), (0, 5), (22, 25), [28, 31], (15, 14)]
     assert list(union(ranges)) == [(0, 8), (20, 31)]
     assert not union([])
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_two_sets_are_compared_by_the_block(seed):
+    choose = Random(seed)
+    numbers = set(choose.sample(range(6_000), 3_000))
+    differences = set(choose.sample(range(6_000), 3))
+    one = union((number, number + 1) for number in numbers)
+    other = union((number, number + 1) for number in numbers ^ differences)
+    spans = [range(start, one.equal_until(other, start)) for start in range(6_010)]
+    assert not any(number in span for span in spans for number in differences)
+    assert max(map(len, spans)) > 100

@@ -1,5 +1,7 @@
 """A deleted key does not return through a dead letter, a settled message or another replica."""
 
+import asyncio
+
 import pytest
 from support.backup_world import back_up, drain, in_new_cluster, new_repository
 from support.sparse_world import SparseWorld
@@ -7,8 +9,13 @@ from support.waiting import until_async
 
 import raftq
 from raftq.client.reading.requests import QueueReads
+from raftq.federation.mirrors.mirror import Mirror
+from raftq.limits import MAX_CURSORS
 from raftq.queue.administration import leftovers
+from raftq.server import deleted_data
+from raftq.server.dead_letters import forwarder
 from raftq.server.keys import delete
+from raftq.spark.logs.removed import Removals
 
 SUBSCRIPTIONS = ("default", "billing")
 
@@ -47,6 +54,10 @@ async def read_keys(client):
                 keys += "-"
             else:
                 return keys
+
+
+async def reasons(client):
+    return {each.reason for each in (await client.describe_queue("log")).deleted_data}
 
 
 def warnings(caplog):
@@ -148,6 +159,72 @@ def test_an_older_node_refuses_the_purge_and_still_causes_a_warning(world, monke
     assert "2 dead letters" in warning
 
 
+def test_the_removals_in_a_backlog_do_not_slow_the_search_for_leftovers(world):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await send(client, "ab" * 3_000)
+        await client.receive("log", max_messages=1)
+        await client.delete_key("log", b"a")
+        _, partition = world.leading("log")
+        first_step = leftovers.next_leftovers(partition, 0, 6_000)
+        assert first_step.offsets == [0]
+        assert leftovers.next_leftovers(partition, 1_000, 6_000) == ([], 6_000)
+
+    world.play(scenario)
+
+
+def test_the_description_finds_a_dead_letter_behind_many_others(world, monkeypatch):
+    monkeypatch.setattr(leftovers, "_STEP_LOOKUPS", 4)
+    monkeypatch.setattr(deleted_data, "_EXAMINED_RANGES_MAX", 4)
+
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await send(client, "ab" * 20 + "cb")
+        await reject_all(client)
+        await client.delete_key("log", b"a", dead_letters=True)
+        assert "dead_letters" not in await reasons(client)
+        await client.delete_key("log", b"c")
+        assert "dead_letters" in await reasons(client)
+
+    world.play(scenario)
+
+
+def test_the_description_names_a_mirror_until_it_has_passed_the_deleted_key(world):
+    async def scenario(client):
+        await client.create_queue("log", index_keys=True)
+        await client.create_queue("copy")
+        await Mirror(client, client, "log", "copy").run(once=True)
+        await send(client, "ab")
+        await client.delete_key("log", b"a")
+        assert "mirror" in await reasons(client)
+        await Mirror(client, client, "log", "copy").run(once=True)
+        assert "mirror" not in await reasons(client)
+        assert await drain(client, "copy") == [b"b"]
+
+    world.play(scenario)
+
+
+def test_a_dead_letter_that_is_being_forwarded_causes_a_warning(world, monkeypatch, caplog):
+    is_forwarding = asyncio.Event()
+
+    async def stalled_publish(*_):
+        is_forwarding.set()
+        await asyncio.Event().wait()
+
+    async def scenario(client):
+        await client.create_queue("failed")
+        await client.create_queue("log", index_keys=True, dead_letter_queue="failed")
+        await send(client, "a")
+        await reject_all(client)
+        await is_forwarding.wait()
+        await client.delete_key("log", b"a", dead_letters=True)
+
+    monkeypatch.setattr(forwarder._SubscriptionForwarder, "_publish", stalled_publish)
+    world.play(scenario)
+    [warning] = warnings(caplog)
+    assert "are being forwarded" in warning
+
+
 # --- Settled messages ---------------------------------------------------------------------------
 
 
@@ -183,6 +260,8 @@ def test_a_trimmed_value_does_not_return_when_its_log_becomes_a_queue(world):
         await client.update_queue("log", retain="until_settled")
         assert await read_keys(client) == "b"
         assert await client.cursors("log") == {}
+        _, partition = world.leading("log")
+        assert Removals.of(partition).known_from == 1  # An export of files begins there.
 
     world.play(scenario)
 
@@ -230,3 +309,21 @@ def test_a_key_is_deleted_among_folded_messages(world):
     world.start("n1")
     assert world.play(read_keys) == "b-c"
     assert world.play(dead_keys) == "bc"
+
+
+def test_a_deletion_says_what_to_do_if_it_needs_a_cursor_and_none_is_left(world):
+    async def scenario(client):
+        await client.create_queue("log", index_keys=True, audit_retention=0)
+        await send(client, "b")
+        await reject_all(client)
+        await send(client, "a")
+        await drain(client, "log")
+        await world.compact(client, [1])
+        _, partition = world.leading("log")
+        partition.cursors.update({f"reader-{number}": 0 for number in range(MAX_CURSORS)})
+        with pytest.raises(raftq.InvalidArgument, match="drop an unused one"):
+            await client.delete_key("log", b"a")
+        await client.drop_cursor("log", "reader-0")
+        assert await client.delete_key("log", b"a") == 0
+
+    world.play(scenario)

@@ -776,3 +776,11 @@ def test_the_description_reports_a_deletion_that_follows_an_erased_one(world):
     assert reasons(world) == []
     world.carry_out(lambda client: client.delete_key("q", SECRET["key"]))
     check_reported_until_erased(world)
+
+
+def test_the_description_reports_a_trim_that_follows_an_erased_one(world):
+    send_secret(world, **LOG)
+    world.carry_out(lambda client: client.trim("q", before=1))
+    check_reported_until_erased(world)
+    world.carry_out(lambda client: client.trim("q", before=2))
+    check_reported_until_erased(world)

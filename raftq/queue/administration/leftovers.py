@@ -21,7 +21,7 @@ class Leftovers(NamedTuple):
 
 def next_leftovers(partition: Partition, start: int, stop: int) -> Leftovers:
     """Take one step of the search in [start, stop)."""
-    # The unused "default" of a log waits for every retained message, so it would stop at each removed range.
+    # A subscription that never had a consumer, like a log's "default", gets leftovers only from dead letters.
     subscriptions = [
         subscription
         for subscription in partition.subscriptions.values()
@@ -33,16 +33,21 @@ def next_leftovers(partition: Partition, start: int, stop: int) -> Leftovers:
             start, _ = next(partition.removed.covered(start, stop), (stop, stop))
         if start >= stop:
             break
-        in_use = min((_first_in_use(each, start, stop) for each in subscriptions), default=stop)
-        if in_use == start:
+        candidates = [_next_candidate(partition, each, start, stop) for each in subscriptions]
+        candidate = min(candidates, default=stop)
+        if candidate == start:
             offsets.append(start)
-        start = max(in_use, start + 1)
+        start = max(candidate, start + 1)
     return Leftovers(offsets, min(start, stop))
 
 
-def _first_in_use(subscription: Subscription, start: int, stop: int) -> int:
-    """Return the first offset in [start, stop) that is unfinished or a dead letter, or else `stop`."""
-    first = min(subscription.finished.first_missing(max(start, subscription.start)), stop)
+def _next_candidate(partition: Partition, subscription: Subscription, start: int, stop: int) -> int:
+    """Return `start` if the subscription has that message, or else an offset up to which it has no leftover."""
+    first = subscription.finished.first_missing(max(start, subscription.start))
+    if start >= partition.floor:
+        # In its backlog, it has finished only the removed messages. Visiting each of those would take seconds.
+        first = max(first, partition.removed.equal_until(subscription.finished, start))
+    first = min(first, stop)
     if subscription.dead.messages and start < first:
         first, _ = next(subscription.dead.ranges(start, first), (first, first))
     return max(first, start)
@@ -51,3 +56,16 @@ def _first_in_use(subscription: Subscription, start: int, stop: int) -> int:
 def has_dead_letter(partition: Partition, start: int, stop: int) -> bool:
     """Whether any subscription has a dead letter in [start, stop)."""
     return any(each.dead.any_in(start, stop) for each in partition.subscriptions.values())
+
+
+def has_dead_letter_of_deleted_key(partition: Partition) -> bool:
+    """Whether `delete_key` has removed a message that is still a dead letter."""
+    end = partition.deleted_in_use.end
+    for subscription in partition.subscriptions.values():
+        start = 0
+        while subscription.dead.messages and start < end:
+            dead_start, dead_stop = next(subscription.dead.ranges(start, end), (end, end))
+            start, _ = next(partition.deleted_in_use.covered(dead_start, end), (end, end))
+            if start < min(dead_stop, end):
+                return True
+    return False

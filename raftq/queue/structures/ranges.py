@@ -260,6 +260,22 @@ class RangeSet:
         first, last = bisect_right(self._firsts, start), bisect_right(self._firsts, stop)
         return array("Q", b"".join(self._blocks[first : last + 1]))
 
+    def equal_until(self, other: "RangeSet", start: int) -> int:
+        """Return a number up to which both sets have the same members from `start` on.
+
+        It compares the rest of one block at once, and returns `start` if that differs anywhere.
+        """
+        edges = self._blocks[bisect_right(self._firsts, start)]
+        if not edges or edges[-1] <= start:
+            return start
+        stop = edges[-1]
+        other_edges = other.edges_around(start, stop)
+        at = bisect_right(edges, start)
+        other_at = bisect_right(other_edges, start)
+        agree_on_start = at % 2 == other_at % 2
+        other_rest = other_edges[other_at : bisect_left(other_edges, stop)]
+        return stop if agree_on_start and edges[at:-1] == other_rest else start
+
     def _members_before(self, block: int) -> int:
         """Sums the blocks on the shorter side."""
         if 2 * block <= len(self._blocks):

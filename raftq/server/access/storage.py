@@ -3,8 +3,8 @@
 Each group's leader measures the queues that have changed and tells its peers. A node adds what it has
 accepted since, so only what the other nodes accept between two reports can exceed the quota.
 
-The state machine takes the messages of a batch to be equally large. Where the large ones are removed, most of
-their bytes would count for good. So once a user has reached half the quota, leaders *recount* that user's logs
+The state machine takes the messages of a batch to be equally large. So if the large ones are removed, the small
+ones count for too much. Once a user has reached half the quota, leaders *recount* that user's logs
 with removals from their batches.
 """
 

@@ -39,6 +39,7 @@ from raftq.metadata import (
 )
 from raftq.observability.logs import logger
 from raftq.queue import commands
+from raftq.queue.administration.withholding import withholding_command
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.config import QueueConfig
 from raftq.queue.replies import DropWaits
@@ -51,7 +52,6 @@ from raftq.server.controller.offers import RecoveryOffers
 from raftq.server.controller.placement_repair import may_have_arrived
 from raftq.server.controller.restart import GroupRestarts
 from raftq.server.controller.work_backlog import WorkBacklog
-from raftq.server.handlers.withheld import withholding_command
 from raftq.server.replicas.store import ReplicaStore
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.router import Router

@@ -15,11 +15,12 @@ from raftq.errors import QueueNotFound, RaftqError, ReplicaDamaged
 from raftq.host import Group
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.limits import MAX_RECEIVE_BYTES, MAX_WAIT_MICROS
+from raftq.queue.administration.withholding import skip_withheld
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.handlers.forwarded import forward_read
 from raftq.server.handlers.removed import before_removed, retained_batches, with_removed
-from raftq.server.handlers.withheld import readable_batches, skip_withheld
+from raftq.server.handlers.withheld import readable_batches
 from raftq.server.routing.request import Request
 from raftq.server.routing.response_sizes import read_need
 from raftq.server.routing.router import Router

@@ -27,6 +27,7 @@ from raftq.host import Group
 from raftq.limits import SECOND
 from raftq.queue.administration import removal
 from raftq.queue.administration.cancelling import waiting_everywhere
+from raftq.queue.administration.withholding import withholding_command
 from raftq.queue.commands.offsets import encode_cancel
 from raftq.queue.commands.origin import SESSIONLESS
 from raftq.queue.commands.removal import (
@@ -40,7 +41,6 @@ from raftq.queue.replies import Removed, Swept
 from raftq.queue.state.partition import Partition
 from raftq.queue.structures.ranges import RangeSet, union
 from raftq.server.context import NodeContext, machine_of
-from raftq.server.handlers.withheld import withholding_command
 from raftq.server.keys.indexer import KeyIndexer
 from raftq.server.keys.lookup import KeyLookup
 from raftq.server.keys.pacing import Pacer, Result, Search
@@ -122,8 +122,14 @@ class Plan:
     async def withhold_settled(self, below: int) -> None:
         """Keep the settled messages below an offset from readers, on every replica."""
         command = withholding_command(self._partition, below)
-        if command is not None:
+        if command is None:
+            return
+        try:
             await self._propose([command])
+        except InvalidArgument as error:
+            raise InvalidArgument(
+                f"this deletion needs a cursor, but {error}; drop an unused one, and try again"
+            ) from error
 
     async def purge_dead(self, offsets: Sequence[int]) -> None:
         """Purge the dead letters at these offsets in every subscription, unless they are being forwarded."""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from raftq.ids import Partition, QueueId
 from raftq.past.catalog import Catalog
 from raftq.past.moves import state_of
+from raftq.queue.administration.withholding import skip_withheld
 from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.structures.ranges import RangeSet
 from raftq.spark.logs.plan import Planned, by_group
@@ -26,14 +27,14 @@ class Removals(NamedTuple):
 
     offsets: RangeSet
     known_from: int
-    """Nothing below this offset is retained, and the state has forgotten what was removed there."""
+    """Nothing below this offset is retained, and the state cannot tell what was deleted there."""
 
     @classmethod
     def of(cls, partition: PartitionState) -> "Removals":
         if not partition.is_opted_in or not partition.config.index_keys:
             return cls(offsets=partition.removed, known_from=0)
         beyond_audit_retention = min(partition.floor, partition.audit_from)
-        known_from = max(partition.released, beyond_audit_retention)
+        known_from = skip_withheld(partition, max(partition.released, beyond_audit_retention))
         return cls(offsets=partition.removed, known_from=known_from)
 
 

@@ -1,0 +1,44 @@
+"""Withholds from readers the settled messages that a deletion of a key cannot reach.
+
+Readers get settled messages for as long as those are stored, so `delete_key` removes them too. It cannot
+do that in two cases, and a deleted key would then return with an older value:
+
+1. The leader has compacted a message, and so cannot tell its key. The next leader may still store it.
+2. A message has expired, so a removal ignores it. It is readable again if its queue stops being a log.
+
+In both cases a *marker* records an offset, below which readers get only the messages that are still needed.
+A reader meets the others as a gap, as if every replica had compacted them. The marker is a cursor, because
+moves, backups and standbys keep those at every feature level.
+"""
+
+from typing import Final
+
+from raftq.ids import Offset
+from raftq.queue.commands.offsets import encode_set_cursor
+from raftq.queue.commands.origin import SESSIONLESS
+from raftq.queue.state.partition import Partition
+
+_MARKER: Final = "raftq-skipped-settled"
+"""Released nodes reserve this prefix too, so they do not take the marker for a reader."""
+
+
+def withholding_command(partition: Partition, below: int) -> bytes | None:
+    """Return the command that raises the marker to an offset, or None if that would change nothing."""
+    if below <= max(withheld_below(partition), partition.released):
+        return None
+    return encode_set_cursor(
+        SESSIONLESS, queue=partition.queue, partition=partition.number, cursor=_MARKER, offset=below
+    )
+
+
+def skip_withheld(partition: Partition, offset: int) -> Offset:
+    """Return the first offset from `offset` on that is not withheld."""
+    below = withheld_below(partition)
+    if offset >= below:
+        return Offset(offset)
+    return Offset(min(partition.first_needed(offset), below))
+
+
+def withheld_below(partition: Partition) -> int:
+    """The marker's offset, or 0."""
+    return partition.cursors.get(_MARKER, 0)
