@@ -5,8 +5,6 @@ import re
 from contextlib import suppress
 from typing import Final
 
-from raftq.client.results import DeadLetter
-
 _FIRST_FIELD: Final = re.compile(rb'\s*\{\s*"task"\s*:\s*("(?:[^"\\]|\\.)*")')
 _SEARCHED_BYTES: Final = 1_024
 
@@ -20,14 +18,14 @@ def task_name(body: bytes) -> str | None:
     return None
 
 
-def reached_task_limit(letter: DeadLetter) -> bool:
-    """Whether it is a rejected call that was delivered as often as its task's `delivery_limit`.
+def reached_task_limit(body: bytes, reason: str, delivery_count: int) -> bool:
+    """Whether a dead letter is a rejected call that was delivered as often as its task's `delivery_limit`.
 
     The queue does not know that limit, so a worker enforces it by rejecting the message.
     """
-    if letter.reason != "rejected" or task_name(letter.body) is None:
+    if reason != "rejected" or task_name(body) is None:
         return False
     with suppress(ValueError, LookupError, TypeError, RecursionError):
-        limit = json.loads(letter.body)["options"]["delivery_limit"]
-        return bool(0 < limit <= letter.delivery_count)
+        limit = json.loads(body)["options"]["delivery_limit"]
+        return bool(0 < limit <= delivery_count)
     return False

@@ -87,7 +87,10 @@ def list_dead_letters(
     )
     reasons = Counter(letter.reason for letter in letters)
     print_text(", ".join(f"{count} by {name}" for name, count in sorted(reasons.items())))
-    if exhausted := sum(map(reached_task_limit, letters)):
+    exhausted = sum(
+        reached_task_limit(each.body, each.reason, each.delivery_count) for each in letters
+    )
+    if exhausted:
         print_text(f"{exhausted} of the rejected had reached their task's own delivery_limit")
 
 

@@ -19,7 +19,7 @@ from raftq.cli.framework.options import (
     QueueArgument,
     ServerOptions,
 )
-from raftq.cli.framework.output import print_note, print_warning
+from raftq.cli.framework.output import print_note, print_warning, printing_client_warnings
 from raftq.cli.messages.send_input import InputChunk, read_lines, read_messages, read_whole
 from raftq.cli.messages.send_json import MessageParser
 from raftq.cli.messages.send_progress import InputSender, SendProgress
@@ -168,7 +168,8 @@ def send(
             given = read_lines(stream, raw=raw, first_line=first_line, is_message=is_message)
         else:
             given = _whole_messages(bodies, stream, skip_empty=skip_empty)
-        with_client(servers, partial(work, chunks=given))
+        with printing_client_warnings(as_json=as_json):
+            with_client(servers, partial(work, chunks=given))
     if options["delay"] or options["at"]:
         progress.print_cancel_hint()
 
