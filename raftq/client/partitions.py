@@ -55,7 +55,7 @@ SPARSE_WINDOW: Final = PRODUCER_WINDOW // 2
 """The same for a writer that leaves gaps. Each gap ends a batch, so its batches are small."""
 
 Narrow = Callable[[Stretch], Awaitable[Stretch]]
-"""Adds to the `removed` of a stretch that has just been fetched."""
+"""Gets each stretch as soon as it is fetched, and returns it, perhaps with more offsets in `removed`."""
 
 
 class Columns(NamedTuple):
@@ -166,6 +166,28 @@ class PartitionClient(AsyncClient):
         self, queue: QueueInfo, partition: int, offsets: range, *, narrow: Narrow | None = None
     ) -> AsyncGenerator[Stretch, None]:
         """As `stretches`, and then as many more as it takes to miss no key that is overwritten meanwhile."""
+        may_lack_keys = False
+        async with aclosing(self.stretches(queue, partition, offsets, narrow=narrow)) as stretches:
+            async for stretch in stretches:
+                # Removed offsets are no longer listed once they have expired.
+                is_compacted = stretch.removed or queue.config.get("keep_last")
+                if is_compacted and stretch.log_end > offsets.stop:
+                    may_lack_keys = True
+                yield stretch
+        if may_lack_keys:
+            rest = await self.catch_up(queue, partition, offsets.stop, narrow=narrow)
+            async with aclosing(rest):
+                async for stretch in rest:
+                    yield stretch
+
+    async def catch_up(
+        self, queue: QueueInfo, partition: int, start: int, *, narrow: Narrow | None = None
+    ) -> AsyncGenerator[Stretch, None]:
+        """Spool a partition from `start` to its moving end (`reading/catch_up.py`), and return the stretches."""
+        reads = self.reads(queue)
+        held = await reads.held(Partition(partition))
+        name = f"{queue.name!r}/{partition}"
+        catch_up = CatchUp[None](name, range(start, held.stop), reads.read_bytes)
 
         async def fetch(left: range, max_bytes: int) -> tuple[Stretch, None]:
             onward = range(left.start, OFFSET_MAX)
@@ -176,24 +198,13 @@ class PartitionClient(AsyncClient):
                 stretch = await narrow(stretch)
             return stretch, None
 
-        may_lack_keys = False
-        async with aclosing(self.stretches(queue, partition, offsets, narrow=narrow)) as stretches:
-            async for stretch in stretches:
-                # Removed offsets are no longer listed once they have expired.
-                is_compacted = stretch.removed or queue.config.get("keep_last")
-                if is_compacted and stretch.log_end > offsets.stop:
-                    may_lack_keys = True
+        async def spooled() -> AsyncGenerator[Stretch, None]:
+            while not catch_up.is_done:
+                stretch, _ = await catch_up.take(fetch)
                 yield stretch
-        if not may_lack_keys:
-            return
-        reads = self.reads(queue)
-        held = await reads.held(Partition(partition))
-        catch_up = CatchUp[None](
-            f"{queue.name!r}/{partition}", range(offsets.stop, held.stop), reads.read_bytes
-        )
-        while not catch_up.is_done:
-            stretch, _ = await catch_up.take(fetch)
-            yield stretch
+
+        await catch_up.fill(fetch)
+        return spooled()
 
     async def _stretches(
         self,

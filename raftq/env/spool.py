@@ -18,7 +18,7 @@ class _InFile(NamedTuple):
 
 
 class Spool:
-    """Its file has no name, and goes with this object. Without a usable file, everything stays in memory."""
+    """A queue of records. Its nameless file is freed with it. Without a usable file, all stay in memory."""
 
     def __init__(self) -> None:
         self._records: deque[bytes | _InFile] = deque()

@@ -5,7 +5,18 @@ from itertools import pairwise
 from unittest.mock import patch
 
 import pytest
-from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, mirrored
+from support.sparse_world import (
+    END,
+    GONE,
+    LEFT,
+    LOG,
+    SIZES,
+    WHOLE,
+    SparseWorld,
+    fill,
+    mirrored,
+    overwrite,
+)
 
 from raftq import levels
 from raftq.client.reading import requests
@@ -95,6 +106,28 @@ def test_a_single_run_has_a_key_that_is_overwritten_meanwhile(world):
         await fill(client, 2)
         with patch.object(RepublishingCopy, "copy", overwrite_first):
             assert await mirrored(client) == [0, 7]
+
+    world.play(scenario)
+
+
+def test_a_single_run_ends_although_its_target_is_slower_than_the_writers(world, monkeypatch):
+    monkeypatch.setattr(requests, "READ_BYTES", 1)
+    keys = [b"a", b"b", b"c", b"d"]
+    write = RepublishingCopy._write
+
+    async def scenario(client):
+        async def write_slowly(copy, *arguments):
+            assert copy.position < 50
+            await overwrite(world, client, keys)
+            await write(copy, *arguments)
+
+        await client.create_queue("log", **LOG)
+        await overwrite(world, client, keys)
+        with patch.object(RepublishingCopy, "_write", write_slowly):
+            await Mirror(client, client, "log", "copy").run(once=True)
+        copies = [each async for each in client.reader("copy", follow=False)]
+        assert [each.key for each in copies[-4:]] == keys
+        assert len((await mirrored(client))[len(copies) :]) == len(keys)
 
     world.play(scenario)
 

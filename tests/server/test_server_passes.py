@@ -70,6 +70,7 @@ def test_a_pass_that_is_slower_than_the_writers_ends(world, place, monkeypatch):
             assert (message.key, int(message.body), reader.next_offset) == (key, offset, offset + 1)
             await overwrite(world, client, KEYS)
         assert await anext(reader, None) is None
+        assert reader._partitions[0]._catch_up is None  # Its file is freed.
         await reader.commit()
         assert await client.cursors("log") == {"job": {0: 16}}
         assert [message.key async for message in reader] == KEYS

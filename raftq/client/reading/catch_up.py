@@ -26,6 +26,9 @@ from raftq.ids import Offset
 from raftq.wire.reading import decode_batches, encode_batches, fields_of
 
 Note = TypeVar("Note")
+"""Whatever the caller must learn about a stretch when it is fetched. It stays in memory."""
+Fetch = Callable[[range, int], Awaitable[tuple[Stretch, Note]]]
+"""Fetches about so many bytes from the start of the offsets. The stretch may reach beyond their end."""
 
 _LAPS_MAX: Final = 8
 
@@ -33,7 +36,7 @@ _log = logging.getLogger("raftq.client")
 
 
 class CatchUp(Generic[Note]):
-    """Reads at least `offsets` of the partition called `name`. The caller keeps a small note with each stretch."""
+    """One catch-up, which reads at least `offsets`. `name` is the partition's, for a warning."""
 
     def __init__(self, name: str, offsets: range, read_bytes: int) -> None:
         self.position = offsets.start
@@ -50,13 +53,8 @@ class CatchUp(Generic[Note]):
     def is_done(self) -> bool:
         return not (self._spooled or self._unfetched)
 
-    async def take(
-        self, fetch: Callable[[range, int], Awaitable[tuple[Stretch, Note]]]
-    ) -> tuple[Stretch, Note]:
-        """Return the next stretch. A call that fails or is cancelled loses nothing.
-
-        `fetch` gets the offsets that are left and a number of bytes. Its stretch may reach beyond the offsets.
-        """
+    async def fill(self, fetch: Fetch[Note]) -> None:
+        """Spool what is left to fetch, as far as rule 4 allows. A failed or cancelled call loses nothing."""
         if not self._spooled and self._laps == _LAPS_MAX:
             self._laps = 0
             _log.warning(
@@ -67,6 +65,10 @@ class CatchUp(Generic[Note]):
         while self._unfetched and self._laps < _LAPS_MAX:
             stretch, note = await fetch(self._unfetched, self._read_bytes << self._laps)
             self._put(stretch, note)
+
+    async def take(self, fetch: Fetch[Note]) -> tuple[Stretch, Note]:
+        """Fill the spool, and return its first stretch."""
+        await self.fill(fetch)
         reply = decode_batches(memoryview(self._spool.take()))
         offsets, note = self._spooled.popleft()
         self.position = offsets.stop

@@ -65,7 +65,10 @@ class Beginning(NamedTuple):
 
 
 class _Records(NamedTuple):
-    """What unpacking a stretch needs besides. It is collected with the stretch, because a removal ends records."""
+    """Where a stretch's retained messages begin, and which of them are duplicates.
+
+    Both are collected when the stretch is fetched, because a node forgets them once the messages are removed.
+    """
 
     retained_from: int
     duplicates: Duplicates
@@ -188,7 +191,8 @@ class PartitionReader(Generic[AnyMessage]):
         else:
             reply = await self._read(start, wait_us=wait_us, max_bytes=max_bytes)
         stretch, records = await self._examine(start, reply, self._duplicates)
-        # The reader may begin after superseded offsets (rule 5). The reply does not list those that have expired.
+        # A reader that begins at "earliest" jumps over its first offsets, so `unpack` cannot apply rule 5 to them.
+        # With `keep_last` they may have been superseded and then have expired, which no reply lists.
         is_compacted = stretch.removed or self._reads.info.config.get("keep_last")
         if is_compacted and self._seeks_earliest and records.retained_from > self._planned.start:
             self.end = max(self.end, stretch.log_end)
@@ -210,11 +214,14 @@ class PartitionReader(Generic[AnyMessage]):
             return stretch, records
 
         catch_up = self._catch_up
-        # It is past the reader if a batch could not be unpacked, and must be fetched again.
-        if catch_up is None or catch_up.is_done or catch_up.position > self._next:
+        # If a batch could not be unpacked, the spool has moved past it. A new catch-up fetches it again.
+        if catch_up is None or catch_up.position > self._next:
             catch_up = CatchUp(self._name, range(self._next, self.end), self._reads.read_bytes)
             self._catch_up = catch_up
-        return await catch_up.take(fetch)
+        taken = await catch_up.take(fetch)
+        if catch_up.is_done:
+            self.drop_spool()  # Otherwise each partition of the pass would keep a file.
+        return taken
 
     async def _examine(
         self, start: int, reply: Batches, duplicates: Duplicates
@@ -257,7 +264,7 @@ class PartitionReader(Generic[AnyMessage]):
         return stretch, _Records(retained_from, duplicates)
 
     def _keep(self, stretch: Stretch, records: _Records) -> None:
-        """This follows the last await of a fetch, so no batch is unpacked without its records."""
+        """Hand a stretch to `unpack`. It has no await, so no batch is unpacked without its records."""
         self._note_retained(records.retained_from)
         self._duplicates = records.duplicates
         self._removed = Removed(offsets=stretch.removed, end=stretch.log_end)

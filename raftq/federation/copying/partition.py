@@ -10,7 +10,8 @@ the copy does not wait there. At any other gap, and for an older target, it flus
 """
 
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Sequence
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Final, Self
@@ -78,6 +79,9 @@ class RepublishingCopy:
         """Batches appended before this time, in microseconds, lose their dedup ids."""
         self.superseding_end = 0
         """The messages that have superseded those that this copy left out are below this source offset."""
+        self._spooled: AsyncGenerator[Stretch, None] | None = None
+        self._fetched_duplicates: deque[set[int]] = deque()
+        """The duplicates of each stretch that is fetched and not yet copied."""
         self._removed = NOTHING_SKIPPED
         """The source's removed offsets from `position` on, as far as they have been read."""
         self._target_takes_gaps: bool | None = None
@@ -94,16 +98,26 @@ class RepublishingCopy:
         self.position = self._writer.first_sequence
         return self
 
+    async def spool_rest(self) -> None:
+        """Fetch all up to the source's moving end. The next `copy` copies exactly that, whatever its `stop`."""
+        self._spooled = await self._source.catch_up(
+            self._from, self.partition, self.position, narrow=self._note_duplicates
+        )
+
     async def copy(self, start: int, stop: int) -> None:
         """Copy these offsets, except those below `position`. Raises: OffsetOutOfRange for a gap."""
         if self.position < start < stop:
             await self.open(start)
         if max(start, self.position) >= stop:
             return
-        stretches = self._source.stretches(self._from, self.partition, range(self.position, stop))
+        stretches = self._spooled or self._source.stretches(
+            self._from, self.partition, range(self.position, stop), narrow=self._note_duplicates
+        )
+        self._spooled = None
         async with aclosing(stretches):
             async for stretch in stretches:
-                await self._copy_stretch(stretch)
+                await self._copy_stretch(stretch, self._fetched_duplicates.popleft())
+                stop = stretch.offsets.stop
         await self._writer.flush()
         if self.position < stop:
             if (await self._source.bounds(self._from))[self.partition].stop < stop:
@@ -111,7 +125,16 @@ class RepublishingCopy:
             await self._skip_to(stop)
         await self._cancel_pending()
 
-    async def _copy_stretch(self, stretch: Stretch) -> None:
+    async def _note_duplicates(self, stretch: Stretch) -> Stretch:
+        """Find a stretch's duplicates at once, because the source forgets those that it removes."""
+        self._fetched_duplicates.append(
+            await self.duplicates.among(
+                stretch.batches, stretch.offsets, self.history, stretch.removed
+            )
+        )
+        return stretch
+
+    async def _copy_stretch(self, stretch: Stretch, duplicates: set[int]) -> None:
         batches = list(stretch.batches)
         offsets = stretch.offsets
         unpassed = range(self.position, offsets.stop)
@@ -120,7 +143,6 @@ class RepublishingCopy:
             self.superseding_end = stretch.log_end
         if not batches:
             return
-        duplicates = await self.duplicates.among(batches, offsets, self.history, stretch.removed)
         if duplicates and not self.target_queue.config.get("dedup_window_us"):
             # The target cannot discard them itself.
             self._cancellations.pending |= duplicates

@@ -210,10 +210,23 @@ class Mirror:
                     copy.copy_cancellations(may_be_scheduled=is_delayed) for copy in session.copies
                 )
                 await session.hold.advance(session.positions)
-            # A key that was overwritten during the copy has its value beyond the ends that were copied.
-            if once and all(copy.position >= copy.superseding_end for copy in session.copies):
-                return True
+            if once:
+                return await self._catch_up(session)
         return False
+
+    async def _catch_up(self, session: _Session) -> bool:
+        """Copy the values of keys that were overwritten meanwhile. Returns False if the session is out of date.
+
+        They are spooled first. Otherwise a target that is slower than the writers would never reach the end.
+        """
+        overtaken = [copy for copy in session.copies if copy.position < copy.superseding_end]
+        for copy in overtaken:
+            await copy.spool_rest()
+            if not await self._copy(session, [copy]):
+                return False
+        if overtaken:
+            await session.hold.advance(session.positions)
+        return True
 
     async def _secure(self, session: _Session) -> None:
         await session.hold.secure(session.queue.config, session.positions)
