@@ -104,8 +104,8 @@ async def tasks_of(world, client, **options):
         tasks = reader.partitions()
 
     async def run(task):
-        for each in await reader._ranges(client, task):
-            async for rows in reader._read_range(client, each):
+        with patch.object(Connection, "client", lambda _: nullcontext(client)):
+            async for rows in reader._read(task):
                 for row in rows.select(["key", "offset"]).to_pylist():
                     yield row
 
@@ -133,6 +133,20 @@ def test_a_query_has_every_key_whenever_its_tasks_run(world, options, monkeypatc
         shares = [await keys_of(client, task) for task in reversed(tasks)]
         assert sorted(chain(*shares)) == KEYS
         assert await keys_of(client, tasks[-1]) == shares[0]  # Spark repeats a task.
+
+    world.play(scenario, PipelineClient)
+
+
+def test_a_log_that_only_grows_is_divided_by_offsets(world):
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await fill(client, 12)
+        tasks = await tasks_of(world, client, minPartitions="12")
+        shares = [[row["offset"] async for row in task()] for task in tasks]
+        assert shares == [[offset] for offset in range(12)]
+        await overwrite(world, client, [b"0"])
+        with pytest.warns(UserWarning, match="load it again"):
+            assert [row async for row in tasks[0]()] == []
 
     world.play(scenario, PipelineClient)
 
@@ -271,6 +285,38 @@ def test_an_export_continues_across_removed_offsets_in_one_file(world, tmp_path)
     min(export_files.parquet_files(first, "log")).unlink()
     with pytest.raises(OffsetOutOfRange, match="offsets 3 to 6"):
         opened(first)
+
+
+@pytest.mark.parametrize("options", [{}, {"keep_last": 1}], ids=str)
+def test_an_export_and_a_replay_have_a_key_that_is_overwritten_meanwhile(world, tmp_path, options):
+    async def scenario(client):
+        await client.create_queue("log", dedup_window=3_600, **LOG, **options)
+        await overwrite(world, client, [b"quiet", b"busy"])
+        recording = await _open_cluster(client, Connection(world.url), ["log"], None)
+        await overwrite(world, client, [b"busy", b"busy"])
+        for key in b"first", b"duplicate":
+            await client.send("log", b"", key=key, dedup_id="same")
+        assert await offsets_in(recording, client) == [0, 3, 4]
+        assert (await run_export(tmp_path, recording, client)).messages == 3
+
+        await overwrite(world, client, [b"busy"])
+        recording = await _open_cluster(client, Connection(world.url), ["log"], None)
+        assert (await run_export(tmp_path, recording, client)).total_messages == 4
+        exported = export_files.open_export(tmp_path, [], allow_gaps=False)
+        assert await offsets_in(exported) == [0, 3, 4, 6]
+
+    world.play(scenario, PipelineClient)
+
+
+def test_a_recording_keeps_its_end_if_nothing_is_removed_meanwhile(world):
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await overwrite(world, client, [b"key", b"key"])
+        recording = await _open_cluster(client, Connection(world.url), ["log"], None)
+        await fill(client, 1)
+        assert await offsets_in(recording, client) == [1]
+
+    world.play(scenario, PipelineClient)
 
 
 def coverage(source, target, runs, holes):

@@ -176,24 +176,25 @@ async def fetch_runs(
     read = client.stretches_of_pass if is_pass else client.stretches
     async with aclosing(read(queue, partition, offsets, narrow=narrow)) as stretches:
         async for stretch in stretches:
-            if stretch.removed:
-                for run in _runs_in(stretch):
-                    yield Run(run, _sparse_blocks(stretch, run))
-                continue
-            for block in decode(fields_of(stretch.batches)):
-                if len(block := trim(block, stretch.offsets)):
-                    yield Run(offsets_of(block), [block])
+            for run in _decoded_runs(stretch):
+                yield run
 
 
-async def fetch(
-    client: PartitionClient, queue: QueueInfo, partition: int, offsets: range
-) -> AsyncGenerator[pa.RecordBatch, None]:
-    """As `fetch_runs`, in blocks that are not sparse."""
-    async with aclosing(fetch_runs(client, queue, partition, offsets)) as runs:
-        async for run in runs:
-            for sparse in run.blocks:
-                for block in split_at_gaps(sparse):
-                    yield block
+def _decoded_runs(stretch: Stretch) -> Iterator[Run]:
+    if stretch.removed:
+        for run in _runs_in(stretch):
+            yield Run(run, _sparse_blocks(stretch, run))
+        return
+    for block in decode(fields_of(stretch.batches)):
+        if len(block := trim(block, stretch.offsets)):
+            yield Run(offsets_of(block), [block])
+
+
+def dense_blocks(stretch: Stretch) -> Iterator[pa.RecordBatch]:
+    """The retained messages of a stretch, in blocks that are not sparse."""
+    for run in _decoded_runs(stretch):
+        for sparse in run.blocks:
+            yield from split_at_gaps(sparse)
 
 
 def split_at_gaps(sparse: pa.RecordBatch) -> Iterator[pa.RecordBatch]:

@@ -6,8 +6,9 @@ options themselves, and the plan only divides each partition's offsets among the
 are told the session's time zone, so a stream, whose driver resolves its start, has to assume one.
 
 A batch read to the end of a log with `index_keys` is a *pass*, which reads on for keys that are overwritten
-meanwhile (`client/reading/catch_up.py`). Its tasks divide a partition's keys instead of its offsets. Otherwise a
-key could leave the range of a task that has not run yet, or is repeated, for that of one that has finished.
+meanwhile (`client/reading/catch_up.py`). Where messages are removed, its tasks divide a partition's keys instead
+of its offsets. Otherwise one task could finish before a key's new value arrives, and another begin after the old
+value has gone. Each such task fetches the whole partition, so a log that only grows is divided by offsets.
 
 A stream's offset is `{queue: {"id": ..., "origin": [...], "next": [...]}}`, one number per partition.
 `id` tells a queue from a later one of the same name. `origin` is where the stream began: Spark does
@@ -118,6 +119,8 @@ class OffsetRange(InputPartition):
     """A pass leaves out messages with this log time or a later one."""
     is_pass: bool = False
     keys: KeyShare | None = None
+    is_cut_pass: bool = False
+    """The task has some of the offsets of a pass, and another task has the end."""
 
     def wanted_in(self, block: pa.RecordBatch) -> pa.RecordBatch:
         if self.since_us is not None:
@@ -306,6 +309,8 @@ class _Source:
                     async with aclosing(self._read_range(client, each)) as batches:
                         async for rows in batches:
                             yield rows
+                    if each.is_cut_pass:
+                        await _warn_of_removals(client, each)
 
     async def _read_range(
         self, client: PipelineClient, task: OffsetRange
@@ -379,6 +384,9 @@ class LiveReader(_Source, DataSourceReader):
                 ranges += await self._estimated(client, queue)
             else:
                 ranges += await self._requested(client, queue, range(len(queue.groups)))
+        if self._min_tasks > 1:
+            for each in ranges:
+                each.is_pass = each.is_pass and await _removes_messages(client, each)
         return ranges
 
     async def _estimated(self, client: PipelineClient, queue: QueueInfo) -> list[OffsetRange]:
@@ -417,6 +425,7 @@ class LiveReader(_Source, DataSourceReader):
                 each,
                 offsets=range(max(each.offsets.start, low), min(each.offsets.stop, high)),
                 is_pass=each.is_pass and high == _NO_END,
+                is_cut_pass=each.is_pass and high != _NO_END,
                 keys=task.keys,
             )
             for each in await self._requested(client, queue, partitions)
@@ -472,6 +481,22 @@ class LiveReader(_Source, DataSourceReader):
                 )
             )
         return ranges
+
+
+async def _removes_messages(client: PipelineClient, whole: OffsetRange) -> bool:
+    """Whether the queue has `keep_last`, or the partition has removed offsets."""
+    if whole.queue.config.get("keep_last"):
+        return True
+    return bool(await client.removed(whole.queue, whole.partition, range(whole.offsets.stop)))
+
+
+async def _warn_of_removals(client: PipelineClient, task: OffsetRange) -> None:
+    if await client.removed(task.queue, task.partition, task.offsets):
+        warnings.warn(
+            f"queue {task.queue.name!r} began to remove messages after this DataFrame was planned, "
+            "so it may lack a key that was overwritten during the query; load it again",
+            stacklevel=1,
+        )
 
 
 def _tasks_for(whole: OffsetRange, pieces: list[OffsetRange]) -> list[OffsetRange]:

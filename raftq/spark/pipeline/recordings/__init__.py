@@ -2,6 +2,7 @@
 
 recording.py                   the types
 sources.py                     opens a cluster or any of the following as a recording
+live_partition.py              a partition of a running cluster
 log_files.py, backup_files.py  data directories and backups
 log_archive.py                 a log archive; archived_duplicates.py collects its records of duplicates
 export_files.py, s3_files.py   the files of an export

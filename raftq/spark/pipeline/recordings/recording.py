@@ -14,6 +14,7 @@ from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
+from raftq.spark.pipeline.recordings.live_partition import LivePartition
 
 QueuePartition = tuple[str, int]
 Window = dict[QueuePartition, list[pa.RecordBatch]]
@@ -24,9 +25,6 @@ GAP_ADVICE: Final = "use --allow-gaps to continue without them"
 
 Failures = dict[str, RaftqError]
 """The first error of each queue."""
-
-_NEARBY_OFFSETS: Final = 10_000
-"""A question about removed offsets reaches this far ahead, so that not every gap costs a request."""
 
 
 @contextmanager
@@ -162,8 +160,6 @@ class Cursor:
         """Partitions of a live cluster that lost messages after the recording was opened."""
         self.removed_since: dict[QueuePartition, list[tuple[int, int]]] = {}
         """The ranges that were left out because they were removed after the recording was opened."""
-        self._removed_nearby: dict[QueuePartition, Skipped] = {}
-        """The live cluster's last answer about the removed offsets that follow the position."""
         self._recording = recording
         self._opened: dict[QueuePartition, range] = {}
         self._allow_gaps = recording.allow_gaps
@@ -182,17 +178,12 @@ class Cursor:
             return
         with isolated(min(names), self._failures if len(names) == 1 else None):
             old_gaps = await self._old_gaps(known)
-            async with aclosing(shard.read(self._client, dict(self.positions))) as windows:
+            async with aclosing(self._windows(shard)) as windows:
                 async for window in windows:
-                    if self._is_live:
-                        for key, [block] in window.items():
-                            await self._find_removed(key, blocks.offsets_of(block).start)
                     for key, gaps in old_gaps.items():
                         [block] = window[key]
                         await self._skip(key, gaps, blocks.offsets_of(block))
                     yield {key: list(self._unread(key, found)) for key, found in window.items()}
-            for key, offsets in known.items():
-                await self._find_removed(key, offsets.stop)
             for key, gaps in old_gaps.items():
                 await self._skip(key, gaps, range(known[key].stop, known[key].stop))
         for key, offsets in known.items():
@@ -209,36 +200,21 @@ class Cursor:
             if offsets and key not in self.positions
         }
 
-    async def _find_removed(self, key: QueuePartition, offset: int) -> None:
-        """Ask a live cluster whether what is missing before `offset` has been removed since the opening."""
-        name, partition = key
-        if self._client is None or self._has_failed(name):
-            return
-        if not self._recording.queues[name].config.get("index_keys"):
-            return
-        passed = range(max(self.positions.get(key, 0), self._opened[key].start), offset)
-        unexplained = list(self._known_at_opening(key, passed).around(passed))
-        if not unexplained:
-            return
-        if any(self._left_out(key, passed).around(passed)):
-            queue = await self._client.queue_info(name)
-            if not self._recording.queues[name].id.endswith(f"/{queue.id}"):
-                raise QueueNotFound(f"queue {name!r} was deleted and recreated")
-            nearby = range(passed.start, offset + _NEARBY_OFFSETS)
-            self._removed_nearby[key] = await self._client.removed(queue, partition, nearby)
-        for part in unexplained:
-            for start, stop in self._removed_nearby[key].overlapping(part).ranges:
-                self.overtaken.add(key)
-                removed = (max(start, part.start), min(stop, part.stop))
-                self.removed_since.setdefault(key, []).append(removed)
+    def _windows(self, shard: Shard) -> AsyncGenerator[Window, None]:
+        resume = dict(self.positions)
+        if isinstance(shard, LivePartition):
+            return shard.read(self._client, resume, self.removed_since.setdefault(shard.key, []))
+        return shard.read(self._client, resume)
+
+    def _removed_since(self, key: QueuePartition, offsets: range) -> Skipped:
+        return Skipped(self.removed_since.get(key, ())).overlapping(offsets)
 
     def _known_at_opening(self, key: QueuePartition, offsets: range) -> Skipped:
         return self._skipped_in(key) | self._recording.removed_in(key).overlapping(offsets)
 
     def _left_out(self, key: QueuePartition, offsets: range) -> Skipped:
         """The skipped and removed ones among `offsets`, and perhaps others."""
-        nearby = self._removed_nearby.get(key, NOTHING_SKIPPED)
-        return self._known_at_opening(key, offsets) | nearby.overlapping(offsets)
+        return self._known_at_opening(key, offsets) | self._removed_since(key, offsets)
 
     def is_removed(self, key: QueuePartition, offsets: range) -> bool:
         """Whether these offsets, which precede the last window's, were left out because of a removal."""
@@ -280,6 +256,8 @@ class Cursor:
         if self._has_failed(key[0]):
             return
         if gaps and self._is_live and gaps[-1].stop > self._opened[key].start:
+            self.overtaken.add(key)
+        if key not in self.overtaken and self._removed_since(key, range(offset)):
             self.overtaken.add(key)
         self.skipped += sum(map(len, gaps))
         self.positions[key] = max(self.positions.get(key, 0), offset)

@@ -1,28 +1,24 @@
 """Opening a recording: a live cluster, an export, a backup, a log archive, or data directories."""
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
 
 from raftq.archive.repository import ArchiveRepository, find_archive
+from raftq.client.options import OFFSET_MAX
 from raftq.client.partitions import PartitionClient
-from raftq.client.transport.queue_info import QueueInfo
 from raftq.env.stores import is_s3, open_s3
 from raftq.errors import InvalidArgument
 from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.connection import Connection
-from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import duplicate_records, export_files, log_files
 from raftq.spark.pipeline.recordings.backup_files import open_backup
+from raftq.spark.pipeline.recordings.live_partition import LivePartition
 from raftq.spark.pipeline.recordings.log_archive import open_log_archive
 from raftq.spark.pipeline.recordings.recording import (
     Failures,
-    QueuePartition,
     RecordedQueue,
     Recording,
-    Window,
     isolated,
 )
 from raftq.spark.pipeline.recordings.s3_files import S3Path
@@ -100,30 +96,6 @@ def _export_in_s3(paths: Sequence[str | Path]) -> S3Path | None:
     return root if export_files.has_manifest(root) else None
 
 
-class _LivePartition(NamedTuple):
-    queue: QueueInfo
-    partition: int
-    held: range
-
-    @property
-    def offsets(self) -> dict[QueuePartition, range]:
-        return {(self.queue.name, self.partition): self.held}
-
-    @property
-    def weight(self) -> int:
-        return len(self.held)
-
-    async def read(
-        self, client: PartitionClient | None, resume: Mapping[QueuePartition, int]
-    ) -> AsyncGenerator[Window, None]:
-        assert client is not None
-        key = (self.queue.name, self.partition)
-        wanted = range(resume.get(key, self.held.start), self.held.stop)
-        async with aclosing(blocks.fetch(client, self.queue, self.partition, wanted)) as fetched:
-            async for block in fetched:
-                yield {key: [block]}
-
-
 async def _open_cluster(
     client: PartitionClient, connection: Connection, names: Sequence[str], failures: Failures | None
 ) -> Recording:
@@ -131,11 +103,15 @@ async def _open_cluster(
     for name in sorted(set(names) or {each.name for each in await client.list_queues()}):
         with isolated(name, failures):
             info = await client.queue_info(name)
+            partitions = range(len(info.groups))
+            removed = await together(
+                client.removed(info, at, range(OFFSET_MAX)) for at in partitions
+            )
+            # The bounds come later, so they include whatever has superseded the removed messages.
             bounds = await client.bounds(info)
             discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
             repeats = await duplicate_records.read_cluster(client, name, len(info.groups))
-            skipped = await together(client.skipped(info, at) for at in range(len(info.groups)))
-            removed = await together(client.removed(info, *each) for each in enumerate(bounds))
+            skipped = await together(client.skipped(info, at) for at in partitions)
             queues[name] = RecordedQueue(
                 f"{cluster}/{info.id}",
                 len(info.groups),
@@ -145,7 +121,7 @@ async def _open_cluster(
                 skipped={partition: each for partition, each in enumerate(skipped) if each},
                 removed={partition: each for partition, each in enumerate(removed) if each},
             )
-            shards += [_LivePartition(info, *each) for each in enumerate(bounds)]
+            shards += [LivePartition(info, at, bounds[at], removed[at]) for at in partitions]
     return Recording(str(connection), queues, shards, connection)
 
 

@@ -1,0 +1,86 @@
+"""A partition of a running cluster, as a shard of a recording.
+
+If keys can have been overwritten since the recording was opened, their values are beyond its end. A read then
+goes on with a catch-up (`client/reading/catch_up.py`). Otherwise a busy key would be in no export at all.
+"""
+
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from raftq.client.partitions import PartitionClient, Stretch
+from raftq.client.reading.skipped import Skipped, united
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.duplicate_filter import DuplicateFilter
+
+
+class LivePartition(NamedTuple):
+    """A partition, with the offsets that it `held` and had `removed` when the recording was opened."""
+
+    queue: QueueInfo
+    partition: int
+    held: range
+    removed: Skipped
+
+    @property
+    def key(self) -> tuple[str, int]:
+        return self.queue.name, self.partition
+
+    @property
+    def offsets(self) -> dict[tuple[str, int], range]:
+        return {self.key: self.held}
+
+    @property
+    def weight(self) -> int:
+        return len(self.held)
+
+    async def read(
+        self,
+        client: PartitionClient | None,
+        resume: Mapping[tuple[str, int], int],
+        removed_since: list[tuple[int, int]] | None = None,
+    ) -> AsyncGenerator[dict[tuple[str, int], list[pa.RecordBatch]], None]:
+        """Yield the messages. `removed_since` gets the further ranges that are left out, and are no gap."""
+        assert client is not None
+        start = resume.get(self.key, self.held.start)
+        stretches = self._stretches(client, start, [] if removed_since is None else removed_since)
+        async with aclosing(stretches):
+            async for stretch in stretches:
+                for block in blocks.dense_blocks(stretch):
+                    yield {self.key: [block]}
+
+    async def _stretches(
+        self, client: PartitionClient, start: int, removed_since: list[tuple[int, int]]
+    ) -> AsyncGenerator[Stretch, None]:
+        planned = client.stretches(self.queue, self.partition, range(start, self.held.stop))
+        async with aclosing(planned):
+            async for stretch in planned:
+                _add_removed(removed_since, stretch, but_not=self.removed)
+                yield stretch
+        # With `keep_last`, the superseded offsets may have expired, or a failed task may have passed them.
+        if not (removed_since or self.queue.config.get("keep_last")):
+            return
+        # The recording has no records of later duplicates, so a replay would take them for new values.
+        unrecorded: list[range] = []
+        duplicates = DuplicateFilter(client.reads(self.queue), self.partition, unrecorded.append)
+        rest = await client.catch_up(
+            self.queue, self.partition, max(start, self.held.stop), narrow=duplicates.originals
+        )
+        async with aclosing(rest):
+            async for stretch in rest:
+                gaps = united((each.start, each.stop) for each in unrecorded)
+                _add_removed(removed_since, stretch, but_not=gaps)
+                yield stretch
+
+
+def _add_removed(ranges: list[tuple[int, int]], stretch: Stretch, *, but_not: Skipped) -> None:
+    """Append the removed offsets of a stretch to ranges that ascend and do not touch."""
+    added = [
+        (max(start, part.start), min(stop, part.stop))
+        for part in but_not.around(stretch.offsets)
+        for start, stop in stretch.removed.overlapping(part).ranges
+    ]
+    ranges[-1:] = united(ranges[-1:] + added).ranges
