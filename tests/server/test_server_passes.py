@@ -227,6 +227,16 @@ def test_only_a_client_that_asks_is_spared_the_removed_messages(world, options):
     world.play(scenario, encryption_keys=keys)
 
 
+def test_many_small_messages_are_not_worth_a_single_each(world):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await fill(client, 50, 50, body_bytes=100)
+        await world.remove([offset for offset in range(99) if offset % 10 or offset >= 50])
+        assert await sent(client, omits_removed=True) == [(0, 50), (99, 1)]
+
+    world.play(scenario)
+
+
 def test_a_follower_passes_the_flag_on_unless_its_leader_is_older():
     async def scenario(client):
         await fill_sparsely(world, client)

@@ -27,6 +27,8 @@ _WORK_FACTOR: Final = 8
 """A response may cost as much as reading this many times its size. More would stall the node's other clients."""
 _SINGLE_WORK_BYTES: Final = 4 * KIB
 """Encoding a single counts as reading this much."""
+_SINGLE_SAVING_MIN: Final = 2 * KIB
+"""Sending this many bytes at 1 Gbit/s takes about as long as encoding a single."""
 
 ReadStored = Callable[[Offset, Offset, int], Sequence[StoredBatch]]
 """Returns the batches that overlap [start, stop): up to a number of bytes, but at least one."""
@@ -73,19 +75,26 @@ def _retained_parts(
 ) -> tuple[Iterable[StoredBatch], int]:
     """Return what to send of a batch from the offset `start` on, and the work for that in bytes.
 
-    That is a single for each retained message if this saves half of the bytes, and otherwise the whole batch.
+    That is a single for each retained message if this saves half of the bytes, and is worth its CPU time.
+    Otherwise it is the whole batch.
     """
     base = stored.base_offset
     size = len(stored.data)
-    if not removed.overlaps(base, _end_of(stored)):
+    start = max(base, start)
+    stop = _end_of(stored)
+    if not removed.overlaps(base, stop):
+        return [_copied(stored)], size
+    if removed.first_missing(start) >= stop:
+        return [], size
+    retained = stop - start - removed.count_between(start, stop)
+    if retained * _SINGLE_SAVING_MIN > size:
         return [_copied(stored)], size
     positions: list[int] = []
-    for low, high in removed.missing(max(base, start), _end_of(stored)):
+    for low, high in removed.missing(start, stop):
         positions += range(low - base, high - base)
-    if not positions:
-        return [], size
     header = read_header(stored.data)
-    if 2 * singles_size(stored.data, header, positions) > size:
+    saving = size - singles_size(stored.data, header, positions)
+    if saving < max(size // 2, retained * _SINGLE_SAVING_MIN):
         return [_copied(stored)], size
     try:
         batch = Batch(stored.data, header)
@@ -100,7 +109,7 @@ def _retained_parts(
 
 
 def _copied(stored: StoredBatch) -> StoredBatch:
-    """A view would keep the removed batches around it in memory, beyond what the READ has reserved."""
+    """Copy a batch out of its read buffer, which would keep more in memory than the READ has reserved."""
     base_offset, count, index, log_time, data = stored
     return StoredBatch(base_offset, count, index, log_time, bytes(data))
 
