@@ -117,7 +117,7 @@ def encode_read(request: Read) -> list[Buffer]:
 
 
 def decode_read(body: memoryview) -> Read:
-    omits_removed = body[_READ.size :] == _OMITS_REMOVED
+    omits_removed = bytes(body[_READ.size :]) == _OMITS_REMOVED
     if len(body) != _READ.size and not omits_removed:
         raise ProtocolError(f"a READ has {_READ.size} bytes, not {len(body)}")
     request = Read._make((*_READ.unpack_from(body), omits_removed))
