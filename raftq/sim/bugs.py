@@ -386,6 +386,8 @@ async def nothing_fails(driver: ScenarioDriver) -> None:
 _plan = partial(Plan, nodes=3, seconds=20, operations=600)
 _light = partial(_plan, operations=50)
 """For a bug that needs little of the usual workload."""
+_short = partial(_plan, groups=1, seconds=8, operations=240)
+"""For a bug that needs only one group of queues, and little time after its scenario."""
 
 
 def _copying(workload: str, action: str, *mishaps: str) -> Plan:
@@ -422,7 +424,7 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         _plan(scenario=voter_forgets), _REPLICA + r" votes in term \d+ by write"
     ),
     "recovered-tail-not-synced": Bug(
-        _plan(scenario=power_fails_after_recovery, message_bytes=4_000, terms=60), _LOST_IN_CRASH
+        _short(scenario=power_fails_after_recovery, message_bytes=4_000, terms=60), _LOST_IN_CRASH
     ),
     "completion-by-index": Bug(
         _plan(scenario=tail_is_replaced_while_syncing, operations=2_000), _UNSYNCED_ACK
@@ -453,7 +455,9 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         _plan(scenario=leaders_change_while_members_do, terms=60),
         _REPLICA + " changes the membership before an entry of its own term",
     ),
-    "no-pre-vote": Bug(_plan(scenario=deaf_node_campaigns), r"group \d+ went through \d+ terms"),
+    "no-pre-vote": Bug(
+        _short(scenario=deaf_node_campaigns, operations=20), r"group \d+ went through \d+ terms"
+    ),
     "unfence-on-timeout": Bug(
         _plan(scenario=decision_is_slow, moves=True),
         r"move \d+ has put .* into service in two groups",
@@ -511,7 +515,7 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         r"\w+ as replica \d+ leads group \d+ without all kept messages",
     ),
     "loss-reads-as-gap": Bug(
-        _plan(scenario=incomplete_replica_is_asked_to_lead, old_messages=True),
+        _short(scenario=incomplete_replica_is_asked_to_lead, old_messages=True, operations=80),
         "a read skipped the old messages|" + _MISSING_BATCH,
     ),
     "own-pause-blames-peers": Bug(
