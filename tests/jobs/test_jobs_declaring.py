@@ -361,11 +361,11 @@ async def main() -> None:
 """
 
 
+@pytest.mark.together("mypy")  # It reuses the cache of `tools/check types`.
 def test_mypy_checks_arguments_and_knows_results(tmp_path):
     """With `--strict`, an `ignore` that hides no error is an error."""
     (tmp_path / "typed.py").write_text(TYPED)
-    command = [sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent"]
-    command += [f"--cache-dir={tmp_path / 'cache'}", tmp_path / "typed.py"]
+    command = [sys.executable, "-m", "mypy", "--strict", tmp_path / "typed.py"]
     root = Path(raftq.__file__).parents[1]
     done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
