@@ -390,12 +390,12 @@ def test_idle_consumers_say_next_to_nothing():
     async def scenario(cluster):
         cluster.create_queue("orders")
         async with contextlib.AsyncExitStack() as stack:
-            for _ in range(5):
+            for _ in range(20):
                 client = await stack.enter_async_context(cluster.client())
                 await stack.enter_async_context(client.consumer("orders"))
             await asyncio.sleep(1)
             heard = len(cluster.n1.heard)
             await asyncio.sleep(100)
-            assert len(cluster.n1.heard) - heard < 5 * 100
+            assert len(cluster.n1.heard) - heard < 20 * 100
 
     run(scenario)
