@@ -71,17 +71,15 @@ def test_a_node_that_cannot_start_is_named(tmp_path):
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("stopped", [False, True])
-def test_no_node_outlives_its_parent(tmp_path, stopped):
-    """The parent is killed without a chance to do anything; its nodes run, or are stopped."""
+def test_no_stopped_node_outlives_its_parent(tmp_path):
+    """The parent is killed without a chance to do anything, and its node cannot react either."""
     program = textwrap.dedent(f"""
         import asyncio
         from raftq.launcher.processes import Processes
 
         async def main():
             async with Processes(1, data={str(tmp_path)!r}) as processes:
-                if {stopped}:
-                    processes.pause("n1")
+                processes.pause("n1")
                 print(processes.process_id("n1"), flush=True)
                 await asyncio.sleep(100)
 

@@ -412,6 +412,7 @@ def run_program(source, kind, node, queue):
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.soak_cases("Client-0.02", "FederatedClient-0.02")
 @pytest.mark.parametrize("stall", [0, 0.02])
 def test_an_unclosed_client_sends_its_messages_and_acks_at_exit(kind, node, queue, observer, stall):
     """After a stall, timers create tasks in the loop's last iteration, and those never start."""
