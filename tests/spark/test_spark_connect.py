@@ -2,11 +2,13 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support import spark_workers
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
@@ -17,10 +19,6 @@ from raftq.spark.versions import VERSION
 JOB = Path(__file__).with_name("spark_connect_job.py")
 CLIENT_PACKAGES = ("grpcio", "grpcio-status", "googleapis-common-protos")
 MONDAY, TUESDAY = ["coffee", "tea", "monday"], ["coffee", "tea", "tuesday"]
-SITE_CUSTOMIZATION = """
-import sys
-sys.path[:] = [each for each in sys.path if not each.endswith("pyspark.zip")]
-"""
 
 
 @pytest.mark.soak
@@ -35,7 +33,7 @@ def test_writes_are_exactly_once_or_refused(release, tmp_path, monkeypatch):
     subprocess.run([*pip, "install", "--target", packages, *wanted], check=True)
     # Spark gives the process of a foreachBatch 10 s to import pyspark and pandas, and has no setting
     # for that. A busy machine manages only with cached bytecode, which Spark's zip file cannot have.
-    (packages / "sitecustomize.py").write_text(SITE_CUSTOMIZATION)
+    shutil.copy(spark_workers.SITE / "sitecustomize.py", packages)
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
     for orders in (MONDAY, TUESDAY):
         (tmp_path / orders[-1]).mkdir()

@@ -229,7 +229,11 @@ def test_this_versions_spark_submit_is_recognized(tmp_path):
         "assert engine_for_master('auto', 'local[2]') == 'spark'"
     )
     submit = (home / "bin" / "spark-submit", "--master", "local-cluster[1,1,1024]")
-    variables = {"SPARK_HOME": str(home), "PYSPARK_PYTHON": sys.executable}
+    variables = {
+        "SPARK_HOME": str(home),
+        "PYSPARK_PYTHON": sys.executable,
+        "SPARK_SUBMIT_OPTS": "-XX:+UseSerialGC -XX:TieredStopAtLevel=1",
+    }
     with process(log, *submit, job, **variables) as driver:
         assert driver.wait() == 0, log.read_text()[-5000:]
 
