@@ -14,7 +14,7 @@ from functools import cache
 import pytest
 import typer.main
 import typer.testing
-from support import clean_start, default_run, seeds, timings
+from support import clean_start, collecting, default_run, seeds, spark_workers, timings
 
 from raftq.env.loop import loop_factory
 from raftq.spark.java import SparkUnavailableError
@@ -47,6 +47,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    config.pluginmanager.register(collecting)
     config.addinivalue_line("markers", "together(name): tests with one name share a worker")
     if config.getoption("record_times"):
         config.pluginmanager.register(timings.Recorder())
@@ -287,7 +288,13 @@ def s3_proxy(s3, s3_endpoint, monkeypatch):
 def spark():
     """The session that all tests share: they must not stop it, nor change its settings."""
     try:
-        starting = session(app_name="raftq tests", master="local[1]", memory="1g", short_job=True)
+        starting = session(
+            app_name="raftq tests",
+            master="local[1]",
+            memory="1g",
+            short_job=True,
+            settings=spark_workers.SETTINGS,
+        )
         running = starting.__enter__()
     except SparkUnavailableError as error:
         pytest.skip(str(error))
