@@ -245,8 +245,8 @@ class BackupCuts:
         stop = offsets.stop
         if offsets.start < stop:
             old_import = None
-            # A standby copies without a bound, and compares with one. A cut has only one leader, and
-            # needs the messages that have been settled since.
+            # Only a standby's copying has neither a cut nor a `stop`. A cut needs no such rules, because
+            # it ends with its leader, and they would leave out messages that were settled after it.
             if not fields["cut"] and fields["stop"] > OFFSET_MAX:
                 node_level = self._context.host.identity.level
                 old_import = old_import_of(group, partition, node_level=node_level)

@@ -9,8 +9,9 @@ Rules:
 1. A leader sends as singles every batch that it could split. The target would drop the whole batch, and
    then refuse the copy for the live messages that it lacks.
 2. If a piece ends with a whole batch that another replica may have split, it claims only that batch's first
-   offset. The sender repeats a piece until the target has all that it claims, which would never happen.
-   Such a batch has died since, or the other replica has given up its history for lack of space.
+   offset. The sender repeats a piece until the target has all that it claims, so a dropped batch would be
+   repeated for ever. Rule 1 misses such a batch if all its messages have died since the split, or if the
+   other replica split it early for lack of space.
 3. Of the rest of a batch, only the messages that are still needed are sent. A target that has begun to load
    the partition's state refuses any further batch, and so cancels the move.
 

@@ -10,6 +10,7 @@ Rules:
 2. A request that has waited too long fails with Busy, and the work goes on. The client's retry joins that
    work. If each retry began anew, none would succeed while messages keep dying.
 3. An audit does not wait. It tolerates replicas that differ, and must work without a quorum.
+4. No file is rewritten during a backup, which can take hours. A replica with nothing to split does not wait for it.
 
 This module can be deleted once that release need not be served.
 """
@@ -20,9 +21,14 @@ from typing import Final
 
 from raftq.errors import Busy, RaftqError
 from raftq.host import Group
+from raftq.host.history import History
 from raftq.host.snapshots.keeper import KeptSplit
+from raftq.ids import Micros
+from raftq.server.context import machine_of
 from raftq.server.log_leases import LogLease
 from raftq.server.routing.calls import Calls
+from raftq.storage.kept.files import DamagedBatches
+from raftq.storage.kept.sparse import is_all_split
 from raftq.wire import operations as ops
 
 _AUDIT_HOLDER: Final = "audit"
@@ -44,7 +50,10 @@ async def split_before_listing(group: Group, lease: LogLease | None, calls: Call
     if split is None or split.blocker:
         split = await _begin(group, calls)
         begun[group.group] = split
-    await _wait(group, lambda: split.has_ended, "it is still rewriting its kept files")
+    reason = "it is still rewriting its kept files"
+    if group.retention.paused_by:
+        reason = "it cannot rewrite its kept files while a backup or a standby reads them"
+    await _wait(group, lambda: split.has_ended, reason)
     if split.blocker:
         raise _busy(group, split.blocker)
 
@@ -56,7 +65,25 @@ async def _begin(group: Group, calls: Calls) -> KeptSplit:
     except RaftqError as error:
         raise _busy(group, f"its leader cannot be asked ({error})") from error
     await _wait(group, lambda: group.applied_index >= extent["last"], "it lags behind its leader")
+    if group.retention.paused_by and await _is_all_split(group, extent["until"]):  # Rule 4.
+        return KeptSplit(has_ended=True)
     return group.retention.split_kept_batches(extent["until"])
+
+
+async def _is_all_split(group: Group, cutoff: Micros) -> bool:
+    """Whether the replica has nothing to split. It is False too if its files change or cannot be read."""
+    store = group.log.kept
+    files = set(store.files.files)
+    steps = is_all_split(store, History(group, machine_of(group), not_before=cutoff).live)
+    try:
+        while not group.stopped and store.files.files.keys() == files:
+            next(steps)
+            await asyncio.sleep(0)
+    except StopIteration as end:
+        return bool(end.value)
+    except (DamagedBatches, OSError):
+        pass  # The keeper meets this too, and reports it.
+    return False
 
 
 async def _wait(group: Group, condition: Callable[[], bool], reason: str) -> None:

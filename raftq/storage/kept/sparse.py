@@ -45,6 +45,15 @@ def split_all(store: KeptStore, find_live: FindLive) -> Generator[int, None, str
     return "" if store.repairs == repairs_before else _IN_REPAIR
 
 
+def is_all_split(store: KeptStore, find_live: FindLive) -> Generator[int, None, bool]:
+    """Whether `split_all` would have nothing to do. It only reads. Raises: DamagedBatches, OSError."""
+    survey = Survey(store, find_live)
+    for file in list(store.files.files.values()):
+        if (yield from _needs_rewrite(store, survey, file)):
+            return False
+    return not store.is_unsaved
+
+
 def _needs_rewrite(store: KeptStore, survey: Survey, file: KeptFile) -> Generator[int, None, bool]:
     for piece in file.pieces:
         if piece.messages == piece.batches:
@@ -57,7 +66,10 @@ def _needs_rewrite(store: KeptStore, survey: Survey, file: KeptFile) -> Generato
 
 
 def _has_sparse_batch(store: KeptStore, piece: Piece, live: Live) -> Generator[int, None, bool]:
-    """It reads the partly live batches, because an estimate is wrong if their messages differ in size."""
+    """Whether the piece has a batch to split or drop.
+
+    It reads the partly live batches, because an estimate is wrong if their messages differ in size.
+    """
     table = store.files.table(piece)
     for base, stop in zip(table.bases, table.stops, strict=True):
         if stop - base > 1 and not live.overlaps(base, stop):
