@@ -101,10 +101,11 @@ def _reading(
     for position, source in enumerate([*call.args, *rest]):
         sources[str(position)] = source
     for name in names:
-        if sources.get(name, SUPPLIED) is SUPPLIED:
+        source = sources.get(name, SUPPLIED)
+        if source is SUPPLIED:
             raise TypeError(f"the call has no argument {name!r}; pass it by keyword")
-        if type(sources[name]) is tuple:
-            sources[name] = tuple(each for each in sources[name] if each is not SUPPLIED)
+        if type(source) is tuple:
+            sources[name] = tuple(each for each in source if each is not SUPPLIED)
     return {name: sources[name] for name in names}
 
 
