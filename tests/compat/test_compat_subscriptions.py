@@ -10,7 +10,7 @@ from compat_processes import CURRENT, FOURTH, Nodes, spawn, wait_for
 import raftq
 from raftq.limits import FEATURE_LEVEL
 
-pytestmark = [pytest.mark.cluster, pytest.mark.soak]
+pytestmark = pytest.mark.cluster
 
 FIRST_RECEIVE = """
 import sys, raftq
