@@ -36,7 +36,6 @@ FORMAT_TESTS = (
     "tests/env/test_env_dependencies.py",
     "tests/env/test_env_s3.py",
     "tests/env/test_env_s3_replies.py",
-    "tests/golden",
     "tests/metadata",
     "tests/queue/test_queue_commands.py",
     "tests/wire",

@@ -28,6 +28,7 @@ TEST_PACKAGES = {
     "pytest-benchmark",
     "pytest-timeout",
     "pytest-xdist",
+    "starlette",
     "time-machine",
 }
 """The part of the extra `dev` that these tests need."""
@@ -47,8 +48,8 @@ TESTS = (
     "tests/django_backend/test_django_command.py",
     "tests/django_backend/test_django_outbox.py",
 )
-TYPE_CHECK = "tests/client/test_client_types.py"
-"""Runs mypy, whose result does not depend on the interpreter."""
+TYPE_CHECKS = ("tests/client/test_client_types.py", "tests/jobs/test_jobs_types.py")
+"""These run mypy, whose result does not depend on the interpreter."""
 
 
 def project() -> dict[str, Any]:
@@ -114,7 +115,8 @@ def run_tests(python: Path, loop: str, arguments: list[str]) -> bool:
     # The tests and their child processes import the checkout, and cache its bytecode.
     variables = os.environ | {"RAFTQ_EVENT_LOOP": loop, "PYTHONPATH": str(ROOT)}
     variables.pop("PYTHONDONTWRITEBYTECODE", None)
-    options = ["-q", "-n", "3", "--dist", "loadgroup", "--tb=short", "--ignore", TYPE_CHECK]
+    options = ["-q", "-n", "3", "--dist", "loadgroup", "--tb=short"]
+    options += [f"--ignore={path}" for path in TYPE_CHECKS]
     command = [str(python), "-m", "pytest", *options, *LOOP_TESTS, *TESTS, *arguments]
     done = subprocess.run(command, cwd=ROOT, env=variables, timeout=RUN_SECONDS, check=False)
     print(f"pythons: {name}: {'FAILED' if done.returncode else 'ok'}", flush=True)

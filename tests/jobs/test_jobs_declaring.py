@@ -1,14 +1,11 @@
-"""What is refused before a cluster is needed, the testing mode, and the types."""
+"""What is refused before a cluster is needed, and the testing mode."""
 
 import asyncio
 import enum
 import functools
 import pickle
-import subprocess
-import sys
 import threading
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 from starlette.background import BackgroundTask
@@ -334,38 +331,3 @@ def test_an_async_test_chooses_the_loop_of_its_tasks(jobs):
     asyncio.run(test())
     with pytest.raises(raftq.InvalidArgument, match="no job is running"):
         current()
-
-
-TYPED = """
-from typing import Any, assert_type
-from raftq.jobs import Job, Jobs
-
-jobs = Jobs()
-
-@jobs.task
-def bare(rows: int) -> str: return ""
-
-@jobs.task(keep_result=True, key=lambda rows, **_: rows)
-async def export(rows: int, *, title: str = "") -> list[str]: return []
-
-async def main() -> None:
-    assert_type(bare(1), str)
-    assert_type(bare.enqueue(1).result(), str)
-    assert_type(await export(1), list[str])
-    assert_type(export.using(delay="2s").enqueue(1, title=""), Job[list[str]])
-    assert_type(await (await export.aenqueue(1)).aresult(timeout=1), list[str])
-    assert_type(jobs.get(""), Job[Any])
-    bare.enqueue("1")  # type: ignore[arg-type]
-    export.using(priority=1).enqueue(1, tile="")  # type: ignore[call-arg]
-    await export.aenqueue()  # type: ignore[call-arg]
-"""
-
-
-@pytest.mark.together("mypy")  # It reuses the cache of `tools/check types`.
-def test_mypy_checks_arguments_and_knows_results(tmp_path):
-    """With `--strict`, an `ignore` that hides no error is an error."""
-    (tmp_path / "typed.py").write_text(TYPED)
-    command = [sys.executable, "-m", "mypy", "--strict", tmp_path / "typed.py"]
-    root = Path(raftq.__file__).parents[1]
-    done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout
