@@ -198,7 +198,7 @@ def pytest_terminal_summary(terminalreporter, config):
         terminalreporter.write_line("tools/soak --tests runs the long campaigns.")
     elif run:
         terminalreporter.write_line(
-            "These tests are listed in tests/default.txt. tools/test --all runs the others too."
+            "tests/default.txt lists the default run. tools/test --all runs the other tests too."
         )
 
 
@@ -254,7 +254,7 @@ def _restore_logging():
 
 @pytest.fixture(scope="session")
 def seed_offset(pytestconfig):
-    """What to add to a seed that goes to a child process; see seeds.py."""
+    """What to add to a seed that goes to a child process; see support/seeds.py."""
     return pytestconfig.getoption("seed_offset")
 
 

@@ -63,13 +63,14 @@ def run_pytest(folder, *options):
     return subprocess.check_output(command, cwd=folder, text=True)
 
 
-def test_every_listed_test_exists():
-    """CI runs `--all`, and would not notice that a renamed test has broken the default run."""
-    for entry in default_run.entries():
-        path, _, name = entry.partition("::")
-        assert Path(path).exists()
-        if name:
-            assert f"def {name.partition('[')[0]}(" in Path(path).read_text("utf-8"), entry
+def test_every_line_of_the_list_selects_a_test():
+    """CI runs `--all`, and would not notice a listed test that was renamed or marked `soak`."""
+    pytest.importorskip("pyspark", reason="the list has tests that need the spark extra")
+    command = [sys.executable, "-m", "pytest", "--default", "--collect-only", "-q"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr + done.stdout[-2000:]
+    names = [entry.removeprefix(f"{ROOT}/") for entry in default_run.entries()]
+    assert [name for name in names if name not in done.stdout] == []
 
 
 @pytest.mark.parametrize(
@@ -77,7 +78,7 @@ def test_every_listed_test_exists():
     [
         ("--quick", "cheap new[1] listed"),
         ("--default -n 1", "cheap cluster new[1] listed"),
-        ("--default tests/test_a.py tests/test_c.py", "cheap cluster new[1] unlisted"),
+        ("--quick tests/test_a.py tests/test_c.py", "cheap costly served new[1] unlisted"),
         ("--all", "cheap costly served cluster new[1] listed unlisted"),
     ],
     ids=["quick", "default", "paths", "all"],

@@ -140,9 +140,8 @@ def test_who_cannot_reach_the_leader_is_not_held_up_by_trying(world, passed_on):
         await asyncio.sleep(1)
         assert world.group(new, group).leading
         took = []
-        for _ in range(
-            140
-        ):  # Fifteen seconds, in which the client looks for the leader many times.
+        # In these fifteen seconds the client looks for the leader many times.
+        for _ in range(140):
             took.append(await whole())
             await asyncio.sleep(0.1)
         assert sum(each > 0.1 for each in took) <= 3

@@ -12,10 +12,6 @@ def entries():
 
 
 def narrow(arguments):
-    """Replace each path by the entries within it. A path that has none runs whole."""
-    narrowed = []
-    for argument in arguments:
-        path = Path(argument).resolve()
-        within = [each for each in entries() if Path(each.partition("::")[0]).is_relative_to(path)]
-        narrowed += within or [argument]
-    return narrowed
+    """The list, if the arguments name the whole suite. Narrower paths take its place."""
+    is_whole_suite = all(TESTS.is_relative_to(Path(each).resolve()) for each in arguments)
+    return entries() if is_whole_suite else arguments
