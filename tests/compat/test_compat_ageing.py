@@ -9,7 +9,7 @@ from compat_processes import CURRENT, FOURTH, Nodes, spawn, wait_for
 
 import raftq
 
-pytestmark = [pytest.mark.cluster, pytest.mark.soak]
+pytestmark = pytest.mark.cluster
 
 READ = """
 import sys, raftq
