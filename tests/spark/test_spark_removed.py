@@ -193,6 +193,24 @@ def test_a_query_skips_the_duplicates_that_it_has_spooled(world, monkeypatch):
     world.play(scenario, PipelineClient)
 
 
+def test_a_query_skips_discards_without_a_reason_as_a_reader_does(world, monkeypatch):
+    unsettled = requests.QueueReads.unsettled
+
+    async def page_below_level_3(*arguments):
+        page = await unsettled(*arguments)
+        return page | {"repeated": [], "discarded": [(1, 3)], "recorded_from": 3}
+
+    async def scenario(client):
+        await client.create_queue("log", dedup_window=3_600, **LOG)
+        await client.send_many("log", [b"first", b"duplicate"], dedup_id=["a", "a"])
+        await client.send("log", b"cancelled", dedup_id="b", delay=60)
+        [task] = await tasks_of(world, client, skipDuplicates="true")
+        assert [row["offset"] async for row in task()] == [0, 2]
+
+    monkeypatch.setattr(requests.QueueReads, "unsettled", page_below_level_3)
+    world.play(scenario, PipelineClient)
+
+
 def test_a_message_whose_record_of_duplicates_is_gone_is_a_loss(world):
     async def scenario(client):
         await client.create_queue("log", dedup_window=3_600, **LOG)
@@ -304,6 +322,28 @@ def test_an_export_and_a_replay_have_a_key_that_is_overwritten_meanwhile(world, 
         assert (await run_export(tmp_path, recording, client)).total_messages == 4
         exported = export_files.open_export(tmp_path, [], allow_gaps=False)
         assert await offsets_in(exported) == [0, 3, 4, 6]
+
+    world.play(scenario, PipelineClient)
+
+
+@pytest.mark.parametrize("file_bytes", [1, export_files.FILE_BYTES])
+def test_a_repeated_export_task_knows_what_its_first_attempt_left_out(
+    world, tmp_path, monkeypatch, file_bytes
+):
+    monkeypatch.setattr(export_files, "FILE_BYTES", file_bytes)
+
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await overwrite(world, client, [b"a", b"b", b"c"])
+        recording = await _open_cluster(client, Connection(world.url), ["log"], None)
+        await overwrite(world, client, [b"b"])
+        export._prepare(tmp_path, recording, (), {})
+        with patch.object(Recording, "client", lambda _: nullcontext(client)):
+            await export._export(tmp_path, {}, recording)  # Its result is lost.
+        await overwrite(world, client, [b"c"])
+        assert (await run_export(tmp_path, recording, client)).total_messages == 4
+        exported = export_files.open_export(tmp_path, [], allow_gaps=False)
+        assert await offsets_in(exported) == [0, 2, 3, 4]
 
     world.play(scenario, PipelineClient)
 

@@ -81,10 +81,6 @@ class Duplicates:
         self.known_until = records.known_until
         return bounds.first_offset
 
-    def recorded(self, start: int, stop: int) -> set[int]:
-        """Return the offsets that are duplicates whatever their batches' headers say."""
-        return self._records.repeated.within(start, stop)
-
     def candidates(self, start: int, stop: int) -> set[int]:
         """Return the offsets that may be duplicates, so that only their headers need reading for `among`."""
         records = self._records

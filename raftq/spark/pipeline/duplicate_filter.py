@@ -34,9 +34,17 @@ class DuplicateFilter:
             stretch = stretch._replace(removed=stretch.removed | removed_since, log_end=log_end)
         if unknown := list(self._without_records(stretch)):
             self._on_gap(range(unknown[0], unknown[-1] + 1))
-        unwanted = sorted(duplicates.recorded(offsets.start, offsets.stop).union(unknown))
+        unwanted = sorted({*self._duplicates_in(stretch), *unknown})
         left_out = united((offset, offset + 1) for offset in unwanted)
         return stretch._replace(removed=stretch.removed | left_out)
+
+    def _duplicates_in(self, stretch: Stretch) -> Iterator[int]:
+        for _, base, _, data in stretch.batches:
+            header = read_header(data)
+            if header.flags & DEDUP:
+                start = max(base, stretch.offsets.start)
+                stop = min(base + header.count, stretch.offsets.stop)
+                yield from self._duplicates.among(header, start, stop)
 
     def _without_records(self, stretch: Stretch) -> Iterator[int]:
         for _, base, _, data in stretch.batches:

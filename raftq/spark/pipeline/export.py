@@ -7,10 +7,11 @@ from contextlib import aclosing, contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from pyspark.sql import SparkSession
 
+from raftq.client.partitions import PartitionClient
 from raftq.env.lookups import entries
 from raftq.env.offload import offload
 from raftq.env.stores import is_s3, open_s3
@@ -31,6 +32,8 @@ from raftq.spark.pipeline.recordings.recording import (
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.places import local_path
 from raftq.spark.time_span import Moment, TimeSpan
+
+Result = TypeVar("Result")
 
 _LOCK: Final = ".raftq-lock"
 
@@ -299,9 +302,16 @@ class _TaskResult(NamedTuple):
 
 
 async def _export(root: Location, failures: Failures, recording: Recording) -> _TaskResult:
-    resume = {each.key: each.held.stop for each in _partitions(root, recording)}
+    exported = _partitions(root, recording)
+    queues = export_files.read_manifest(root).queues
+    resume = {each.key: each.held.stop for each in exported}
     async with recording.client() as client:
         cursor = Cursor(recording, client, resume, failures, skips_old_gaps=True)
+        for each in exported:
+            name, _ = each.key
+            if client is not None and recording.queues[name].config.get("index_keys"):
+                with isolated(name, failures):
+                    cursor.removed_since[each.key] = await _forgotten(client, each, queues[name])
         for shard in recording.shards:
             writers = {
                 key: export_files.PartWriter(root, key, partial(cursor.is_removed, key))
@@ -321,12 +331,36 @@ async def _export(root: Location, failures: Failures, recording: Recording) -> _
     return _TaskResult(cursor.positions, cursor.skipped, failures, cursor.removed_since)
 
 
-async def _call(root: Location, work: Callable[..., None], *arguments: Any) -> None:
-    """An upload can take longer than the client's connections may be silent."""
+async def _forgotten(
+    client: PartitionClient,
+    exported: export_files.ExportedPartition,
+    queue: export_files.ExportedQueue,
+) -> list[tuple[int, int]]:
+    """Return the ranges that a failed attempt has left out as removed, and that the manifest lacks.
+
+    They would pass for a gap. A file has no real gap inside it, and the cluster is asked about those between files.
+    """
+    name, partition = exported.key
+    _, position = queue.offsets.get(partition, (0, 0))
+    known = queue.left_out_of(partition)
+    holes: list[range] = []
+    for part in exported.parts:
+        if part.stop <= position:
+            continue
+        between = range(position, part.start)
+        removed = await client.removed(await client.queue_info(name), partition, between)
+        for start, stop in removed.overlapping(between).ranges:
+            holes.append(range(max(start, between.start), min(stop, between.stop)))
+        holes += await _call(part.path, export_files.holes_in, part)
+        position = part.stop
+    return [(each.start, each.stop) for hole in holes for each in known.around(hole)]
+
+
+async def _call(root: Location, work: Callable[..., Result], *arguments: Any) -> Result:
+    """A transfer can take longer than the client's connections may be silent."""
     if isinstance(root, Path):
-        work(*arguments)
-    else:
-        await offload(work, *arguments)
+        return work(*arguments)
+    return await offload(work, *arguments)
 
 
 def _summary(

@@ -16,8 +16,8 @@ import os
 import re
 import secrets
 import tempfile
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import date, timedelta
 from itertools import chain, pairwise
 from pathlib import Path
@@ -171,6 +171,30 @@ class ExportedFile(NamedTuple):
         return self.path.size if isinstance(self.path, S3Path) else self.path.stat().st_size
 
 
+@contextmanager
+def _opened(part: ExportedFile) -> Iterator[pq.ParquetFile]:
+    try:
+        with (
+            part.path.open() if isinstance(part.path, S3Path) else nullcontext(part.path) as source,
+            pq.ParquetFile(source, page_checksum_verification=True, pre_buffer=False) as file,
+        ):
+            yield file
+    except RaftqError:  # Some of those of S3 are also OSErrors.
+        raise
+    except (pa.ArrowException, OSError) as error:
+        if isinstance(error, OSError) and error.errno not in {None, errno.ENOENT}:
+            raise  # The disk or the mount has failed, which says nothing about the file.
+        raise Corrupted(f"{part.path} cannot be read: {error}") from error
+
+
+def holes_in(part: ExportedFile) -> list[range]:
+    """The offsets that a file lacks between its first and last rows. Raises: Corrupted."""
+    with _opened(part) as file:
+        offsets = file.read(["offset"], use_threads=False)["offset"].to_numpy()
+    rows_before = np.flatnonzero(np.diff(offsets) > 1)
+    return [range(offsets[row] + 1, offsets[row + 1]) for row in rows_before]
+
+
 class ExportedPartition(NamedTuple):
     """A shard: the files of one partition in offset order, and what they should hold."""
 
@@ -194,28 +218,14 @@ class ExportedPartition(NamedTuple):
         for part in self.parts:
             if part.stop <= resume[self.key]:
                 continue
-            try:
-                with (
-                    part.path.open()
-                    if isinstance(part.path, S3Path)
-                    else nullcontext(part.path) as source,
-                    pq.ParquetFile(
-                        source, page_checksum_verification=True, pre_buffer=False
-                    ) as file,
-                ):
-                    for group in range(file.num_row_groups):
-                        table = file.read_row_group(group, blocks.BLOCK.names, use_threads=False)
-                        if table.schema != blocks.BLOCK or not self._is_in_order(table):
-                            raise Corrupted(f"{part.path} was changed after it was exported")
-                        splits = map(blocks.split_at_gaps, table.to_batches())
-                        yield {self.key: list(chain.from_iterable(splits))}
-                        await asyncio.sleep(0)
-            except RaftqError:  # Some of those of S3 are also OSErrors.
-                raise
-            except (pa.ArrowException, OSError) as error:
-                if isinstance(error, OSError) and error.errno not in {None, errno.ENOENT}:
-                    raise  # The disk or the mount has failed, which says nothing about the file.
-                raise Corrupted(f"{part.path} cannot be read: {error}") from error
+            with _opened(part) as file:
+                for group in range(file.num_row_groups):
+                    table = file.read_row_group(group, blocks.BLOCK.names, use_threads=False)
+                    if table.schema != blocks.BLOCK or not self._is_in_order(table):
+                        raise Corrupted(f"{part.path} was changed after it was exported")
+                    splits = map(blocks.split_at_gaps, table.to_batches())
+                    yield {self.key: list(chain.from_iterable(splits))}
+                    await asyncio.sleep(0)
 
     def _is_in_order(self, table: pa.Table) -> bool:
         """The `Cursor` checks that the offsets which a sparse file lacks are removed."""
