@@ -327,3 +327,20 @@ def test_a_deletion_says_what_to_do_if_it_needs_a_cursor_and_none_is_left(world)
         assert await client.delete_key("log", b"a") == 0
 
     world.play(scenario)
+
+
+def test_a_trimmed_log_does_not_become_a_queue_while_no_cursor_is_left(world):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await send(client, "aba")
+        await client.trim("log", before=1)
+        await client.delete_key("log", b"a")
+        _, partition = world.leading("log")
+        partition.cursors.update({f"reader-{number}": 3 for number in range(MAX_CURSORS)})
+        with pytest.raises(raftq.InvalidArgument, match="drop an unused one"):
+            await client.update_queue("log", retain="until_settled")
+        await client.drop_cursor("log", "reader-0")
+        await client.update_queue("log", retain="until_settled")
+        assert await read_keys(client) == "b"
+
+    world.play(scenario)

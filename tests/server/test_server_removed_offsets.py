@@ -280,6 +280,23 @@ def test_the_dashboard_shows_no_removed_message(world):
     world.play(scenario)
 
 
+def test_lags_are_left_out_of_a_response_that_they_would_make_too_large(world, monkeypatch):
+    monkeypatch.setattr("raftq.server.admin.group_operations.MAX_ITEMS", 20)
+
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        await fill(client, *SIZES)
+        await world.remove(GONE)
+        log = await client.describe_queue("log")
+        await client.reader("log", start=0, cursor="first").commit()
+        assert await lags_among_removed(client, log)
+        await client.reader("log", start=0, cursor="second").commit()
+        assert not await lags_among_removed(client, log)
+        assert set(await client.cursors("log")) == {"first", "second"}
+
+    world.play(scenario)
+
+
 def test_a_cursor_does_not_lag_by_removed_messages(world):
     async def scenario(client):
         await client.create_queue("log", **LOG)

@@ -14,6 +14,7 @@ moves, backups and standbys keep those at every feature level.
 from typing import Final
 
 from raftq.ids import Offset
+from raftq.limits import MAX_CURSORS
 from raftq.queue.commands.offsets import encode_set_cursor
 from raftq.queue.commands.origin import SESSIONLESS
 from raftq.queue.state.partition import Partition
@@ -29,6 +30,12 @@ def withholding_command(partition: Partition, below: int) -> bytes | None:
     return encode_set_cursor(
         SESSIONLESS, queue=partition.queue, partition=partition.number, cursor=_MARKER, offset=below
     )
+
+
+def can_withhold_expired(partition: Partition) -> bool:
+    """False if the expired messages need a marker, and all cursors are taken."""
+    has_room = _MARKER in partition.cursors or len(partition.cursors) < MAX_CURSORS
+    return has_room or withholding_command(partition, partition.floor) is None
 
 
 def skip_withheld(partition: Partition, offset: int) -> Offset:

@@ -15,6 +15,7 @@ from raftq.errors import Busy, InvalidArgument, ProtocolError
 from raftq.ids import Micros, Partition, QueueId
 from raftq.limits import MAX_RECONFIGURED_MESSAGES
 from raftq.metadata.replies import Unfinished
+from raftq.queue.administration.withholding import can_withhold_expired
 from raftq.queue.commands import layout
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.reader import decode
@@ -184,6 +185,8 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
     # A cursor and its lag take eight values, and a larger response could not be decoded.
     has_room = len(reply["cursors"]) < MAX_ITEMS // 10
     for partition in hosted(call.machine, fields["queue"], fields["partitions"]):
+        if not can_withhold_expired(partition):
+            reply["cannot_withhold"] = True
         if has_room and partition.removed and partition.config.is_log:
             name = call.context.metadata.name_of(partition.queue) or ""
             for cursor, lag in cursor_lags(partition, name).items():

@@ -138,6 +138,8 @@ class QueueOperations:
         config, user = new.to_map(), _forwarding_user(call, changes)
         if levels.FAIR_QUEUES.at(call.metadata.level):
             await _check_cost(call, present, old, new)
+        if old.index_keys and old.is_log and not new.is_log:
+            await _check_withholding(call, present)
         command: Command = UpdateQueue(name, config, present.version, user)
         if config.get("partitions") != present.config.get("partitions"):
             avoid = await self._to_avoid(call)
@@ -224,6 +226,16 @@ async def _check_cost(call: ServerCall, queue: Queue, old: QueueConfig, new: Que
     replies = await call.cluster.gather([operation(**part) for part in by_group(queue)])
     if sum(reply["count"] for reply in replies) > most:
         raise InvalidArgument(refusal)
+
+
+async def _check_withholding(call: ServerCall, log: Queue) -> None:
+    """Refuse to turn a log into a queue if its expired messages could bring a deleted key back."""
+    replies = await call.cluster.gather([ops.GROUP_CURSORS(**part) for part in by_group(log)])
+    if any(reply.get("cannot_withhold") for reply in replies):
+        raise InvalidArgument(
+            f"log {log.name!r} needs a cursor to become a queue, but all are taken; "
+            "drop an unused one, and try again"
+        )
 
 
 async def _once_active(call: ServerCall, name: str, reply: QueueReply) -> ops.QueueDefinition:

@@ -131,6 +131,7 @@ class GroupCursors(TypedDict):
     cursors: list[CursorRow]
     reading_all: NotRequired[list[str]]
     lags: NotRequired[list[LagRow]]
+    cannot_withhold: NotRequired[bool]
 
 
 GROUP_CURSORS = Operation(
