@@ -227,12 +227,14 @@ def test_only_a_client_that_asks_is_spared_the_removed_messages(world, options):
     world.play(scenario, encryption_keys=keys)
 
 
-def test_many_small_messages_are_not_worth_a_single_each(world):
+def test_small_messages_come_as_singles_only_if_that_saves_most_of_their_batch(world):
     async def scenario(client):
         await client.create_queue("log", retain="log", index_keys=True)
         await fill(client, 50, 50, body_bytes=100)
-        await world.remove([offset for offset in range(99) if offset % 10 or offset >= 50])
-        assert await sent(client, omits_removed=True) == [(0, 50), (99, 1)]
+        await world.remove([offset for offset in range(50) if offset % 5])
+        await world.remove([offset for offset in range(50, 100) if offset % 10])
+        singles = [(offset, 1) for offset in range(50, 100, 10)]
+        assert await sent(client, omits_removed=True) == [(0, 50), *singles]
 
     world.play(scenario)
 

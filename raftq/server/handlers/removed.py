@@ -11,7 +11,7 @@ is repeated needs that to recognize its own rows, and readers without the featur
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftq.batch import Batch, read_header, singles_size
+from raftq.batch import HEADER_BYTES, Batch, read_header, singles_size
 from raftq.errors import RaftqError
 from raftq.ids import Offset
 from raftq.limits import KIB
@@ -29,6 +29,8 @@ _SINGLE_WORK_BYTES: Final = 4 * KIB
 """Encoding a single counts as reading this much."""
 _SINGLE_SAVING_MIN: Final = 2 * KIB
 """Sending this many bytes at 1 Gbit/s takes about as long as encoding a single."""
+_WASTE_FACTOR_MAX: Final = 4
+"""A whole batch is at most this many times as large as its singles, however little each of them saves."""
 
 ReadStored = Callable[[Offset, Offset, int], Sequence[StoredBatch]]
 """Returns the batches that overlap [start, stop): up to a number of bytes, but at least one."""
@@ -75,8 +77,7 @@ def _retained_parts(
 ) -> tuple[Iterable[StoredBatch], int]:
     """Return what to send of a batch from the offset `start` on, and the work for that in bytes.
 
-    That is a single for each retained message if this saves half of the bytes, and is worth its CPU time.
-    Otherwise it is the whole batch.
+    That is a single for each retained message, or the whole batch.
     """
     base = stored.base_offset
     size = len(stored.data)
@@ -87,14 +88,15 @@ def _retained_parts(
     if removed.first_missing(start) >= stop:
         return [], size
     retained = stop - start - removed.count_between(start, stop)
-    if retained * _SINGLE_SAVING_MIN > size:
+    # The headers alone often decide it, and then no column is read.
+    if not _are_singles_better(retained, singles_bytes=retained * HEADER_BYTES, batch_bytes=size):
         return [_copied(stored)], size
     positions: list[int] = []
     for low, high in removed.missing(start, stop):
         positions += range(low - base, high - base)
     header = read_header(stored.data)
-    saving = size - singles_size(stored.data, header, positions)
-    if saving < max(size // 2, retained * _SINGLE_SAVING_MIN):
+    singles_bytes = singles_size(stored.data, header, positions)
+    if not _are_singles_better(retained, singles_bytes=singles_bytes, batch_bytes=size):
         return [_copied(stored)], size
     try:
         batch = Batch(stored.data, header)
@@ -106,6 +108,14 @@ def _retained_parts(
         for position in positions
     )
     return singles, len(batch.data) + len(positions) * _SINGLE_WORK_BYTES
+
+
+def _are_singles_better(count: int, *, singles_bytes: int, batch_bytes: int) -> bool:
+    """Whether `count` singles save enough of a batch's bytes to be worth their CPU time."""
+    if batch_bytes > _WASTE_FACTOR_MAX * singles_bytes:
+        return True
+    saving = batch_bytes - singles_bytes
+    return saving >= max(batch_bytes // 2, count * _SINGLE_SAVING_MIN)
 
 
 def _copied(stored: StoredBatch) -> StoredBatch:
