@@ -239,6 +239,18 @@ def test_small_messages_come_as_singles_only_if_that_saves_most_of_their_batch(w
     world.play(scenario)
 
 
+def test_scattered_singles_are_ready_together_for_a_blocking_reader(world):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await fill(client, 100, body_bytes=100)
+        await world.remove([offset for offset in range(100) if offset % 20])
+        reader = aiter(client.reader("log", follow=False))
+        assert (await anext(reader)).offset == 0
+        assert [each.offset for each in iter(reader.take_ready, None)] == [20, 40, 60, 80]
+
+    world.play(scenario)
+
+
 def test_a_follower_passes_the_flag_on_unless_its_leader_is_older():
     async def scenario(client):
         await fill_sparsely(world, client)

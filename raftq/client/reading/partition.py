@@ -16,7 +16,7 @@ Rules:
    skipped or removed offsets, or a gap that is being raised as OffsetOutOfRange. Any other move would lose
    messages silently. A failed or cancelled call leaves the position alone, so the caller can try again.
 2. Each gap is raised once, and the position is then after it. Otherwise the reader could never get past it.
-3. One batch or run is unpacked at a time, because compressed batches may expand greatly.
+3. One batch or run is unpacked at a time, plus a few small singles, because compressed batches may expand greatly.
 4. Another thread may take messages from `ready`, or read `position`, at any time. So messages enter `ready`
    before `_next` moves past them. Otherwise that thread could commit a position after unread messages.
 5. When the reader passes removed offsets, its `end` moves to where the log ended when they were listed.
@@ -26,9 +26,10 @@ Rules:
 
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from copy import copy
 from itertools import repeat
-from typing import Generic, NamedTuple
+from typing import Final, Generic, NamedTuple
 
 from raftq.batch import DEDUP, FLAGS_AT, Batch, Singles, read_header, read_singles
 from raftq.client.encryption import Open
@@ -43,6 +44,8 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, SessionId
 from raftq.wire.reading import LATEST, Batches, BatchFields, fields_of
+
+_SCATTERED_MESSAGES_MAX: Final = 128
 
 
 class Unpacking(NamedTuple, Generic[AnyMessage]):
@@ -327,7 +330,29 @@ class PartitionReader(Generic[AnyMessage]):
                 batches.clear()
                 raise
             del batches[:used_up]
+            if removed and not self._skipped:
+                with suppress(RaftqError):  # It recurs once the earlier messages are taken.
+                    self._take_scattered_singles(batches)
         return True
+
+    def _take_scattered_singles(self, batches: list[BatchFields]) -> None:
+        """Unpack the next singles too, while only removed offsets lie between them.
+
+        Otherwise a blocking reader would wait for the event loop's thread once for each message.
+        """
+        while batches and len(self.ready) < _SCATTERED_MESSAGES_MAX:
+            partition, offset, _, _ = batches[0]
+            follows_removed = self._next < offset == self._removed.offsets.first_from(self._next)
+            is_readable = offset >= self._retained_from and offset not in self._duplicates.folded
+            if not (follows_removed and is_readable and partition == self.number):
+                return
+            decoded = read_singles(batches, 0, self._target.queue_id)
+            if decoded is None or offset >= self.end:
+                return
+            self.end = max(self.end, self._removed.end)  # See rule 5.
+            self._next = offset
+            used_up = self._take_singles(batches, *decoded)
+            del batches[:used_up]
 
     # The methods below run for each batch or run, so they use positional arguments, which are faster.
 
