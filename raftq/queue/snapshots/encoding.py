@@ -82,6 +82,7 @@ DERIVED: Final[dict[type, set[str]]] = {
         "laggards",
         "limits",
         "saved",
+        "strongest_codec",
         "unevictable",
     },
     Subscription: {"available", "delayed_messages", "in_flight_messages", "slot"},
