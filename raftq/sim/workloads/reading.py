@@ -10,6 +10,7 @@ from raftq.client.encryption import MARK
 from raftq.client.message import Message
 from raftq.errors import OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 from raftq.ids import Offset, Partition
+from raftq.limits import SECOND
 from raftq.sim.checks.ledger import Position
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.workloads.queues import QueuePlan
@@ -21,6 +22,8 @@ EMPTY_TIMES: Final = 2
 PASSES: Final = 8
 CLOSE_ITERATIONS: Final = 50
 """A closed reader ends within this many iterations of the loop."""
+EXPIRY_GRACE_MICROS: Final = 15 * SECOND
+"""Each new leader postpones an expiry by 5 s, and leaderships are still evened out after the last fault."""
 
 
 class Replayer(WorkloadWorker):
@@ -298,6 +301,8 @@ class Describer(WorkloadWorker):
     def __init__(self, workload: Workload, client: AsyncClient, host: str) -> None:
         super().__init__(workload, client, host)
         self._times_empty = 0
+        self._first_seen: dict[str, int] = {}
+        """When each expiring subscription was first found after the producers had ended."""
 
     async def work(self) -> None:
         workload = self.workload
@@ -324,5 +329,8 @@ class Describer(WorkloadWorker):
         until = self.workload.subscription_deadlines.get(subscription)
         if until is None:
             await self.call("unsubscribe", self.client.unsubscribe(queue, subscription))
-        elif self.workload.loop.now > until:
+            return
+        now = self.workload.loop.now
+        first_seen = self._first_seen.setdefault(subscription, now)
+        if now > max(until, first_seen + EXPIRY_GRACE_MICROS):
             raise ViolationError(f"subscription {subscription} of {queue} should have expired")
