@@ -28,8 +28,4 @@ def _findings(report):
     del found["engine"]
     for part in (found, *found["audits"]):
         del part["seconds"]
-    # In this process, pytest adds lines to the failed assertion that a finding quotes.
-    for each in found["audits"]:
-        for finding in each["findings"]:
-            finding["detail"] = finding["detail"].partition("\nassert ")[0]
     return found
