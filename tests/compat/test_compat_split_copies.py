@@ -132,6 +132,7 @@ def test_the_copy_ends_if_its_last_batch_has_died_meanwhile(world, monkeypatch):
         *others, last = await client.receive("jobs", max_messages=100, wait=60)
         assert last.offset == split.DEAD[-1]
         await client.nack(others, reject=True)
+        assert world.kept_batches("n1", "jobs") == WHOLE_JOBS
         await client.ack([last])
 
     async def scenario(source, target):
@@ -142,7 +143,8 @@ def test_the_copy_ends_if_its_last_batch_has_died_meanwhile(world, monkeypatch):
         assert [letter.body for letter in await target.dead_letters("jobs")] == split.LETTERS[:-1]
 
     world.use(scenario, world.site("target"))
-    assert world.kept_batches("n1", "jobs") == WHOLE_JOBS
+    # Compaction may have dropped the dead batch by now.
+    assert world.kept_batches("n1", "jobs") in (WHOLE_JOBS, WHOLE_JOBS[:-1])
 
 
 def test_a_leader_sends_no_dead_message_of_a_batch_that_it_splits(world):
