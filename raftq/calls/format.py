@@ -1,0 +1,94 @@
+"""A call of a task as a message: a JSON object. Readers ignore fields that they do not know.
+
+Queued messages and stored results depend on this format and on both hashes, so none may change.
+"""
+
+import hashlib
+import json
+import math
+from contextlib import suppress
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from raftq.client.message import BaseMessage
+
+PRIORITY_MAX: Final = 100
+_Moment = Annotated[float, msgspec.Meta(ge=0, le=2**37)]
+
+
+class MalformedTask(ValueError):
+    """No version of the application can run this message."""
+
+
+class UnknownTask(LookupError):
+    """This process has no such task, but a newer one may."""
+
+
+class Call(msgspec.Struct, frozen=True, kw_only=True):
+    """The body of a message. Times are seconds since 1970."""
+
+    task: str
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    id: Annotated[str, msgspec.Meta(max_length=64)] | None = None
+    priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
+    run_after: _Moment | None = None
+    dedup_id: Annotated[str, msgspec.Meta(max_length=64)] | None = None
+    options: dict[str, Any] | None = None
+    """For a process that has not imported the task's module."""
+
+    def shared_id(self, offset: int) -> str | None:
+        """Where the duplicates of the message at this offset find its result."""
+        return self.dedup_id and f"{self.dedup_id}:{offset}"
+
+
+_DECODER: Final = msgspec.json.Decoder(Call)
+
+
+def encode(call: Call) -> bytes:
+    """Unlike msgspec, `json` keeps NaN, lone surrogates and integers of any size."""
+    fields = msgspec.structs.asdict(call)
+    for name in ("dedup_id", "options"):
+        if fields[name] is None:
+            del fields[name]
+    return json.dumps(fields, separators=(",", ":")).encode()
+
+
+def decode(body: bytes) -> Call:
+    """Only `json` reads all that `encode` writes, but msgspec is eight times as fast. Raises: MalformedTask."""
+    with suppress(ValueError, RecursionError):
+        return _DECODER.decode(body)
+    try:
+        return msgspec.convert(json.loads(body), Call)
+    except (ValueError, RecursionError) as error:
+        raise MalformedTask(f"the message is not a call of a task: {error}") from None
+
+
+def level_of(priority: int, levels: int) -> int:
+    """Spread priorities evenly over the levels above and below the one that 0 has to itself.
+
+    So any positive priority overtakes the default, even with two levels.
+    """
+    middle = (levels - 1) // 2
+    if priority >= 0:
+        return middle + math.ceil(priority * (levels - 1 - middle) / PRIORITY_MAX)
+    return middle - math.ceil(-priority * middle / PRIORITY_MAX)
+
+
+def scoped_dedup_id(dedup_id: bytes, *, queue_name: str, task_name: str) -> str:
+    """Two tasks that both use an order's number must not drop each other."""
+    scope = f"{queue_name} {task_name} ".encode()
+    return hashlib.sha256(scope + dedup_id).hexdigest()[:32]
+
+
+def is_tick(message: BaseMessage) -> bool:
+    return "raftq-schedule" in message.headers
+
+
+def call_id(call: Call, message: BaseMessage) -> str:
+    """A schedule's messages share one body, without an id. Theirs is derived, and the same for each attempt."""
+    if call.id:
+        return call.id
+    position = message.queue, message.partition, message.offset, message.timestamp
+    return hashlib.sha256(repr(position).encode()).hexdigest()[:32]

@@ -1,0 +1,62 @@
+"""The id of a job: `queue:partition:offset:token`.
+
+The position finds the message without an index. Positions are reused, as by a queue that is created
+again, and are easy to guess. So an id counts only if the message or its record has the same token.
+The token of a job with a dedup id can recur too; see rule 4 in `raftq.jobs.outcomes`.
+"""
+
+import hashlib
+import re
+from typing import Final, NamedTuple, Self
+
+from raftq.calls.format import Call, call_id
+from raftq.client.message import BaseMessage
+from raftq.client.options import shown
+from raftq.errors import JobNotFound
+
+_FORMAT: Final = re.compile(
+    r"([\w.-]{1,80}):(0|[1-9]\d{0,3}):(0|[1-9]\d{0,17}):(.{1,64})", re.ASCII | re.DOTALL
+)
+
+
+class JobId(NamedTuple):
+    """`queue` is the name in the cluster."""
+
+    queue: str
+    partition: int
+    offset: int
+    token: str
+
+    @classmethod
+    def parse(cls, text: object) -> Self:
+        """Raises: JobNotFound, because the text often comes from a URL."""
+        found = _FORMAT.fullmatch(text) if isinstance(text, str) else None
+        if found is None:
+            raise JobNotFound(f"{shown(text)} is not the id of a job")
+        queue, partition, offset, token = found.groups()
+        return cls(queue, int(partition), int(offset), token)
+
+    @classmethod
+    def at(cls, call: Call, token: str, *, queue: str, partition: int, offset: int) -> Self:
+        """A duplicate must get the id of its original, whose random token its sender cannot know."""
+        if call.dedup_id:
+            shared = ascii((call.dedup_id, partition, offset))
+            token = hashlib.sha256(shared.encode()).hexdigest()[:32]
+        return cls(queue, partition, offset, token)
+
+    @classmethod
+    def of(cls, call: Call, message: BaseMessage) -> Self:
+        token = call_id(call, message)
+        return cls.at(
+            call, token, queue=message.queue, partition=message.partition, offset=message.offset
+        )
+
+    def __str__(self) -> str:
+        return f"{self.queue}:{self.partition}:{self.offset}:{self.token}"
+
+
+def not_found(job_id: object) -> JobNotFound:
+    return JobNotFound(
+        f"no job has the id {str(job_id)!r:.200}, or raftq has forgotten it. With keep_result=True, "
+        "a job is remembered for results_ttl after its end"
+    )
