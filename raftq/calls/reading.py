@@ -1,0 +1,58 @@
+"""Reads any message as a job, without the application's code. Nothing here raises for a foreign message.
+
+`raftq.jobs` and Django's tasks share one format. Of a Celery message, only the task's name is read.
+"""
+
+import json
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from raftq.calls.format import Call, MalformedTask, decode
+
+
+class _CeleryHeaders(msgspec.Struct):
+    task: str
+
+
+class _CeleryHead(msgspec.Struct):
+    """The first line of a message that the kombu transport has stored."""
+
+    headers: _CeleryHeaders
+    delivery_info: msgspec.Raw
+
+
+_CELERY_HEAD: Final = msgspec.json.Decoder(_CeleryHead)
+
+
+def call_in(body: bytes) -> Call | None:
+    """The call that a worker would find in a decrypted body, if any."""
+    if b'"task"' not in body:
+        return None
+    try:
+        return decode(body)
+    except MalformedTask:
+        return None
+
+
+def task_name(body: bytes) -> str | None:
+    """The task that a decrypted body calls, if any. Its sender chose the text, so escape it for display."""
+    if b'"task"' not in body:
+        return None
+    head, separator, _ = body.partition(b"\n")
+    if separator and (name := _celery_task_name(head)) is not None:
+        return name
+    call = call_in(body)
+    return None if call is None else call.task
+
+
+def _celery_task_name(head: bytes) -> str | None:
+    with suppress(ValueError, RecursionError):
+        return _CELERY_HEAD.decode(head).headers.task
+    # Only the slower `json` reads NaN and lone surrogates.
+    with suppress(ValueError, RecursionError, LookupError, TypeError):
+        fields = json.loads(head)
+        if "delivery_info" in fields:
+            return msgspec.convert(fields["headers"], _CeleryHeaders).task
+    return None
