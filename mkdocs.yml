@@ -28,7 +28,6 @@ nav:
   - raftq: index.md
   - Use queues:
       - Tutorial: guide/tutorial.md
-      - Run tasks: guide/tasks.md
       - Send and receive: guide/queues.md
       - Run workers: guide/workers.md
       - Retries and dead letters: guide/retries.md
@@ -40,6 +39,15 @@ nav:
       - Connect, fork and close: guide/clients.md
       - Users, permissions and encryption: guide/security.md
       - Erase a customer's data: guide/erasure.md
+  - Use tasks:
+      - Run tasks: guide/tasks.md
+      - Retry a task, and limit its time: guide/tasks/retries.md
+      - Run a task later, or on a schedule: guide/tasks/schedules.md
+      - Get a job's result: guide/tasks/results.md
+      - Cancel a job: guide/tasks/cancelling.md
+      - Test tasks: guide/tasks/testing.md
+      - Deploy tasks: guide/tasks/deploying.md
+      - Run tasks with an embedded node: guide/tasks/embedded.md
   - Integrate:
       - Embed a node: guide/embedding.md
       - Run Django tasks: guide/django.md
@@ -89,6 +97,7 @@ nav:
       - Queue behavior: reference/queues.md
       - Appends and trims: reference/appends.md
       - Worker behavior: reference/workers.md
+      - Task behavior: reference/tasks.md
       - Client behavior: reference/clients.md
       - The outbox example: reference/outbox.md
       - The Celery transport: reference/celery.md
