@@ -5,11 +5,14 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     app          the public `Jobs`: declares tasks, finds jobs and creates workers
     task         the public `Task`: turns a call into a message
     job          the public `Job`: the handle of one call
+    batch        the public `Batch`: collects calls
     context      `current` and `Retry`, which a running task uses
     definitions  checks what a task declares
     ids          the id of a job
     outcomes     the record of a job's end, and what `result` makes of it
     cluster      sends and tracks jobs through a cluster
+    bulk         sends the calls of a batch
+    unique       lets a waiting job absorb later calls
     testing      records and runs them without one
     handler      runs them in a worker
     core         what the Django backend uses too
@@ -17,6 +20,7 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
 
 from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout
 from raftq.jobs.app import Jobs
+from raftq.jobs.batch import Batch
 from raftq.jobs.context import Context, Retry, current
 from raftq.jobs.job import Job
 from raftq.jobs.task import AsyncTask, Task
@@ -24,6 +28,7 @@ from raftq.jobs.testing import Recorded, RecordedCall
 
 __all__ = [
     "AsyncTask",
+    "Batch",
     "Context",
     "InvalidCall",
     "Job",

@@ -14,6 +14,7 @@ from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.transport.url import VARIABLE as URL_VARIABLE
 from raftq.errors import InvalidArgument, InvalidQueueName
+from raftq.jobs.batch import Batch
 from raftq.jobs.cluster import ClusterBackend
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.task_options import TaskOptions
@@ -23,6 +24,8 @@ from raftq.jobs.definitions import (
     Registry,
     check_function,
     exception_classes,
+    expiry_seconds,
+    remote_function,
     task_name,
 )
 from raftq.jobs.handler import JobHandler, Reduction, WorkerPlan
@@ -106,7 +109,7 @@ class Jobs:
         """The arguments of `configure`, which handler processes repeat."""
         self.app_module: str | None = None
         """Internal: what `--app` has imported. It may set up what the tasks need, so processes import it first."""
-        self._tasks = Registry()
+        self._tasks = Registry(list(self._settings.queues))
         self._connection: _Connection | None = None
         self._recording: RecordingBackend | None = None
 
@@ -153,6 +156,8 @@ class Jobs:
         priority: int = 0,
         key: Template | None = None,
         dedup_id: Template | None = None,
+        unique: Template | None = None,
+        expires: Duration | None = None,
         delivery_limit: int | None = None,
         backoff: Duration | None = None,
         reject_on: Errors = (),
@@ -162,6 +167,7 @@ class Jobs:
         cron: str | None = None,
         every: Duration | None = None,
         timezone: str | tzinfo | None = None,
+        catch_up: Duration | None = None,
     ) -> _Decorator: ...
 
     def task(
@@ -174,6 +180,8 @@ class Jobs:
         priority: int = 0,
         key: Template | None = None,
         dedup_id: Template | None = None,
+        unique: Template | None = None,
+        expires: Duration | None = None,
         delivery_limit: int | None = None,
         backoff: Duration | None = None,
         reject_on: Errors = (),
@@ -183,6 +191,7 @@ class Jobs:
         cron: str | None = None,
         every: Duration | None = None,
         timezone: str | tzinfo | None = None,
+        catch_up: Duration | None = None,
     ) -> Any:
         """Declare a plain or async function as a task: `@jobs.task`, or `@jobs.task(queue="mail")`.
 
@@ -195,6 +204,8 @@ class Jobs:
                 arguments, such as "order-{order_id}", or a function that takes them.
             dedup_id: Given like `key`. Only the first call with an id runs within the queue's
                 `dedup_window`, and later ones return the same job.
+            unique: Given like `key`. A waiting job absorbs later calls with its value; a running one does not.
+            expires: Seconds after a job is due at which it expires, if it is waiting, also for a retry.
             delivery_limit: The number of attempts, up to the queue's. A new queue allows 30.
             backoff: Seconds before the first retry, in place of the queue's 10. It doubles up to 5 minutes.
             reject_on: These exceptions make the job dead at once.
@@ -206,6 +217,7 @@ class Jobs:
             cron: Also run it without arguments at these times, as in a crontab.
             every: In place of `cron`: seconds between runs.
             timezone: The zone of `cron`. None means UTC.
+            catch_up: A worker that starts sends the last tick if it is younger than this; by default an hour.
 
         Raises:
             InvalidArgument: An option is not valid, or another task has the name.
@@ -214,7 +226,7 @@ class Jobs:
             "key": key, "dedup_id": dedup_id, "delivery_limit": delivery_limit, "backoff": backoff,
             "soft_time_limit": soft_time_limit, "max_handling_time": max_handling_time,
         }  # fmt: skip
-        timing = {"cron": cron, "every": every, "timezone": timezone}
+        timing = {"cron": cron, "every": every, "timezone": timezone, "catch_up": catch_up}
 
         def declare(function: Callable[..., Any]) -> Task[..., Any]:
             full_name = task_name(function, name)
@@ -223,7 +235,7 @@ class Jobs:
                 definition = Definition(
                     name=full_name, function=function, queue_name=queue, options=TaskOptions.read(options),
                     is_async=is_async(function), priority=priority, reject_on=exception_classes(reject_on),
-                    keep_result=bool(keep_result),
+                    keep_result=bool(keep_result), unique=unique, expires=expiry_seconds(expires),
                     timing={option: value for option, value in timing.items() if value is not None},
                 )  # fmt: skip
                 return self._add(definition)
@@ -235,6 +247,58 @@ class Jobs:
         self._tasks.add(definition)
         kind = AsyncTask if definition.is_async else Task
         return kind(definition, self._tasks, self._backend)
+
+    def remote(
+        self,
+        name: str,
+        *,
+        queue: str = "default",
+        priority: int = 0,
+        key: Template | None = None,
+        dedup_id: Template | None = None,
+        unique: Template | None = None,
+        expires: Duration | None = None,
+        keep_result: bool = False,
+    ) -> Task[..., Any]:
+        """Return a task to enqueue without importing its code. This application's workers do not run it.
+
+        The sender applies the options below, so repeat those that the task declares.
+
+        Args:
+            name: The name that its workers know, such as "billing.charge".
+            queue: The name of its queue, without the prefix.
+            priority: As for `task`.
+            key: As for `task`. A format string names keyword arguments, or positions such as "{0}".
+            dedup_id: Likewise.
+            unique: Likewise.
+            expires: As for `task`.
+            keep_result: Store the result even if the task does not declare that.
+
+        Raises:
+            InvalidArgument: An option is not valid.
+        """
+        function = remote_function(name)
+        with _naming_task(task_name(function, name or "")):
+            definition = Definition(
+                name=name,
+                function=function,
+                queue_name=queue,
+                options=TaskOptions.read({"key": key, "dedup_id": dedup_id}),
+                is_async=False,
+                priority=priority,
+                reject_on=(),
+                keep_result=bool(keep_result),
+                timing={},
+                unique=unique,
+                expires=expiry_seconds(expires),
+            )
+            definition.check(self._settings)
+        self._tasks.add_sender(definition, queue)
+        return Task(definition, self._tasks, self._backend)
+
+    def batch(self) -> Batch:
+        """Collect calls, and send them at the end of the block: `with jobs.batch() as batch:`."""
+        return Batch(self._tasks, self._backend)
 
     def get(self, id: str) -> Job[Any]:  # noqa: A002 - it is the name of `Job.id`.
         """Return the job with this id, from any process. It needs the permission `receive`.

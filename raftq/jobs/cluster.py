@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -23,6 +23,7 @@ from raftq.errors import (
     RaftqError,
     Timeout,
 )
+from raftq.jobs.bulk import BulkSend
 from raftq.jobs.core.calls import MalformedTask, decode
 from raftq.jobs.core.client_thread import ClientThread
 from raftq.jobs.core.queues import NOT_ORDERED_BY_KEY, Outgoing, TaskQueues, uses_keys
@@ -32,6 +33,7 @@ from raftq.jobs.definitions import Registry
 from raftq.jobs.ids import JobId, not_found
 from raftq.jobs.job import Result
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome
+from raftq.jobs.unique import Sent, UniqueSender
 
 _POLL_SECONDS: Final = Backoff(first=0.005, limit=0.5)
 
@@ -161,12 +163,22 @@ class ClusterJobs:
         self._tasks = tasks
         self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
         self._results = ResultLog(client, self._queues)
+        self._unique = UniqueSender(client, self._queues, self._results, tasks)
         self._checked_for_results: set[str] = set()
 
     async def send(self, outgoing: Outgoing) -> ClusterJob:
-        call, queue_name = outgoing.call, outgoing.queue_name
-        keeps_result = self._tasks.keeps_result(call)
-        if keeps_result and queue_name not in self._checked_for_results:
+        await self._prepare(outgoing)
+        if outgoing.unique is not None:
+            return self._track_sent(await self._unique.send(outgoing))
+        return self._track_sent(Sent(outgoing, await self._queues.send(outgoing)))
+
+    async def send_many(self, calls: Sequence[Outgoing]) -> list[ClusterJob | RaftqError]:
+        results = await BulkSend(calls, self._queues, self._unique, self._prepare).run()
+        return [self._track_sent(each) if isinstance(each, Sent) else each for each in results]
+
+    async def _prepare(self, outgoing: Outgoing) -> None:
+        queue_name = outgoing.queue_name
+        if queue_name not in self._checked_for_results and self._tasks.keeps_result(outgoing.call):
             # Refuse a job whose result no worker could store. A sender needs no right to the log.
             with suppress(AccessDenied):
                 await self._results.provide([queue_name])
@@ -174,10 +186,14 @@ class ClusterJobs:
         queue = await self._queues.summary(queue_name)
         if outgoing.key is not None and not uses_keys(queue):
             _warn_of_unused_keys(self._settings.log, queue.name)
-        receipt = await self._queues.send(outgoing)
+
+    def _track_sent(self, sent: Sent) -> ClusterJob:
+        call, receipt = sent.outgoing.call, sent.receipt
+        queue = self._settings.queue_prefix + sent.outgoing.queue_name
+        keeps_result = self._tasks.keeps_result(call)
         assert call.id is not None
         job_id = JobId.at(
-            call, call.id, queue=queue.name, partition=receipt.partition, offset=receipt.offset
+            call, call.id, queue=queue, partition=receipt.partition, offset=receipt.offset
         )
         call_id = None if receipt.duplicate else call.id
         return self._track(job_id, receipt, call.task, call_id=call_id, keeps_result=keeps_result)

@@ -1,19 +1,23 @@
 """What an application's tasks declare, and what follows from that for its calls and its queues."""
 
 import inspect
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from types import NoneType
 from typing import Any, Final
 
-from raftq.client.options import shown
+from raftq.calls.format import scoped_dedup_id
+from raftq.client.options import duration_us, shown
+from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.calls import PRIORITY_MAX, Call, encode
+from raftq.jobs.core.queues import APPLICATION_LABEL
 from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
 from raftq.jobs.core.startup import TaskSchedule
 from raftq.jobs.core.task_options import Declaration
+from raftq.parsing import Duration
 from raftq.worker import Schedule
 from raftq.worker.loading import signature_of
 
@@ -34,6 +38,8 @@ class Definition(Declaration):
     reject_on: tuple[type[BaseException], ...]
     keep_result: bool
     timing: dict[str, Any]
+    unique: Any = None
+    expires: float | None = None
 
     def check(self, settings: Settings) -> None:
         """Raises: InvalidArgument, InvalidQueueName."""
@@ -42,7 +48,34 @@ class Definition(Declaration):
             raise InvalidArgument(f"the queue {RESULTS_LOG!r} is the log of results; use another")
         check_priority(self.priority)
         self.check_templates()
+        self._check_unique()
         self.schedule(settings)
+
+    def _check_unique(self) -> None:
+        if self.unique is None:
+            return
+        self._check_template(self.unique, "unique")
+        if self.options.dedup_id is not None:
+            raise InvalidArgument(
+                "give unique or dedup_id, not both: dedup_id also drops the calls after a run"
+            )
+        if self.expires is not None:
+            raise InvalidArgument(
+                "give unique or expires, not both: the absorbed calls would expire with their job"
+            )
+        if self.timing:
+            raise InvalidArgument(
+                "a task with a schedule cannot be unique; to keep ticks from piling up, use expires"
+            )
+
+    def unique_id(
+        self, queue_name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> str | None:
+        """What the calls that one job may absorb have in common. Raises: InvalidArgument."""
+        value = self._render(self.unique, "unique", args, kwargs)
+        if value is None:
+            return None
+        return scoped_dedup_id(value, queue_name=queue_name, task_name=self.name)
 
     @cached_property
     def call_options(self) -> dict[str, Any] | None:
@@ -75,14 +108,19 @@ class Definition(Declaration):
             key=self.key(self.options.key, (), {}),
             **self.timing,
         )
+        if self.expires is not None:
+            schedule.expires_us = round(self.expires * SECOND_US)
         return TaskSchedule(self.name, self.queue_name, self.priority, schedule)
 
 
 class Registry:
     """The tasks of one `Jobs`, by name."""
 
-    def __init__(self) -> None:
+    def __init__(self, configured_queues: Sequence[str] = ()) -> None:
         self._tasks: dict[str, Definition] = {}
+        self._configured_queues = configured_queues
+        self._senders: dict[tuple[str, str], Definition] = {}
+        """By queue and name: remote tasks, and those that `using` sends to another queue."""
 
     def __iter__(self) -> Iterator[Definition]:
         return iter(list(self._tasks.values()))  # Another thread may be importing a module.
@@ -96,6 +134,23 @@ class Registry:
         if known is not None and not _is_declared_again(known.function, task.function):
             raise InvalidArgument("another task has this name; give one of them name=...")
         self._tasks[task.name] = task
+
+    def add_sender(self, task: Definition, queue_name: str) -> None:
+        """Note that the queue gets calls of the task, so that it is created to suit them."""
+        self._senders[queue_name, task.name] = task
+
+    def named_queues(self) -> set[str]:
+        """The queues that a task is declared for, also a remote one, or is sent to."""
+        return {task.queue_name for task in self} | {name for name, _ in list(self._senders)}
+
+    def check_declared(self, queue_name: object) -> None:
+        """Raises: InvalidArgument, because a misspelled name would create a queue without a worker."""
+        declared = sorted(self.named_queues().union(self._configured_queues) - {RESULTS_LOG})
+        if queue_name not in declared:
+            raise InvalidArgument(
+                f"the queue {shown(queue_name)} is not declared; choose from {', '.join(declared)}, "
+                "or declare it with a task's queue= or in Jobs(queues=...)"
+            )
 
     def on(self, queue_name: str) -> list[Definition]:
         return [task for task in self if task.queue_name == queue_name]
@@ -119,6 +174,7 @@ class Registry:
     def new_queue(self, settings: Settings, queue_name: str) -> dict[str, Any]:
         """The options to create a queue with, so that it can do what its tasks declare."""
         tasks = self.on(queue_name)
+        tasks += [task for (name, _), task in list(self._senders.items()) if name == queue_name]
         limits = [task.options.delivery_limit or 0 for task in tasks]
         defaults: dict[str, Any] = {
             "delivery_limit": max([_DELIVERY_LIMIT, *limits]),
@@ -127,7 +183,10 @@ class Registry:
         has_keys = any(task.options.key for task in tasks)
         if has_keys and not has_own_order(settings.given_for(queue_name)):
             defaults["ordering"] = "key"
-        return defaults | settings.new_queue(queue_name)
+        settings.check_key_name(queue_name)
+        options = defaults | settings.new_queue(queue_name)
+        labels = {**(options.get("labels") or {}), APPLICATION_LABEL: settings.queue_prefix}
+        return options | {"labels": labels}
 
 
 def task_name(function: Callable[..., Any], given: str | None) -> str:
@@ -166,6 +225,25 @@ def check_priority(priority: object) -> None:
         raise InvalidArgument(
             f"priority is -{PRIORITY_MAX} to {PRIORITY_MAX}, not {shown(priority)}"
         )
+
+
+def expiry_seconds(given: Duration | None) -> float | None:
+    """Read `expires`. Raises: InvalidArgument."""
+    if given is None:
+        return None
+    micros = duration_us(given, "expires")
+    if not micros:
+        raise InvalidArgument("expires is above 0 seconds, or None for no expiry")
+    return micros / SECOND_US
+
+
+def remote_function(name: str) -> Callable[..., Any]:
+    """Stands in for the code of a remote task, and takes any arguments."""
+
+    def remote(*_args: Any, **_kwargs: Any) -> Any:
+        raise InvalidCall(f"the task {name!r} is remote, so it cannot run here; call its `enqueue`")
+
+    return remote
 
 
 def exception_classes(given: object) -> tuple[type[BaseException], ...]:

@@ -1,11 +1,12 @@
 """The public `Job`, and what it needs of a cluster or of the testing mode."""
 
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
+from raftq.errors import RaftqError
 from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.definitions import Registry
 from raftq.jobs.outcomes import Ending, result_of
@@ -36,6 +37,7 @@ class Backend(Protocol):
     def run(self, work: Coroutine[Any, Any, Result]) -> Result: ...
     async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result: ...
     async def send(self, outgoing: Outgoing) -> Tracker: ...
+    async def send_many(self, calls: Sequence[Outgoing]) -> Sequence[Tracker | RaftqError]: ...
 
     async def find(self, job_id: str) -> Tracker:
         """Raises: JobNotFound."""

@@ -28,6 +28,7 @@ class _Overrides(NamedTuple):
     deliver_at: float | None = None
     priority: int | None = None
     key: bytes | None = None
+    queue: str | None = None
 
 
 class Task(Generic[Arguments, Result]):
@@ -93,6 +94,7 @@ class Task(Generic[Arguments, Result]):
         deliver_at: Moment | None = None,
         priority: int | None = None,
         key: str | bytes | int | None = None,
+        queue: str | None = None,
     ) -> Self:
         """Return a copy of the task whose jobs have other options: `task.using(delay="5m").enqueue()`.
 
@@ -101,6 +103,8 @@ class Task(Generic[Arguments, Result]):
             deliver_at: In place of `delay`: an aware `datetime`, or seconds since 1970.
             priority: Replaces the task's.
             key: Replaces the task's. It is used as it is, and not as a template.
+            queue: Replaces the task's. It is the queue of another task, or one in `Jobs(queues=...)`,
+                which a worker consumes only if it is given that name.
 
         Raises:
             InvalidArgument: An option is not valid.
@@ -120,6 +124,10 @@ class Task(Generic[Arguments, Result]):
         if key is not None:
             overrides = overrides._replace(key=key_bytes(key, "key"))
             check_extras([overrides.key], None)
+        if queue is not None:
+            self._tasks.check_declared(queue)
+            self._tasks.add_sender(self._definition, queue)
+            overrides = overrides._replace(queue=queue)
         variant = type(self)(self._definition, self._tasks, self._backend)
         variant._overrides = overrides  # noqa: SLF001
         return variant
@@ -142,11 +150,16 @@ class Task(Generic[Arguments, Result]):
             body = encode(call)
         except (ValueError, RecursionError) as error:
             raise InvalidCall(f"the arguments of {task.name} are not plain JSON: {error}") from None
+        queue_name = overrides.queue or task.queue_name
+        key = overrides.key or task.key(task.options.key, args, kwargs)
         return Outgoing(
-            queue_name=task.queue_name,
+            queue_name=queue_name,
             call=call,
             body=body,
-            key=overrides.key or task.key(task.options.key, args, kwargs),
+            key=key,
+            has_declared_key=key is not None and overrides.key is None,
+            expires=task.expires,
+            unique=task.unique_id(queue_name, args, kwargs),
             may_get_own_key=True,
             dedup_id=call.dedup_id,
             delay=delay,

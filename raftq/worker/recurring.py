@@ -246,6 +246,12 @@ class _TickSender:
     async def _send(self, tick: int) -> None:
         schedule = self._schedule
         time = schedule.local_time(tick)
+        ttl = None
+        if schedule.expires_us is not None:
+            ttl = (tick + schedule.expires_us - self._now()) / SECOND_US
+            if ttl <= 0:
+                log.info("schedule %r: the tick of %s has expired", schedule.name, time.isoformat())
+                return
         headers = {"raftq-schedule": schedule.name, "raftq-scheduled-at": time.isoformat()}
         # Workers of different releases must agree on this text.
         dedup_id = f"{schedule.name}@{time.astimezone(UTC).isoformat()}"
@@ -257,6 +263,7 @@ class _TickSender:
             priority=schedule.priority,
             timestamp=time,
             deliver_at=(tick + mocked_offset()) / SECOND_US,  # `send` subtracts a test's offset.
+            ttl=ttl,
             dedup_id=dedup_id,
             acks="quorum",
         )

@@ -87,6 +87,8 @@ class Schedule:
         self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND_US + 1
         self.has_key_per_tick = False
         """Internal: without `key`, a tick's dedup id is also its key, and selects the same partition."""
+        self.expires_us: int | None = None
+        """Internal: a tick's time to live, from when it is due."""
         self.adapt_to: Callable[[QueueSummary], None] | None = None
         """Internal: gets the queue before each tick, and may set `priority` and `has_key_per_tick`."""
 

@@ -8,17 +8,18 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftq.client.api import QueueClient
+from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.jobs.core.calls import Call, level_of
 from raftq.jobs.core.settings import Settings
-from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX
 from raftq.parsing import Size, parse_size
 from raftq.queue_options import KEY_OPTIONS
 
@@ -29,6 +30,12 @@ NOT_ORDERED_BY_KEY: Final = (
     "is not ordered by key, so two workers can run tasks with one key at once; use a new queue "
     'with "ordering": "key"'
 )
+
+APPLICATION_LABEL: Final = "raftq-jobs"
+"""The label of a queue that `Jobs` has created. Its value is the `queue_prefix`."""
+
+_INSTANT_SECONDS: Final = 1 / SECOND_US
+"""The shortest delay or time to live. To a queue, 0 means its own."""
 
 _REFRESH_WAIT_SECONDS: Final = 2.0
 """The call is stored by then, so an outage of the metadata must not hold up its sender for long."""
@@ -53,6 +60,12 @@ class Outgoing(NamedTuple):
     delay: float | None = None
     """Seconds by the cluster's clock, in place of the call's `run_after`."""
     acks: str | None = None
+    has_declared_key: bool = False
+    """The key is its task's, so a queue that would ignore it must not get the call."""
+    expires: float | None = None
+    """Seconds from when it is due until it expires."""
+    unique: str | None = None
+    """A hash of its queue, its task and its `unique` value."""
 
 
 class TaskQueues:
@@ -94,19 +107,77 @@ class TaskQueues:
 
     async def _send(self, outgoing: Outgoing) -> Receipt:
         queue = await self.summary(outgoing.queue_name)
-        call, key = outgoing.call, outgoing.key
-        if key is None and outgoing.may_get_own_key and is_ordered_by_key(queue):
-            # Duplicates need one key, because it selects the partition.
-            key = (call.dedup_id or call.id or "").encode()
+        call = outgoing.call
+        if outgoing.has_declared_key:
+            self.require_keys(queue, call.task)
+        timing = _timing(queue, outgoing)
         return await self._client.send(
             queue.name,
             outgoing.body,
-            key=key,
+            key=_key_in(queue, outgoing),
             priority=level_in(queue, call.priority),
-            delay=outgoing.delay,
-            deliver_at=call.run_after if outgoing.delay is None else None,
+            delay=timing.delay,
+            deliver_at=timing.deliver_at,
+            ttl=timing.ttl,
             dedup_id=outgoing.dedup_id,
             acks=outgoing.acks,
+        )
+
+    async def send_many(
+        self, queue_name: str, calls: Sequence[Outgoing]
+    ) -> list[Receipt | RaftqError]:
+        """Return each call's receipt or error. It tries again only if none can have been stored."""
+        results = await self._send_many_once(queue_name, calls)
+        if all(isinstance(each, RaftqError) and deserves_second_try(each) for each in results):
+            return await self._send_many_once(queue_name, calls)
+        return results
+
+    async def _send_many_once(
+        self, queue_name: str, calls: Sequence[Outgoing]
+    ) -> list[Receipt | RaftqError]:
+        try:
+            receipts = await self._send_many(await self.summary(queue_name), calls)
+        except RaftqError as error:
+            if isinstance(error, _MAY_BE_OUTDATED):
+                self.forget(queue_name)
+            return [error.by_position.get(position, error) for position in range(len(calls))]
+        if self.is_stale(queue_name):
+            await self.refresh(queue_name)
+        return list(receipts)
+
+    async def _send_many(self, queue: QueueSummary, calls: Sequence[Outgoing]) -> Sequence[Receipt]:
+        if keyed := next((each for each in calls if each.has_declared_key), None):
+            self.require_keys(queue, keyed.call.task)
+        timings = [_timing(queue, each) for each in calls]
+        if any(each.delay for each in timings):  # One send cannot have both delays and times.
+            timings = [each.as_delay() for each in timings]
+        return await self._client.send_many(
+            queue.name,
+            [each.body for each in calls],
+            keys=_column([_key_in(queue, each) for each in calls]),
+            priority=[level_in(queue, each.call.priority) for each in calls],
+            delay=_column([each.delay for each in timings]),
+            deliver_at=_column([each.deliver_at for each in timings]),
+            ttl=_column([each.ttl for each in timings]),
+            dedup_id=_column([each.dedup_id for each in calls]),
+            acks=calls[0].acks,
+        )
+
+    def require_keys(self, queue: QueueSummary, task_name: str) -> None:
+        """Raises: InvalidArgument if the queue ignores keys only because its creator knew of none.
+
+        Programs may rely on a queue without the label, or on an order that their settings choose.
+        """
+        if uses_keys(queue) or application_of(queue) is None:
+            return
+        queue_name = self.settings.queue_name(queue.name)
+        given = self.settings.given_for(queue_name)
+        if given.get("ordering", "key") != "key" or given.get("semantics") == "sqs":
+            return
+        raise InvalidArgument(
+            f"{task_name} declares a key, but the queue {queue.name!r} is not ordered by key: the "
+            "process that created it had no task with one. Give the task a new queue, with "
+            f'queue="{queue_name}-keyed" and Jobs(queues={{"{queue_name}-keyed": {{"ordering": "key"}}}})'
         )
 
     def known(self, queue_name: str) -> QueueSummary | None:
@@ -141,6 +212,52 @@ class TaskQueues:
             self._checked_ids[queue_name] = queue.id
             _warn_of_fixed_options(self.settings.log, queue, wanted)
         return queue
+
+
+class _Timing(NamedTuple):
+    """The options of a send that say when its message is due, and when it expires."""
+
+    delay: float | None = None
+    deliver_at: float | None = None
+    ttl: float | None = None
+
+    def as_delay(self) -> "_Timing":
+        if self.deliver_at is None:
+            return self
+        return _Timing(delay=max(self.deliver_at - time.time(), _INSTANT_SECONDS), ttl=self.ttl)
+
+
+def _timing(queue: QueueSummary, outgoing: Outgoing) -> _Timing:
+    """A time to live starts at the send, so it includes the wait until the call is due."""
+    delay = outgoing.delay
+    deliver_at = outgoing.call.run_after if delay is None else None
+    if outgoing.expires is None:
+        return _Timing(delay, deliver_at)
+    if deliver_at is None:
+        wait = delay or queue.config.get("delay_us", 0) / SECOND_US
+    else:
+        wait = deliver_at - time.time()
+    ttl = min(wait + outgoing.expires, DELAY_MICROS_MAX // SECOND_US)
+    if ttl <= 0:  # It has expired already, so it must not be ready even for an instant.
+        return _Timing(delay=_INSTANT_SECONDS, ttl=_INSTANT_SECONDS)
+    return _Timing(delay, deliver_at, ttl)
+
+
+def _key_in(queue: QueueSummary, outgoing: Outgoing) -> bytes | None:
+    if outgoing.key is None and outgoing.may_get_own_key and is_ordered_by_key(queue):
+        # Duplicates need one key, because it selects the partition.
+        return (outgoing.call.dedup_id or outgoing.call.id or "").encode()
+    return outgoing.key
+
+
+def _column(values: list[Any]) -> list[Any] | None:
+    """An option that no call has is left out, because some queues refuse even an empty column."""
+    return values if any(values) else None
+
+
+def application_of(queue: QueueSummary) -> str | None:
+    """The prefix of the `Jobs` that has created the queue, if it has the label."""
+    return queue.options.get("labels", {}).get(APPLICATION_LABEL)
 
 
 async def provide_queue(

@@ -69,6 +69,10 @@ class ResultLog:
             borrow_key(self._client, found.name, settings.queues_with_keys)
         return found
 
+    def forget(self) -> None:
+        """Have the next `provide` look again."""
+        self._log = None
+
     async def check_access(self) -> None:
         """Raises: AccessDenied if this client cannot write."""
         await check_may_send(self._client, self.name)
@@ -140,7 +144,7 @@ def _problem(results: QueueSummary, encrypted_queues: list[str]) -> str | None:
     if not results.config.get("index_keys"):
         return "lacks index_keys; delete it, or use another queue_prefix"
     if results.config.get("keep_last"):  # A job's records can arrive in any order.
-        return f"has keep_last, which would remove results; remove that with `raftq queue update {results.name}`"
+        return f"has keep_last, which would remove results; remove that with `raftq queue update {results.name} --keep-last 0`"
     if encrypted_queues and not results.config.get("encrypted"):
         return (
             f"was created without encryption, but the queue {encrypted_queues[0]!r} is encrypted; "

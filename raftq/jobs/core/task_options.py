@@ -85,16 +85,19 @@ class Declaration:
     def check_templates(self) -> None:
         """Raises: InvalidArgument if a template names an argument that the task does not take."""
         for name in _TEMPLATES:
-            for field in _fields(getattr(self.options, name), name):
-                known = self._signature().parameters
-                takes_any = any(each.kind is Parameter.VAR_KEYWORD for each in known.values())
-                if field.isidentifier() and field not in known and not takes_any:
-                    raise InvalidArgument(
-                        f"{name} names {field!r}, which is no argument of the task"
-                    )
+            self._check_template(getattr(self.options, name), name)
+
+    def _check_template(self, template: object, name: str) -> None:
+        for field in _fields(template, name):
+            known = self._signature().parameters
+            takes_any = any(each.kind is Parameter.VAR_KEYWORD for each in known.values())
+            if field.isidentifier() and field not in known and not takes_any:
+                raise InvalidArgument(f"{name} names {field!r}, which is no argument of the task")
 
     def key(self, template: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes | None:
         """The key of one call. Raises: InvalidArgument."""
+        if template is None:
+            return None
         key = self._render(template, "key", args, kwargs)
         check_extras([key], None)
         return key

@@ -1,0 +1,111 @@
+"""The public `Batch`, which collects calls and sends them together."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, ParamSpec, Self
+
+from raftq.client.options import shown
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.jobs.core.queues import Outgoing
+from raftq.jobs.definitions import Registry
+from raftq.jobs.job import Backend, Job, Tracker
+from raftq.jobs.task import Task
+
+Arguments = ParamSpec("Arguments")
+
+_NAMED_MAX: Final = 10
+
+
+class Batch:
+    """Calls that are sent when their `with` or `async with` block ends. `Jobs.batch` returns it.
+
+    After an exception in the block, nothing is sent. Sending is not atomic: if it raises a
+    `RaftqError`, `failed` has the positions of the unconfirmed calls, counted from 0, and `outcome`
+    says whether any of those may be stored.
+
+    Attributes:
+        jobs: After the block, the job of each confirmed call, in the order of `add`.
+    """
+
+    def __init__(self, tasks: Registry, backend: Callable[[], Backend]) -> None:
+        self.jobs: list[Job[Any]] = []
+        self._tasks = tasks
+        self._backend = backend
+        self._calls: list[Outgoing] = []
+        self._is_open = False
+        self._is_used = False
+
+    def add(
+        self, task: Task[Arguments, Any], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+    ) -> None:
+        """Check and encode a call, without waiting. Later changes to its arguments have no effect.
+
+        Args:
+            task: A task of the same `Jobs`, or the result of its `using`.
+            *args: The task's positional arguments.
+            **kwargs: Its keyword arguments.
+
+        Raises:
+            InvalidCall: As for `Task.enqueue`.
+            InvalidArgument: It is not such a task, or this is outside the block.
+        """
+        if not self._is_open:
+            raise InvalidArgument("add calls inside the block: `with jobs.batch() as batch:`")
+        if not isinstance(task, Task) or task._tasks is not self._tasks:  # noqa: SLF001
+            raise InvalidArgument(
+                f"a batch takes a task of its own `Jobs`, and then the arguments, not {shown(task)}"
+            )
+        self._calls.append(task._outgoing(args, kwargs))  # noqa: SLF001
+
+    def __enter__(self) -> Self:
+        if self._is_used:
+            raise InvalidArgument("a batch is used once; call `jobs.batch()` for another")
+        self._is_open = self._is_used = True
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        calls = self._close()
+        if calls and error_type is None:
+            backend = self._backend()
+            self._finish(calls, backend.run(backend.send_many(calls)), backend)
+
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        calls = self._close()
+        if calls and error_type is None:
+            backend = self._backend()
+            self._finish(calls, await backend.run_async(backend.send_many(calls)), backend)
+
+    def _close(self) -> list[Outgoing]:
+        self._is_open = False
+        calls, self._calls = self._calls, []
+        return calls
+
+    def _finish(
+        self, calls: list[Outgoing], results: Sequence[Tracker | RaftqError], backend: Backend
+    ) -> None:
+        errors: dict[int, RaftqError] = {}
+        for position, result in enumerate(results):
+            if isinstance(result, RaftqError):
+                errors[position] = result
+            else:
+                self.jobs.append(Job(result, backend, self._tasks))
+        if errors:
+            raise _unconfirmed(calls, errors) from errors[min(errors)]
+
+
+def _unconfirmed(calls: list[Outgoing], errors: dict[int, RaftqError]) -> RaftqError:
+    """One error for the batch, of the first one's type. It omits arguments, which may be secret."""
+    positions = tuple(errors)
+    first = errors[positions[0]]
+    names = [f"{position} ({calls[position].call.task})" for position in positions[:_NAMED_MAX]]
+    if len(positions) > _NAMED_MAX:
+        names.append("and the others in `failed`")
+    may_be_stored = any(error.outcome == "unknown" for error in errors.values())
+    return type(first)(
+        f"{first}. Unconfirmed calls of the batch, {len(errors)} of {len(calls)}: {', '.join(names)}",
+        outcome="unknown" if may_be_stored else "not_applied",
+        retry_after=first.retry_after,
+        failed=positions,
+    )

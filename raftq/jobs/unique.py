@@ -1,0 +1,109 @@
+"""Lets a waiting job absorb later calls with the same `unique` value.
+
+The log of results holds a token for each value. A call is sent with the newest token as its dedup
+id, so the queue makes one job of all such calls. A sender that finds this job no longer waiting
+replaces the token, and sends again. Workers take no part.
+
+Rules:
+1. A token locks nothing. One without a job, as after a sender's crash, is used by the next call.
+   If the log forgets a token or the queue its id, there is one job more, and never one fewer.
+2. A job absorbs a call only if it starts after the call has begun; otherwise it may have read old
+   data. Either it is seen waiting, or its token is newer than the call. So two sends always suffice.
+3. A token is replaced on the condition that it is still the newest, so racing senders make one job.
+"""
+
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from raftq.client.client import BaseClient
+from raftq.client.producing.receipts import Receipt
+from raftq.errors import Conflict, QueueNotFound
+from raftq.jobs.core.calls import encode
+from raftq.jobs.core.queues import Outgoing, TaskQueues
+from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.definitions import Registry
+
+
+class Sent(NamedTuple):
+    """A confirmed call, as it was sent."""
+
+    outgoing: Outgoing
+    receipt: Receipt
+
+
+class _Token(NamedTuple):
+    """A value's newest token, if it has one, and the version of its key in the log."""
+
+    text: str | None
+    version: int | None
+
+
+class UniqueSender:
+    """Sends calls that have a `unique` value."""
+
+    def __init__(
+        self, client: BaseClient[Any], queues: TaskQueues, results: ResultLog, tasks: Registry
+    ) -> None:
+        self._tasks = tasks
+        self._client = client
+        self._queues = queues
+        self._results = results
+
+    async def send(self, outgoing: Outgoing) -> Sent:
+        """Raises: RaftqError."""
+        try:
+            return await self._send(outgoing)
+        except QueueNotFound:  # The second try creates the log again.
+            self._results.forget()
+        return await self._send(outgoing)
+
+    async def _send(self, outgoing: Outgoing) -> Sent:
+        await self._results.provide([outgoing.queue_name])
+        key = f"unique:{outgoing.unique}".encode()
+        token = await self._read(key)
+        if token.text is not None:
+            sent = await self._send_with(outgoing, token.text)
+            if not sent.receipt.duplicate or await self._will_start(sent):
+                return sent
+        assert outgoing.call.id is not None
+        return await self._send_with(outgoing, await self._replace(key, token, outgoing.call.id))
+
+    async def _read(self, key: bytes) -> _Token:
+        history = await self._client.read_key(self._results.name, key, limit=1, reverse=True)
+        text = history.messages[0].body.decode() if history.messages else None
+        return _Token(text, history.version)
+
+    async def _replace(self, key: bytes, old: _Token, proposal: str) -> str:
+        """Return a token that was written after `old` was read: the proposal, or another sender's."""
+        newest = old
+        while newest.text is None or newest.text == old.text:
+            try:
+                await self._client.append(
+                    self._results.name,
+                    [proposal.encode()],
+                    keys=key,
+                    expected_versions={key: newest.version},
+                )
+            except Conflict:
+                newest = await self._read(key)
+            else:
+                return proposal
+        return newest.text
+
+    async def _send_with(self, outgoing: Outgoing, token: str) -> Sent:
+        call = replace(outgoing.call, dedup_id=token)
+        outgoing = outgoing._replace(call=call, body=encode(call), dedup_id=token)
+        return Sent(outgoing, await self._queues.send(outgoing))
+
+    async def _will_start(self, sent: Sent) -> bool:
+        """A job whose last attempt has died with its worker waits too, but only to be dead-lettered.
+
+        It has more deliveries than its task's limit. That of a remote task may be as low as 1.
+        """
+        queue = self._queues.settings.queue(sent.outgoing.queue_name)
+        [status] = await self._client.message_status(queue, sent.receipt)
+        task = self._tasks.get(sent.outgoing.call.task)
+        limit = 1 if task is None else task.options.delivery_limit
+        may_be_spent = limit is not None and status.delivery_count > limit
+        return status.state in {"ready", "delayed"} and not may_be_spent
