@@ -267,7 +267,9 @@ def read_header(data: Buffer) -> Header:
     # This runs several times per batch. Most batches have only bodies, keys and a single time, and
     # for them the full validation reduces to these checks.
     if (
-        codec or flags > KEYS or delay or ttl or min_due or max_due or min_expire or max_expire
+        codec or flags > KEYS or min_due or max_due or min_expire or max_expire
+        or (delay and not 0 < delay <= DELAY_MICROS_MAX)
+        or (ttl and not 0 < ttl <= DELAY_MICROS_MAX)
         or magic != MAGIC
         or version != FORMAT_VERSION
         or payload_bytes != size - HEADER_BYTES

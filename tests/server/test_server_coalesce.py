@@ -6,6 +6,7 @@ import pytest
 from support.server_world import QUIET, World, read_bodies
 
 from raftq.errors import (
+    InvalidArgument,
     MessageTooLarge,
     ProducerFenced,
     QueueFull,
@@ -112,6 +113,27 @@ def test_each_reason_is_told_to_the_one_it_concerns(world, companies):
     assert "'full'" in str(no_room), "queues have names"
     assert isinstance(nowhere, QueueNotFound)
     assert read_bodies(client.read(queue)) == [*[b"first"] * 6, b"new"]
+
+
+def test_options_in_headers_are_coalesced_and_refused_only_where_unsupported(world, companies):
+    client = world.connect(world.leader(1))
+    ranked = client.create("ranked", partitions=1, priorities=10)
+    timed = client.create("timed", partitions=1, ordering="timestamp", reorder_window=1)
+    options = [{"priority": 4}, {"delay_us": 10**9}, {"ttl_us": 10**9}]
+    for queue in ranked, timed:
+        known_producers(client, queue, len(options))
+    companies.clear()
+    asked = [
+        client.ask_publish(queue, [b"x"], producer=producer, sequence=1, **each)
+        for queue in (ranked, timed)
+        for producer, each in enumerate(options, 1)
+    ]
+    *accepted, with_priority, with_delay, with_ttl = answered(world, asked)
+    assert sum(companies) == len(asked)
+    assert [reply.base_offset for reply in (*accepted, with_ttl)] == [3, 4, 5, 3]
+    assert isinstance(with_priority, InvalidArgument)
+    assert isinstance(with_delay, InvalidArgument)
+    world.until(lambda: world.digests_agree(1))
 
 
 def test_a_producers_batches_keep_their_order_whatever_their_way(world, companies):

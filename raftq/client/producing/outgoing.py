@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from raftq.batch import Headers, dedup_hash, encode, encode_one, read_identity
+from raftq.batch import KEEPS_AGE, Headers, dedup_hash, encode, encode_one, read_identity
 from raftq.client.options import NOTHING, PLAIN, Extras, Shared
 from raftq.errors import RaftqError
 from raftq.ids import ClusterId, Offset, Partition, ProducerId, QueueId
@@ -106,11 +106,11 @@ def stored_batch(
 
 
 class OutgoingBatch:
-    """Messages for one partition that share their `Shared` options."""
+    """Messages for one partition whose `Shared` options differ at most in their durations."""
 
     __slots__ = (
-        "_waiters", "bodies", "count", "data", "dedup", "due", "epoch", "error", "expire", "full",
-        "gap", "headers", "is_bounded", "is_done", "is_plain", "is_unknown",
+        "_differing", "_waiters", "bodies", "count", "data", "dedup", "due", "epoch", "error",
+        "expire", "full", "gap", "headers", "is_bounded", "is_done", "is_plain", "is_unknown",
         "keys", "priorities", "producer", "published", "sent", "sent_us", "sequence", "shared",
         "size", "submitted", "time", "times", "unanswered", "until",
     )  # fmt: skip
@@ -128,6 +128,8 @@ class OutgoingBatch:
         self.priorities: list[int] | None = None
         self.dedup: list[bytes | None] | None = None
         self.shared = shared
+        self._differing: dict[int, Shared] = {}
+        """By position, the options of messages whose delay or time to live is not that of `shared`."""
         self.is_plain = shared == NOTHING
         """Whether it holds nothing but bodies."""
         self.size = 0
@@ -173,6 +175,34 @@ class OutgoingBatch:
         self.is_unknown = False
         self.unanswered.clear()
         self.sent_us = 0
+
+    def accepts(self, other: Shared) -> bool:
+        """Whether a message with options other than `shared` may join."""
+        shared = self.shared
+        return (
+            other.acks == shared.acks
+            and other.refusable == shared.refusable
+            # A queue that refuses delays takes one of 0, which must not fail with the others.
+            and bool(other.delay_us) == bool(shared.delay_us)
+            # This value has its meaning only in a batch's header.
+            and KEEPS_AGE not in (other.ttl_us, shared.ttl_us)
+        )
+
+    def set_next_durations(self, options: Shared) -> None:
+        """Give the next message that is added the delay and time to live of `options`."""
+        self._differing[len(self.bodies)] = options
+
+    def _move_durations_to_columns(self) -> None:
+        """A duration that differs leaves the header, where a time to live would cap the longer ones."""
+        shared = self.shared
+        options = [self._differing.get(position, shared) for position in range(len(self.bodies))]
+        if any(each.delay_us != shared.delay_us for each in options):
+            self.due = [each.delay_us for each in options]
+            self.shared = self.shared._replace(delay_us=0)
+        if any(each.ttl_us != shared.ttl_us for each in options):
+            self.expire = [each.ttl_us for each in options]
+            self.shared = self.shared._replace(ttl_us=0)
+        self._differing.clear()
 
     def add(self, body: bytes, key: bytes | None, headers: Headers | None, extras: Extras) -> int:
         """Add one message and return its position."""
@@ -238,6 +268,8 @@ class OutgoingBatch:
                 time=self.time,
             )
             return self.data
+        if self._differing:
+            self._move_durations_to_columns()
         times, dedup = self.times, self.dedup
         self.data = encode(
             self.bodies,

@@ -8,7 +8,8 @@ Rules:
 2. The key selects the partition, or else the dedup id. Other batches go round-robin over the open
    partitions. They skip dead groups, and move away from one only if certainly not stored there.
 3. A message that any node would refuse is refused before it joins a batch. Options that depend on
-   the queue (`Shared`) are batched only with messages that have the same ones.
+   the queue (`Shared`) are batched only with messages that have the same ones. Their delays and
+   times to live may differ.
 4. A named producer opens every partition, continues its sequence numbers, and fences older
    producers of that name. An unnamed one has a random id for each partition.
 """
@@ -440,8 +441,11 @@ class Producer:
         outbox = self._outboxes[partition]
         batch = outbox.open
         if batch is not None and batch.shared != shared:
-            self._seal(outbox)
-            batch = None
+            if batch.accepts(shared):
+                batch.set_next_durations(shared)
+            else:
+                self._seal(outbox)
+                batch = None
         if batch is None:
             batch = outbox.open = self._batch(shared)
             self._schedule(outbox)

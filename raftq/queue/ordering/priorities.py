@@ -133,6 +133,15 @@ class PriorityLevel(FifoQueue):
         self.messages -= stop - start - self.count_new(start, stop)
         self._advance()
 
+    def publish_others(self, start: int, stop: int) -> None:
+        """`publish` for a range without messages of this level, which need not be searched."""
+        if self.first == self.last:
+            self.first = self.last = stop
+        elif start == self.last:
+            self.last = stop
+        else:
+            self.publish(start, stop)
+
     def _trimmed(self, start: int, stop: int) -> tuple[int, int]:
         """The range from this level's first message in [start, stop) to its last."""
         start = self._level_of.find(self._level, start, stop)
@@ -262,8 +271,13 @@ class PriorityQueue:
         return self.messages
 
     def publish(self, start: int, stop: int) -> None:
-        for fifo in self._fifos:
-            fifo.publish(start, stop)
+        first_level = self._level_of.get(start) if start < stop else 0
+        is_mixed = self._level_of.count(first_level, start, stop) < stop - start
+        for level, fifo in enumerate(self._fifos):
+            if is_mixed or level == first_level:
+                fifo.publish(start, stop)
+            else:
+                fifo.publish_others(start, stop)
 
     def postpone(self, start: int, stop: int) -> None:
         """Delayed messages are not tracked until `wake`."""

@@ -81,6 +81,7 @@ from raftq.queue.producing.apply_budget import (
     takers_micros,
 )
 from raftq.queue.producing.conditions import Conditions
+from raftq.queue.producing.delivery_options import check_options
 from raftq.queue.producing.gaps import declared_gap
 from raftq.queue.producing.key_placement import misplaced_key
 from raftq.queue.producing.publish import check_batch, message_sizes
@@ -403,7 +404,7 @@ class QueueAdmission:
         return Admitted(self._take(batch, key, partition, tail, index, size))
 
     def stamp_plain(self, batch: Header, index: Index) -> bytes | None:
-        """The fast path of `admit`, for an uncompressed batch without delivery options: return its stamp.
+        """The fast path of `admit`, for an uncompressed batch without option columns: return its stamp.
 
         None means that the caller must use `admit`. That is always so without a producer, or with a size
         limit or `index_keys`.
@@ -416,7 +417,9 @@ class QueueAdmission:
         config = partition.config
         if config.max_messages or config.max_bytes or batch.body_bytes > config.max_message_bytes:
             return None
-        if partition.versions is not None:
+        if partition.versions is not None or batch.ttl == KEEPS_AGE:
+            return None
+        if (batch.priority or batch.delay) and check_options(batch, config) is not None:
             return None
         if not batch.producer or self._activation or _too_many_spans(partition):
             return None

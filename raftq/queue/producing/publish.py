@@ -28,7 +28,7 @@ from raftq.queue.config import REJECT, QueueConfig
 from raftq.queue.consuming import eviction, fairness
 from raftq.queue.consuming.deliver import Arrivals
 from raftq.queue.effects import Effect, Result
-from raftq.queue.producing import delivery_options, overflow
+from raftq.queue.producing import delivery_options, header_options, overflow
 from raftq.queue.replies import Published
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -138,12 +138,14 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
 def predict_publish(
     state: State, stamp_header: bytes, body: Buffer, arrivals: Arrivals
 ) -> Published | None:
-    """The reply of `publish` after `arrivals`, to which it adds the batch; None unless it is plain."""
+    """The reply of `publish` after `arrivals`, to which it adds the batch; None if it has options."""
     (
         codec, flags, count, payload_bytes, queue, number, _, _, _, _, delay, ttl, priority, _,
     ) = _FIELDS.unpack_from(body)  # fmt: skip
     partition = state.partitions.get((queue, number))
-    if partition is None or not (partition.takes_plain and partition.config.is_predictable):
+    if partition is None or not partition.is_plain:
+        return None
+    if not (partition.takes_runs and partition.config.is_predictable):
         return None
     arrived, size_bound = arrivals.get(partition, (0, 0))
     offset = Offset(partition.next_offset + arrived)
@@ -174,13 +176,16 @@ def publish_plain(
 ) -> tuple[list[Published], tuple[Effect, ...]]:
     """Apply the run of plain publishes to one partition that begins at `start`; return replies and effects.
 
-    Equivalent to `publish` for each, at a third of the cost. There are no replies if the first does not
+    A plain publish is uncompressed, and any delivery options are in its header, not in columns. This is
+    equivalent to `publish` for each, at a third of the cost. There are no replies if the first does not
     qualify.
     """
     partition = None
     first = offset = 0
     found: list[tuple[Producer, int, int, tuple[int, int, int, int, int]]] = []
     sizes: list[int] = []
+    options: list[header_options.BatchOptions] = []
+    options_max = 0
     for header, body in islice(commands, start, None):
         if len(body) < HEADER_BYTES:
             break
@@ -190,16 +195,22 @@ def publish_plain(
         ) = _FIELDS.unpack_from(body)  # fmt: skip
         if partition is None:
             partition = state.partitions.get((queue, number))
-            if partition is None or not partition.takes_plain:
+            if partition is None or not partition.takes_runs:
                 break
             first = offset = partition.next_offset
         producer = partition.producers.get(producer_id)
         if (
-            producer is None or codec or flags >= DUE or delay or ttl or priority
+            producer is None or codec or flags >= DUE
             or queue != partition.queue or number != partition.number
             or header != encode_stamp(queue, number, Offset(offset), count, partition.arrival)
         ):  # fmt: skip
             break
+        if delay or ttl or priority or not partition.is_plain:
+            if not options:
+                options_max = header_options.batches_before_cleanup(state, partition)
+            if len(options) == options_max:
+                break
+            options.append((offset, count, delay, ttl, priority))
         found.append((producer, epoch, max_time, (sequence, count, offset, meta.index, checksum)))
         sizes.append(payload_bytes - columns_bytes(flags, count))
         offset += count
@@ -214,8 +225,13 @@ def publish_plain(
     counts = [batch[1] for _, _, _, batch in found]
     if partition.publish(counts, sizes):
         _thin(state, partition, counts)
+    if options:
+        header_options.apply_together(state, partition, options, meta.log_time)
     for subscription in partition.subscriptions.values():
-        subscription.ready_queue.publish(first, offset)
+        if options:
+            partition.enqueue(subscription, first, offset)
+        else:
+            subscription.ready_queue.publish(first, offset)
     # Build the replies without a Python call for each.
     rows = [(batch[2], batch[1], False, ()) for _, _, _, batch in found]
     return list(map(tuple.__new__, repeat(Published), rows)), partition.available

@@ -286,12 +286,12 @@ class Partition:
                 self.record(REMOVED, subscription, start, stop, reason)
 
     @property
-    def takes_plain(self) -> bool:
-        """Whether publishes without delivery options can use the bulk path, `publish_plain`."""
-        config = self.config
+    def takes_runs(self) -> bool:
+        """Whether publishes can use the bulk path, `publish_plain`, which reads no columns."""
+        config, traits = self.config, self.traits
         return (
-            self.is_plain
-            and not (config.max_bytes or config.index_keys)
+            (self.is_plain or (traits.keys is None and traits.times is None))
+            and not (self.is_fair or config.is_sqs or config.max_bytes or config.index_keys)
             and config.overflow == REJECT
         )
 

@@ -275,6 +275,11 @@ class PackedRows:
         found = self._last(self._chunks[at], key)
         return self._last(self._chunks[at - 1], key) if found is None and at else found
 
+    @property
+    def buffer_room(self) -> int:
+        """The number of added rows with which the buffer is full, and is applied to the chunks."""
+        return CHUNK_ROWS - len(self._buffer) if self._is_adding else CHUNK_ROWS
+
     def add(self, rows: Iterable[Row]) -> None:
         """Add rows whose keys are new."""
         if rows := list(rows):

@@ -65,6 +65,13 @@ class Schedule:
             for start, stop in _joined(rows):
                 self.waiting.add(start, stop)
 
+    def add_each(self, entries: Sequence[Entry]) -> None:
+        """`add`, with the same chunks in a snapshot as if the entries had been added one at a time."""
+        while entries:
+            room = min(self._by_time.packed.buffer_room, self._by_offset.packed.buffer_room)
+            self.add(entries[:room])
+            entries = entries[room:]
+
     def remove(self, entries: Sequence[Entry]) -> None:
         if entries:
             rows = _time_rows(entries)
@@ -148,6 +155,13 @@ class Schedule:
             self._scanned = entries[-1][2]
         else:
             self._scanned, self._clear_at = 0, max(_CLEARED_MIN, 2 * len(self))
+
+    def additions_before_cleanup(self, is_gone: Callable[[int, int], bool]) -> int:
+        """The number of needed entries that can be added before `forget_some` changes anything."""
+        first = self.first()
+        if self._scanned or (first is not None and is_gone(*first[1:])):
+            return 0
+        return max(self._clear_at - len(self), 0)
 
     def encoded(self) -> list[Any]:
         entries = _NO_ENTRIES

@@ -1,7 +1,7 @@
 """Coalesces small publishes from many producers into the next log entry.
 
 For a small batch, the request, proposal and callbacks cost the leader several times more than the
-data. So small quorum publishes without delivery options are collected per group. All that arrive
+data. So small quorum publishes without option columns are collected per group. All that arrive
 before the group builds its next entry enter it together (`host/proposals/coalesced.py`), and their
 responses are encoded in one loop.
 
@@ -90,10 +90,7 @@ class PublishCoalescer:
             acks, timeout_ms, publish, gap = requests.decode_publish(body)
             data = bytes(publish)
             header = batch.read_header(data)
-            if (
-                not header.producer or header.codec or header.flags >= batch.DUE
-                or header.delay or header.ttl or header.priority or gap
-            ):  # fmt: skip
+            if not header.producer or header.codec or header.flags >= batch.DUE or gap:
                 return False
             route = (header.queue, header.partition, acks)
             found = self._open.get(route) or self._open_route(route)

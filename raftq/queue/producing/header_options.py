@@ -1,0 +1,56 @@
+"""Applies the delays, times to live and priorities in the headers of consecutive batches, all at once.
+
+The state must be the one that `delivery_options.apply_options` leaves after each batch in turn, because
+older replicas apply the same entries that way.
+"""
+
+from collections.abc import Sequence
+
+from raftq import levels
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
+from raftq.queue.structures.schedule import Entry
+
+BatchOptions = tuple[int, int, int, int, int]
+"""A batch's first offset, message count, delay, time to live and priority."""
+
+
+def batches_before_cleanup(state: State, partition: Partition) -> int:
+    """The number of batches that `apply_together` may take next.
+
+    `apply_options` also drops finished messages from the schedules. A batch for which that changes
+    anything must go through it, or replicas would keep different entries.
+    """
+    # Without a subscription, a message may be finished as soon as it is published.
+    if not (partition.subscriptions and state.has(levels.CLEANUP_IN_STEPS)):
+        return 0
+    schedules = [partition.lifetimes, partition.arrivals]
+    if not partition.awaits_all_scheduled():
+        schedules.append(partition.scheduled)
+    return min([schedule.additions_before_cleanup(partition.is_gone) for schedule in schedules])
+
+
+def apply_together(
+    state: State, partition: Partition, batches: Sequence[BatchOptions], now: int
+) -> None:
+    """Record the batches' priorities, due times and expiries. The caller then enqueues the messages."""
+    config = partition.config
+    queue_delay, queue_ttl = config.delay_us, config.message_ttl_us
+    dues: list[Entry] = []
+    expiries: list[Entry] = []
+    priorities: list[int] = []
+    top = config.priorities - 1
+    for start, count, delay, ttl, priority in batches:
+        if delay or queue_delay:
+            dues.append((now + (delay or queue_delay), start, start + count))
+        if ttl or queue_ttl:
+            lifetime = min(ttl, queue_ttl) or ttl or queue_ttl
+            expiries.append((now + lifetime, start, start + count))
+        if partition.traits.levels is not None:
+            priorities += [min(priority, top)] * count
+    if partition.traits.levels is not None:
+        partition.traits.levels.append(priorities)
+    partition.lifetimes.add_each(expiries)
+    partition.scheduled.add_each(dues)
+    state.apply_cost += min(len(expiries), len(dues))
+    state.watch_schedules(partition)
