@@ -34,6 +34,7 @@ from raftq.jobs.task import AsyncTask, Task
 from raftq.jobs.testing import Recorded, RecordingBackend
 from raftq.parsing import Duration
 from raftq.worker import Worker
+from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.loading import is_async
 
 Arguments = ParamSpec("Arguments")
@@ -74,6 +75,10 @@ class Jobs:
         results_ttl: Seconds for which a result is kept. It applies when the log of results is created.
         results_options: More options for that log, such as `partitions` and `max_message_bytes`.
         unknown_task_timeout: Seconds for which a job waits for a worker that knows its task.
+        middleware: Functions that take a job's message and return a context manager, plain or async.
+            Each is entered around every task, the first one outermost, and outside a worker's own.
+        on_start: A plain or async function that each process of a worker calls before its first job.
+        on_stop: Called likewise after the last job.
         **client_options: Options of `AsyncClient`, such as `timeout` and `token`. Without
             `encryption_keys`, it reads `RAFTQ_ENCRYPTION_KEYS`.
 
@@ -91,6 +96,9 @@ class Jobs:
         results_ttl: Duration = "1d",
         results_options: Mapping[str, Any] | None = None,
         unknown_task_timeout: Duration = "1h",
+        middleware: Sequence[Middleware] = (),
+        on_start: Hook | None = None,
+        on_stop: Hook | None = None,
         **client_options: Unpack[ClientOptions],
     ) -> None:
         self._given: dict[str, Any] = {
@@ -105,6 +113,8 @@ class Jobs:
         }
         self._settings = Settings.read(self._given)
         self._settings.queue(RESULTS_LOG)  # It checks the prefix.
+        self._hooks = Hooks.read(middleware, on_start, on_stop)
+        self._hooks.check(allows_async_middleware=True)
         self._configured: dict[str, Any] = {}
         """The arguments of `configure`, which handler processes repeat."""
         self.app_module: str | None = None
@@ -346,7 +356,7 @@ class Jobs:
         settings = self._settings_with(connection)
         more_schedules = worker_options.pop("schedules", ())
         return Worker(
-            JobHandler(settings, self._tasks, plan),
+            JobHandler(settings, self._tasks, plan, hooks=self._hooks),
             [settings.queue(name) for name in names],
             url=settings.url,
             schedules=[*(each.schedule for each in schedules), *more_schedules],
@@ -391,9 +401,13 @@ class Jobs:
     def testing(self) -> Iterator[Recorded]:
         """Record each `enqueue` of the block, in every thread, and run none until `drain`.
 
-        It needs no cluster. Schedules, time limits and a worker's middleware do not apply.
+        It needs no cluster. The application's middleware runs. Schedules, time limits, `on_start` and
+        `on_stop` do not apply.
         """
-        outer, recording = self._recording, RecordingBackend(self._settings, self._tasks)
+        outer, recording = (
+            self._recording,
+            RecordingBackend(self._settings, self._tasks, self._hooks),
+        )
         self._recording = recording
         try:
             yield recording.recorded
@@ -440,7 +454,7 @@ def _load_handler(
         import_module(each)
     jobs: Jobs = getattr(import_module(module), name)
     jobs.configure(**configured)
-    return JobHandler(jobs.settings, jobs._tasks, WorkerPlan())  # noqa: SLF001
+    return JobHandler(jobs.settings, jobs._tasks, WorkerPlan(), hooks=jobs._hooks)  # noqa: SLF001
 
 
 def _check_worker_options(options: Mapping[str, Any]) -> None:

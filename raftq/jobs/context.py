@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 from raftq.client.blocking.message import BlockingMessage
@@ -11,7 +12,7 @@ from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument
 from raftq.parsing import Duration
-from raftq.worker.logs import describe
+from raftq.worker.logs import describe, log
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,3 +79,22 @@ def running(context: Context) -> Iterator[None]:
         yield
     finally:
         _running.reset(token)
+
+
+def warn_if_waiting_in_task(awaited_task: str, seconds: float | None) -> None:
+    """Called before a wait of at most `seconds` for a result."""
+    context = _running.get(None)
+    if context is not None and seconds != 0:
+        queue = context.id.partition(":")[0]
+        _warn_once(context.task, queue, awaited_task)
+
+
+@lru_cache(1024)
+def _warn_once(task: str, queue: str, awaited_task: str) -> None:
+    log.warning(
+        "the task %r waits for the result() of %r, which can stop the worker of %r: it holds a slot "
+        "that the other job may need, and so can deadlock. Let that job enqueue the next step instead",
+        task,
+        awaited_task,
+        queue,
+    )

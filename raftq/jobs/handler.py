@@ -33,6 +33,7 @@ from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_threa
 from raftq.jobs.definitions import Definition, Registry
 from raftq.jobs.ids import JobId
 from raftq.jobs.outcomes import Outcome, trace_of
+from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import (
     JobEnding,
     JobOptions,
@@ -71,7 +72,12 @@ class _Attempt:
 class JobHandler(SupervisedHandler):
     """The `details` of its reports are the record of a success, or the traceback of a failure."""
 
-    def __init__(self, settings: Settings, tasks: Registry, plan: WorkerPlan) -> None:
+    allows_async_middleware = True
+
+    def __init__(
+        self, settings: Settings, tasks: Registry, plan: WorkerPlan, *, hooks: Hooks | None = None
+    ) -> None:
+        self.hooks = hooks or Hooks()
         self._settings = settings
         self._tasks = tasks
         self._plan = plan
@@ -150,6 +156,10 @@ class JobHandler(SupervisedHandler):
         return self._results.write_until_stored(queue_name, token, record, outcome.encode_short)
 
     # --- Where the tasks run -----------------------------------------------------------------
+
+    def is_async_job(self, name: str) -> bool:
+        task = self._tasks.get(name)
+        return task is not None and task.is_async
 
     @contextmanager
     def around_job(self, message: BaseMessage, report: JobReport) -> Iterator[None]:

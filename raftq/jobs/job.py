@@ -7,6 +7,7 @@ from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
 from raftq.errors import RaftqError
+from raftq.jobs.context import warn_if_waiting_in_task
 from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.definitions import Registry
 from raftq.jobs.outcomes import Ending, result_of
@@ -91,6 +92,7 @@ class Job(Generic[Result_co]):
             Timeout: The job has not ended in time. It goes on.
         """
         seconds = _seconds(timeout)
+        warn_if_waiting_in_task(self.task, seconds)
         return self._value(self._backend.run(self._tracker.wait(seconds)))
 
     async def aresult(self, timeout: Duration | None = None) -> Result_co:  # noqa: ASYNC109
@@ -100,6 +102,7 @@ class Job(Generic[Result_co]):
             timeout: As for `result`.
         """
         seconds = _seconds(timeout)
+        warn_if_waiting_in_task(self.task, seconds)
         return self._value(await self._backend.run_async(self._tracker.wait(seconds)))
 
     def cancel(self) -> bool:

@@ -1,25 +1,27 @@
 """The testing mode: it records calls, and runs them on demand, without a cluster."""
 
-import asyncio
-import inspect
 import time
-from collections.abc import Awaitable, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from contextvars import copy_context
+from collections.abc import Coroutine, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+from raftq.client.message import Nack
+from raftq.client.options import duration_us
+from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
 from raftq.errors import InvalidArgument, Timeout
+from raftq.ids import Offset
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.attempts import refuse_generator
 from raftq.jobs.core.calls import decode
 from raftq.jobs.core.queues import Outgoing, check_size
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Definition, Registry
+from raftq.jobs.draining import DrainLoop, RecordedMessage, RecordedSource, call_on_this_loop
 from raftq.jobs.ids import JobId, not_found
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, decode_outcome, trace_of
+from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
 
 Result = TypeVar("Result")
@@ -62,6 +64,7 @@ class _RecordedJob:
         self, job_id: JobId, outgoing: Outgoing, task: Definition, attempts_max: int
     ) -> None:
         self.id = str(job_id)
+        self._job_id = job_id
         self.task_name = task.name
         self.keeps_result = task.keep_result
         self.priority = outgoing.call.priority
@@ -93,24 +96,34 @@ class _RecordedJob:
         return Ending(self.now, self._outcome if self.keeps_result else None)
 
     @contextmanager
-    def attempt(self) -> Iterator[None]:
+    def attempt(self) -> Iterator[RecordedMessage]:
         """Wrap `call` and `succeed`. It passes on the error of a job that is dead."""
         deliveries = self.now.delivery_count + 1
         self.now = MessageStatus("in_flight", delivery_count=deliveries)
         context = Context(id=self.id, task=self.task_name, attempt=self._failures + 1, message=None)
+        source = RecordedSource(
+            self._job_id.queue, self.key, delivery_count=deliveries, failures=self._failures
+        )
+        message = RecordedMessage(self._body, Offset(self._job_id.offset), source)
         try:
             with running(context):
-                yield
+                yield message
         except BaseException as error:
-            if isinstance(error, Retry):
-                self._failures += error.count
-                if not self._attempts_max or self._failures < self._attempts_max:
-                    until = time.time() + error.delay
-                    self.now = MessageStatus("delayed", "", describe(error), deliveries, until)
-                    return
-            self.now = MessageStatus("dead", "rejected", describe(error), deliveries)
-            self._outcome = self._new_outcome().failed("rejected", describe(error), trace_of(error))
-            raise
+            self._fail(message.nacked or _nack_for(error), deliveries, trace_of(error))
+            if self.now.state not in UNFINISHED:
+                raise
+        else:
+            if message.nacked is not None:
+                self._fail(message.nacked, deliveries, "")
+
+    def _fail(self, nack: Nack, deliveries: int, trace: str) -> None:
+        self._failures += nack["count"]
+        if nack["reject"] or 0 < self._attempts_max <= self._failures:
+            self.now = MessageStatus("dead", "rejected", nack["reason"], deliveries)
+            self._outcome = self._new_outcome().failed("rejected", nack["reason"], trace)
+        else:
+            until = time.time() + duration_us(nack["delay"], "delay") / SECOND_US
+            self.now = MessageStatus("delayed", "", nack["reason"], deliveries, until)
 
     def call(self) -> object:
         call = decode(self._body)  # Each attempt gets arguments of its own.
@@ -136,6 +149,7 @@ class Recorded:
     """
 
     def __init__(self) -> None:
+        self._hooks = Hooks()
         self.calls: list[RecordedCall] = []
         self._jobs: dict[str, _RecordedJob] = {}
 
@@ -144,6 +158,7 @@ class Recorded:
 
         Higher priorities run first, and jobs with one key in order. A job that raises `Retry` runs again. Any other exception makes
         its job dead, and leaves this call, so that the test fails; call it again for the rest.
+        The async tasks and middleware of one call share an event loop.
 
         Args:
             delayed: Also run jobs that have a delay or have raised `Retry`, without waiting.
@@ -153,11 +168,11 @@ class Recorded:
             InvalidArgument: The jobs keep enqueueing more, or retry without end.
         """
         attempts = 0
-        for job in self._due(delayed=delayed, queue=queue):
-            attempts += 1
-            with job.attempt():
-                value = job.call()
-                job.succeed(_run_to_end(value) if inspect.isawaitable(value) else value)
+        with closing(DrainLoop()) as loop:
+            for job in self._due(delayed=delayed, queue=queue):
+                attempts += 1
+                with job.attempt() as message:
+                    job.succeed(loop.call(self._hooks, message, job.call))
         return attempts
 
     async def adrain(self, *, delayed: bool = True, queue: str | None = None) -> int:
@@ -170,9 +185,8 @@ class Recorded:
         attempts = 0
         for job in self._due(delayed=delayed, queue=queue):
             attempts += 1
-            with job.attempt():
-                value = job.call()
-                job.succeed(await value if inspect.isawaitable(value) else value)
+            with job.attempt() as message:
+                job.succeed(await call_on_this_loop(self._hooks, message, job.call))
         return attempts
 
     def _due(self, *, delayed: bool, queue: str | None) -> Iterator[_RecordedJob]:
@@ -205,8 +219,9 @@ class Recorded:
 class RecordingBackend:
     """A `Backend` whose coroutines never wait."""
 
-    def __init__(self, settings: Settings, tasks: Registry) -> None:
+    def __init__(self, settings: Settings, tasks: Registry, hooks: Hooks) -> None:
         self.recorded = Recorded()
+        self.recorded._hooks = hooks  # noqa: SLF001
         self._jobs = self.recorded._jobs  # noqa: SLF001 - the public class hides them from users.
         self._settings = settings
         self._tasks = tasks
@@ -260,14 +275,7 @@ class RecordingBackend:
         return job
 
 
-def _run_to_end(work: Awaitable[object]) -> object:
-    """Run an async task on a new event loop. That needs another thread if the caller's has one."""
-
-    async def main() -> object:
-        return await work
-
-    if asyncio._get_running_loop() is None:  # noqa: SLF001 - the documented form that does not raise.
-        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-            return runner.run(main())
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(copy_context().run, asyncio.run, main()).result()
+def _nack_for(error: BaseException) -> Nack:
+    if isinstance(error, Retry):
+        return Nack(delay=error.delay, reason=describe(error), count=error.count, reject=False)
+    return Nack(delay=0, reason=describe(error), count=True, reject=True)

@@ -5,6 +5,8 @@
                  (`raftq.client.consuming.scheduler` decides what starts)
     handlers     on the application's threads or event loop: calls the function
     hooks        middleware, `on_start` and `on_stop`
+    threads      the threads of plain handlers
+    async_steps  the async parts of a job that runs on a thread
     main_thread  gives that thread to the handler of a process with one slot
     jobs         options for single jobs, and the hook that stores their results
     burst        decides when a worker with `burst` stops

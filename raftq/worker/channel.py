@@ -128,6 +128,12 @@ class Alive(NamedTuple):
     is_cancelled: bool
 
 
+class SoftLimitExpired(NamedTuple):
+    """A handler is about to be interrupted, while the process has these subprocesses."""
+
+    subprocesses: set[int]
+
+
 class Lost(NamedTuple):
     """Another process died while it handled this message, and could not report the span."""
 
@@ -162,6 +168,8 @@ def encode(item: object) -> bytes:
             item = "done", job, reason, memory, is_rejected, retry_delay, details
         case Started(job):
             item = "started", job
+        case SoftLimitExpired(subprocesses):  # A worker from before an upgrade ignores a tuple.
+            item = "expired", subprocesses
     data = pickle.dumps(item)
     return _LENGTH.pack(len(data)) + data
 
@@ -176,6 +184,8 @@ def _decode(data: bytes | bytearray) -> Any:
                 return Done(job, reason, memory, JobReport(*report) if report else None)
             case "started", job:
                 return Started(job)
+            case "expired", subprocesses:
+                return SoftLimitExpired(subprocesses)
     return item
 
 

@@ -12,6 +12,7 @@ import pickle
 import signal
 import socket
 import sys
+import time
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
@@ -37,16 +38,19 @@ from raftq.worker.dispatch import Job, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, Submit, clean_up_loop, run_loop
 from raftq.worker.hooks import Hooks
-from raftq.worker.jobs import JobOptions, JobReport, flush
+from raftq.worker.jobs import JobOptions, JobReport, allows_async_middleware, flush
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
 from raftq.worker.recycling import resident_bytes
-from raftq.worker.watchdog import STOP_SIGNALS, kill_session
+from raftq.worker.soft_limits import before_expiry
+from raftq.worker.watchdog import STOP_SIGNALS, descendants, kill_session
 from raftq.worker.worker import refusing_workers
 
 _FLUSH_SECONDS: Final = 0.3
 _REPORT_SECONDS: Final = 1.0
+_LISTING_SECONDS: Final = 0.02
+"""Jobs whose limits expire within this time share one listing of the subprocesses, which is slow."""
 _CLEAN_UP_SECONDS: Final = 10.0
 """The worker kills this process sooner if it is in a hurry."""
 
@@ -109,10 +113,7 @@ class _RemoteSettler:
             if isinstance(source := message.source, _CopiedSource):
                 source.is_settled = True
                 notice = channel.SettleCall(source.job, 0, "settled", {})
-                if isinstance(self._worker, channel.DirectChannel):
-                    self._worker.send(notice)  # Or `Done` would overtake it.
-                else:
-                    self._loop.call_soon_threadsafe(self._worker.send, notice)
+                _send_from_thread(self._worker, self._loop, notice)
 
     def ack_nowait(self, message: BaseMessage) -> bool:
         del message
@@ -137,7 +138,7 @@ class _RemoteSettler:
 
 
 class _Server:
-    """Does what the worker asks for. All but `run_jobs` and `retire` runs on the I/O thread."""
+    """Does what the worker asks for. All but `run_jobs`, `retire` and `report_soft_limit` runs on the I/O thread."""
 
     def __init__(
         self,
@@ -165,6 +166,7 @@ class _Server:
         )
         self._running: dict[int, BaseMessage] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._next_listing = 0.0
 
     def run_jobs(self, jobs: channel.DirectChannel) -> None:
         """Runs on the main thread."""
@@ -180,6 +182,14 @@ class _Server:
 
     def retire(self) -> None:
         self._loop.call_soon_threadsafe(self._worker.send, channel.Retire())
+
+    def report_soft_limit(self) -> None:
+        """List the subprocesses now. The job may kill a shell, whose children are then hard to find."""
+        subprocesses: set[int] = set()
+        if time.monotonic() >= self._next_listing:
+            subprocesses = descendants(os.getpid(), session=True)
+            self._next_listing = time.monotonic() + _LISTING_SECONDS
+        _send_from_thread(self._worker, self._loop, channel.SoftLimitExpired(subprocesses))
 
     async def serve(self) -> None:
         self._worker.send(channel.HandlerLoaded())
@@ -243,6 +253,13 @@ class _Server:
         self._worker.send(channel.Alive(number, is_cancelled))
 
 
+def _send_from_thread(worker: _Sender, loop: asyncio.AbstractEventLoop, item: object) -> None:
+    if isinstance(worker, channel.DirectChannel):
+        worker.send(item)  # Or `Done` would overtake it.
+    else:
+        loop.call_soon_threadsafe(worker.send, item)
+
+
 def _is_unsettled(message: BaseMessage) -> bool:
     return isinstance(message.source, _CopiedSource) and not message.source.is_settled
 
@@ -259,7 +276,7 @@ def _load(setup: channel.Setup) -> tuple[Handler, Hooks]:
         if is_command:  # Only now, because any of these modules may configure logging.
             log_to_stderr()
     check_handler(handler)
-    hooks.check(handler)
+    hooks.check(allows_async_middleware=allows_async_middleware(handler))
     return handler, hooks
 
 
@@ -289,6 +306,7 @@ async def _serve(
         lambda: _Server(sender, runner, bridge, is_async(handler), reports_memory, on_exit)
     )
     bridge.run(server.requests.open(connection))
+    before_expiry.append(server.report_soft_limit)
     if setup.reports_dropped_lines:
         bridge.call(server.report_dropped_lines)
 

@@ -7,21 +7,22 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
 from functools import partial
-from queue import SimpleQueue
 from typing import Any, Final, TypeVar, Unpack
 
 from raftq.client import tracing
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.message import BaseMessage, Message, Nack, Settler
 from raftq.env.process import never_finalize
-from raftq.env.threads import is_patched
+from raftq.env.threads import is_patched, run_on_thread
 from raftq.parsing import Duration
+from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
 from raftq.worker.hooks import Hooks, Lifespan
-from raftq.worker.jobs import Postponed, around_job
+from raftq.worker.jobs import Postponed, SupervisedHandler, allows_async_middleware, around_job
 from raftq.worker.loading import Handler, is_async
 from raftq.worker.logs import describe, enable_loggers, escape, log
 from raftq.worker.shutdown import flush_output
+from raftq.worker.threads import HandlerThreads
 
 UserHandler = Callable[[Message], object] | Callable[[BlockingMessage], object]
 Submit = Callable[[Callable[[], None]], None]
@@ -39,8 +40,9 @@ async def run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Resu
 class HandlerRunner:
     """Runs an async handler on the loop that creates this object, and any other on threads.
 
-    The threads are daemons, unlike an executor's, so a hung handler cannot keep the process alive.
-    With `submit`, which passes work to the main thread, it starts none.
+    The async jobs of a plain handler run on that loop too, unless a middleware is plain: a lock that it
+    holds around one job would then stop them all.
+    With `submit`, which passes work to the main thread, it starts no threads.
     """
 
     is_isolated = False
@@ -56,22 +58,28 @@ class HandlerRunner:
         self.free = concurrency
         """Constant, because the dispatcher counts the running handlers."""
         self._handler = handler
-        self._hooks = hooks or Hooks()
+        self._supervised = handler if isinstance(handler, SupervisedHandler) else None
+        self._layers = [hooks or Hooks()]
+        if self._supervised is not None:
+            self._layers.insert(0, self._supervised.hooks)
+        self._middleware = Hooks([each for layer in self._layers for each in layer.middleware])
+        self._middleware_may_block = self._middleware.may_block
+        self._allows_async_middleware = allows_async_middleware(handler)
         self._lifespan: Lifespan | None = None
         self._process = os.getpid()
         self._loop = asyncio.get_running_loop()
         self._timeouts: dict[BaseMessage, asyncio.Timeout] = {}
-        self._tasks: dict[asyncio.Future[Outcome], asyncio.Task[Outcome]] = {}
+        self._tasks: dict[asyncio.Future[Outcome], asyncio.Task[None]] = {}
         self._awaited: set[asyncio.Task[Any]] = set()
-        """The tasks that run what plain handlers have returned."""
+        """The tasks that run the async parts of jobs on threads."""
         self._is_closed = False
         self._thread_spans: dict[BaseMessage, Any] = {}
         """The spans of running plain functions, which cannot be cancelled."""
-        self._jobs: SimpleQueue[tuple[Job, asyncio.Future[Outcome]] | None] = SimpleQueue()
         self._is_async = is_async(handler)
-        self._threads = 0 if submit or self._is_async or is_patched() else concurrency
-        for number in range(self._threads):
-            threading.Thread(target=self._serve, name=f"raftq-worker-{number}", daemon=True).start()
+        self._threads: HandlerThreads | None = None
+        if not (submit or self._is_async or is_patched()):
+            self._threads = HandlerThreads(concurrency)
+            self._submit = self._threads.submit
 
     async def open(self, wake: Callable[[], None], fail: Callable[[Exception], None]) -> None:
         del wake, fail  # Threads are always ready, and do not fail.
@@ -79,8 +87,8 @@ class HandlerRunner:
 
     async def run_on_start(self) -> None:
         """Raises: InvalidArgument if the hook fails."""
-        if self._hooks.on_start is not None or self._hooks.on_stop is not None:
-            self._lifespan = Lifespan(self._hooks)
+        if any(each.on_start is not None or each.on_stop is not None for each in self._layers):
+            self._lifespan = Lifespan(self._layers)
             was_enabled = not log.disabled
             await run_on(self._loop, self._lifespan.start())
             if was_enabled:  # The hook may have configured logging.
@@ -89,21 +97,24 @@ class HandlerRunner:
     def start(self, job: Job) -> asyncio.Future[Outcome]:
         """Called on the client's thread."""
         outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        if self._threads:
-            self._jobs.put((job, outcome))
-        elif self._submit is not None:
-            self._submit(partial(self._run, job, outcome))
-        elif self._is_async:
+        if self._runs_on_loop(job):
             outcome.add_done_callback(self._abandon_task)
             self._loop.call_soon_threadsafe(self._start_task, job, outcome)
+        elif self._submit is not None:
+            self._submit(partial(self._run, job, outcome))
         else:
             self._loop.call_soon_threadsafe(self._start_greenlet, job, outcome)
         return outcome
 
+    def _runs_on_loop(self, job: Job) -> bool:
+        if self._supervised is None or self._middleware_may_block:
+            return self._is_async
+        return self._supervised.is_async_job(job.options.name)
+
     async def is_stuck(self, job: Job, outcome: asyncio.Future[Outcome]) -> bool:
         assert job.time_limit is not None
         await asyncio.wait([outcome], timeout=job.time_limit)
-        if not outcome.done() and (self._is_async or job.message in self._timeouts):
+        if not outcome.done() and (self._runs_on_loop(job) or job.message in self._timeouts):
             await asyncio.wait([outcome], timeout=CANCEL_SECONDS)
         if outcome.done() or not job.is_unsettled(job.message):
             return False
@@ -134,8 +145,8 @@ class HandlerRunner:
     async def close(self, seconds: float) -> None:
         """Only `on_stop` gets the `seconds`, because a handler's thread cannot be stopped."""
         self._is_closed = True
-        for _ in range(self._threads):
-            self._jobs.put(None)
+        if self._threads is not None:
+            self._threads.close()
         if self._awaited:
             with suppress(RuntimeError):  # The handlers' loop has closed.
                 self._loop.call_soon_threadsafe(_cancel, self._awaited)
@@ -156,22 +167,19 @@ class HandlerRunner:
             await asyncio.wait(tasks, timeout=CANCEL_SECONDS / 2)
         await lifespan.stop()
 
-    def _serve(self) -> None:
-        while item := self._jobs.get():
-            self._run(*item)
-
     def _start_task(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
         if not outcome.cancelled():
-            task = self._tasks[outcome] = self._loop.create_task(self._call_async(job))
+            task = self._tasks[outcome] = self._loop.create_task(self._run_async(job, outcome))
             task.add_done_callback(partial(self._task_ended, outcome))
 
-    def _task_ended(self, outcome: asyncio.Future[Outcome], task: asyncio.Task[Outcome]) -> None:
+    async def _run_async(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
+        self._report(outcome, await self._call_async(job))
+
+    def _task_ended(self, outcome: asyncio.Future[Outcome], task: asyncio.Task[None]) -> None:
         del self._tasks[outcome]
-        with suppress(RuntimeError):  # It was abandoned, and the client's loop has closed.
-            if task.cancelled():
+        if task.cancelled():
+            with suppress(RuntimeError):  # It was abandoned, and the client's loop has closed.
                 outcome.get_loop().call_soon_threadsafe(outcome.cancel)
-            else:
-                outcome.get_loop().call_soon_threadsafe(_resolve, outcome, task.result())
 
     def _abandon_task(self, outcome: asyncio.Future[Outcome]) -> None:
         """Called on the client's thread."""
@@ -189,57 +197,48 @@ class HandlerRunner:
 
     def _run(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
         if not outcome.cancelled():
-            reason = self.call_here(job)
-            with suppress(RuntimeError):  # It was abandoned, and the client's loop has closed.
-                outcome.get_loop().call_soon_threadsafe(_resolve, outcome, reason)
+            self._report(outcome, self.call_here(job))
+
+    def _report(self, outcome: asyncio.Future[Outcome], reason: Outcome) -> None:
+        with suppress(RuntimeError):  # It was abandoned, and the client's loop has closed.
+            outcome.get_loop().call_soon_threadsafe(_resolve, outcome, reason)
 
     def call_here(self, job: Job) -> Outcome:
         """Run a plain handler on the calling thread."""
+        steps = AsyncSteps(lambda: self._loop, self._awaited, limit=partial(self._limited, job))
+        enter_async = steps.enter if self._allows_async_middleware else None
         try:
             with _span(job.message) as span, ExitStack() as stack:
                 if span is not None:
                     self._thread_spans[job.message] = span
                     tracing.name_task(span, job.name)
                 stack.enter_context(around_job(self._handler, job.message, job.report))
-                self._hooks.enter(stack, job.message)
+                self._middleware.enter(stack, job.message, enter_async)
                 stack.push(self._end_fork)
-                self._call_plain(job)
+                self._call_plain(job, steps)
         except BaseException as error:
             return self._outcome(job, error)
         finally:
             self._thread_spans.pop(job.message, None)
         return self._outcome(job, None)
 
-    def _call_plain(self, job: Job) -> None:
+    def _call_plain(self, job: Job, steps: AsyncSteps) -> None:
         """Keep this a frame of its own: freezegun gives real time to code near `threading`'s."""
         result = self._handler(job.message)
         if inspect.isawaitable(result):  # A lambda or decorator around an async function.
-            work = self._await_returned(result, job)
-            failure = asyncio.run_coroutine_threadsafe(work, self._loop).result()
-            if failure is not None:  # An exception with `__len__` can be false.
-                raise failure
-
-    async def _await_returned(self, result: Awaitable[object], job: Job) -> BaseException | None:
-        """Return the error. A future between threads would replace some errors, and lose their causes."""
-        task = asyncio.current_task()
-        assert task is not None
-        self._awaited.add(task)
-        try:
-            return await self._finish(result, job)
-        except (Exception, asyncio.CancelledError) as error:
-            return error
-        finally:
-            self._awaited.discard(task)
+            steps.finish(result)
 
     async def _call_async(self, job: Job) -> Outcome:
         try:
-            with _span(job.message):
+            with _span(job.message) as span, around_job(self._handler, job.message, job.report):
+                if span is not None:
+                    tracing.name_task(span, job.name)
                 # Middleware is entered within the time limit and left outside it, so that it sees
                 # the `TimeoutError` and not a cancellation.
                 async with AsyncExitStack() as stack:
-                    failure = await self._finish(self._enter_and_call(stack, job), job)
-                    if failure is not None:
-                        raise failure
+                    await self._limited(job, self._enter_and_call(stack, job))
+        except Postponed as postponed:
+            return await self._requeue(job, postponed)
         except BaseException as error:
             task = asyncio.current_task(self._loop)
             if isinstance(error, asyncio.CancelledError) and task and task.cancelling():
@@ -247,26 +246,31 @@ class HandlerRunner:
             return self._outcome(job, error)
         return self._outcome(job, None)
 
+    async def _requeue(self, job: Job, postponed: Postponed) -> Outcome:
+        try:
+            if postponed.requeue is not None:
+                await run_on_thread(postponed.requeue, name="raftq-requeue")
+        except Exception as error:
+            return self._outcome(job, error)
+        return self._outcome(job, postponed)
+
     async def _enter_and_call(self, stack: AsyncExitStack, job: Job) -> None:
-        await self._hooks.enter_async(stack, job.message)
+        await self._middleware.enter_async(stack, job.message)
         stack.push(self._end_fork)
         result = self._handler(job.message)
-        assert inspect.isawaitable(result), "the handler is async"
-        await result
+        if inspect.isawaitable(result):
+            await result
 
-    async def _finish(self, result: Awaitable[object], job: Job) -> BaseException | None:
+    async def _limited(self, job: Job, result: Awaitable[object]) -> None:
         try:
             async with asyncio.timeout(job.time_limit) as self._timeouts[job.message]:
                 await result
-        except (SystemExit, KeyboardInterrupt) as error:  # Leaving a task, they would end the loop.
-            return error
         except TimeoutError as error:
             if job.time_limit is not None and self._timeouts[job.message].expired():
                 raise TimeoutError(job.overdue_reason) from error.__cause__
             raise
         finally:
             self._timeouts.pop(job.message, None)
-        return None
 
     def _end_fork(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         """A fork must not leave the middleware, which would commit or close what its parent uses."""

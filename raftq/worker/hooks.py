@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import (
     AbstractAsyncContextManager,
@@ -12,16 +12,18 @@ from contextlib import (
     ExitStack,
 )
 from dataclasses import dataclass
+from functools import partial
 from queue import Queue, SimpleQueue
 from typing import Any, Final
 
 from raftq.env.threads import is_patched
 from raftq.errors import InvalidArgument
-from raftq.worker.loading import Handler, NamedHandler, check_call, is_async, loaded
+from raftq.worker.loading import check_call, is_async, loaded
 from raftq.worker.logs import describe, escape, log
 
 Middleware = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 Hook = Callable[[], object]
+EnterAsync = Callable[[ExitStack, AbstractAsyncContextManager[object]], None]
 _HookCall = tuple[Hook, Future[object]] | None
 
 _SLOW_START_SECONDS: Final = 30.0
@@ -30,22 +32,28 @@ _NEEDS_ASYNC: Final = "an async context manager needs a handler that is an `asyn
 
 @dataclass(frozen=True, slots=True)
 class Hooks:
-    """The hooks of a `Worker`, which documents them."""
+    """The hooks of a `Worker`, which documents them, or of an application."""
 
     middleware: Sequence[Middleware] = ()
     on_start: Hook | None = None
     on_stop: Hook | None = None
 
+    @classmethod
+    def read(cls, middleware: object, on_start: Hook | None, on_stop: Hook | None) -> "Hooks":
+        """Raises: InvalidArgument."""
+        if not isinstance(middleware, Iterable) or isinstance(middleware, str):
+            raise InvalidArgument(f"middleware is a list, not {type(middleware).__name__}")
+        return cls(list(middleware), on_start, on_stop)
+
     def loaded(self) -> "Hooks":
         """Import those that are given by name. Raises: InvalidArgument."""
         return Hooks([*map(loaded, self.middleware)], loaded(self.on_start), loaded(self.on_stop))
 
-    def check(self, handler: Handler) -> None:
+    def check(self, *, allows_async_middleware: bool) -> None:
         """Refuse a hook that would fail, or do nothing, each time."""
         for name, hook in ("on_start", self.on_start), ("on_stop", self.on_stop):
             if hook is not None:
                 check_hook(hook, name)
-        is_plain = not isinstance(handler, NamedHandler) and not is_async(handler)
         for each in self.middleware:
             if (
                 inspect.isgeneratorfunction(each)
@@ -57,18 +65,33 @@ class Hooks:
                     "`@contextlib.contextmanager` or `@contextlib.asynccontextmanager`"
                 )
             check_call(each, "a middleware", takes_message=True)
-            if is_plain and _is_only_async(each):
+            if not allows_async_middleware and _is_only_async(each):
                 raise InvalidArgument(f"{_NEEDS_ASYNC}: {each!r}")
 
-    def enter(self, stack: ExitStack, message: object) -> None:
+    @property
+    def may_block(self) -> bool:
+        """Whether any middleware may be plain, and so could hold up an event loop."""
+        return not all(
+            hasattr(each, "__aenter__") or _is_only_async(each) for each in self.middleware
+        )
+
+    def enter(
+        self, stack: ExitStack, message: object, enter_async: EnterAsync | None = None
+    ) -> None:
+        """Enter the middleware from a thread. Async ones fail without `enter_async`."""
         for each in self.middleware:
-            _enter(stack, each, each(message))
+            context = each(message)
+            is_plain = isinstance(context, AbstractContextManager)
+            if enter_async and not is_plain and isinstance(context, AbstractAsyncContextManager):
+                enter_async(stack, context)
+            else:
+                _enter(stack, each, context)
 
     async def enter_async(self, stack: AsyncExitStack, message: object) -> None:
         for each in self.middleware:
             context = each(message)
             if isinstance(context, AbstractAsyncContextManager):
-                await _enter_async(stack, context)
+                await enter_async_context(stack, context)
             else:
                 _enter(stack, each, context)
 
@@ -84,6 +107,8 @@ def check_hook(hook: Hook, name: str) -> None:
 
 
 def _is_only_async(middleware: Middleware) -> bool:
+    if isinstance(middleware, partial):
+        return _is_only_async(middleware.func)
     if isinstance(middleware, type):
         return hasattr(middleware, "__aenter__") and not hasattr(middleware, "__enter__")
     return inspect.isasyncgenfunction(inspect.unwrap(middleware))
@@ -103,7 +128,9 @@ def _enter(stack: ExitStack | AsyncExitStack, middleware: Middleware, context: o
     stack.push(leave)
 
 
-async def _enter_async(stack: AsyncExitStack, context: AbstractAsyncContextManager[object]) -> None:
+async def enter_async_context(
+    stack: AsyncExitStack, context: AbstractAsyncContextManager[object]
+) -> None:
     async def leave(*error: Any) -> None:
         await context.__aexit__(*error)
 
@@ -115,11 +142,11 @@ class Lifespan:
     """Calls `on_start`, and later `on_stop` if that has succeeded. It runs on the handlers' loop.
 
     Async hooks share one task and plain ones share one thread, because some resources must be closed
-    where they were opened.
+    where they were opened. The `layers` start in order, and stop in reverse.
     """
 
-    def __init__(self, hooks: Hooks) -> None:
-        self._hooks = hooks
+    def __init__(self, layers: Sequence[Hooks]) -> None:
+        self._layers = layers
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         # A greenlet that waits on a `SimpleQueue` blocks all the others.
@@ -144,11 +171,21 @@ class Lifespan:
 
     async def _run(self, started: asyncio.Future[BaseException | None]) -> None:
         threading.Thread(target=self._serve, name="raftq-hooks", daemon=True).start()
+        running: list[Hooks] = []
+        error = None
         try:
-            started.set_result(await self._call("on_start", self._hooks.on_start))
-            if started.result() is None:
+            for hooks in self._layers:
+                error = await self._call("on_start", hooks.on_start)
+                if error is not None:
+                    break
+                running.append(hooks)
+            if error is None:
+                started.set_result(None)
                 await self._stopping.wait()
-                await self._call("on_stop", self._hooks.on_stop)
+            for hooks in reversed(running):
+                await self._call("on_stop", hooks.on_stop)
+            if error is not None:
+                started.set_result(error)
         finally:
             self._calls.put(None)
 

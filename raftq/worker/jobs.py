@@ -1,7 +1,7 @@
 """Lets a handler that runs many kinds of jobs give each its own options, and store how it has ended."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -11,6 +11,8 @@ from raftq.client.api import QueueClient
 from raftq.client.consuming.scheduler import must_run_alone
 from raftq.client.message import BaseMessage
 from raftq.env.threads import run_on_thread
+from raftq.worker.hooks import Hooks
+from raftq.worker.loading import Handler, NamedHandler, is_async
 from raftq.worker.logs import log
 
 
@@ -20,6 +22,11 @@ class ProcessDied(Exception):
 
 class Postponed(Exception):
     """The job goes back to its queue. That is neither a success nor a failure."""
+
+    def __init__(self, *, requeue: Callable[[], None] | None = None) -> None:
+        super().__init__()
+        self.requeue = requeue
+        """A blocking call that a job on the event loop leaves to the worker."""
 
 
 class JobOptions(NamedTuple):
@@ -75,12 +82,21 @@ class WorkerFacts(NamedTuple):
 class SupervisedHandler(ABC):
     """A plain handler with more hooks. They run in the worker's own process, unless they say otherwise."""
 
+    hooks = Hooks()
+    """The application's own. They surround the worker's, wherever the jobs run."""
+    allows_async_middleware = False
+
+    def is_async_job(self, name: str) -> bool:
+        """Whether the handler only returns an awaitable for this job, and so needs no thread."""
+        del name
+        return False
+
     async def open(self, client: QueueClient[Any], facts: WorkerFacts) -> None:
         """Called on the client's thread, before the worker uses any queue. An error ends the worker."""
         del client, facts
 
     def around_job(self, message: BaseMessage, report: JobReport) -> AbstractContextManager[None]:
-        """Entered on the handler's thread outside all middleware, and left before the job is settled."""
+        """Entered where the handler runs, outside all middleware, and left before the job is settled."""
         del message, report
         return nullcontext()
 
@@ -99,6 +115,13 @@ class SupervisedHandler(ABC):
         It is called on the client's thread, so it must not block. The work has no time limit. If the
         worker stops before that is done, the job runs again.
         """
+
+
+def allows_async_middleware(handler: Handler) -> bool:
+    """A handler that is only named is checked again once it is imported."""
+    if isinstance(handler, SupervisedHandler):
+        return handler.allows_async_middleware
+    return isinstance(handler, NamedHandler) or is_async(handler)
 
 
 def options_of(handler: SupervisedHandler | None, message: BaseMessage) -> JobOptions:

@@ -11,12 +11,13 @@ The worker keeps each message until its handler has ended, so a dead process los
    Such messages leave one process to the others, if there are several.
 6. A process over `max_memory` finishes its handlers beside its replacement, but only while that at
    most doubles the number of processes. Otherwise each long job could keep one such process alive.
+7. A process that has subprocesses after a soft or hard time limit is replaced, which ends them.
 """
 
 import asyncio
 import itertools
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol
@@ -56,7 +57,7 @@ class ChildProcess(Protocol):
 
     async def run(self, setup: channel.Setup, receive: Callable[[Any], None]) -> int: ...
     def send(self, item: object) -> None: ...
-    def note_subprocesses(self) -> bool: ...
+    def note_subprocesses(self, known: Iterable[int] = ()) -> bool: ...
     def kill(self) -> None: ...
 
 
@@ -69,6 +70,8 @@ class _Call:
     """Never cleared, so that a message is excused for not having started only once."""
     was_interrupted: bool = False
     is_overdue: bool = False
+    may_leave_subprocesses: bool = False
+    """A soft limit has expired, and it may be that of this call."""
     started_ns: int = 0
     timer: asyncio.TimerHandle | None = None
 
@@ -283,6 +286,8 @@ class ProcessPool:
                 child.is_responsive = True
                 if not is_cancelled:
                     self._kill(child)
+            case channel.SoftLimitExpired(subprocesses):
+                self._soft_limit_expired(child, subprocesses)
             case channel.HandlerLoaded(None):
                 child.ready_at = self._loop.time()
                 log.info("handler process %d is ready", child.process.pid)
@@ -305,8 +310,8 @@ class ProcessPool:
             call.timer.cancel()
         if call.is_overdue and not child.is_killed:
             child.is_responsive = False
-            if reason is not None and child.process.note_subprocesses():
-                self._retire(child)  # The cancelled handler may have left them behind.
+        if (call.is_overdue or call.may_leave_subprocesses) and not child.is_retiring:
+            self._end_subprocesses(child)
         if not call.outcome.done():
             is_timeout = call.is_overdue and reason is not None
             call.outcome.set_result(call.job.overdue_reason if is_timeout else reason)
@@ -338,6 +343,20 @@ class ProcessPool:
         child.process.send(channel.Overdue(number))
         call.timer = self._loop.call_later(CANCEL_SECONDS, self._kill, child)
         self._assign()
+
+    def _soft_limit_expired(self, child: _Child, subprocesses: set[int]) -> None:
+        """The handler may still end them by itself, so decide only once it has ended."""
+        if subprocesses:
+            child.process.note_subprocesses(subprocesses)
+        if subprocesses or len(child.calls) == 1:
+            for call in child.calls.values():
+                call.may_leave_subprocesses = True
+
+    def _end_subprocesses(self, child: _Child) -> None:
+        if child.process.note_subprocesses():
+            reason = "it has subprocesses after a time limit"
+            log.info("replacing handler process %d: %s", child.process.pid, reason)
+            self._retire(child)
 
     def _kill(self, child: _Child) -> None:
         child.is_killed = child.is_retiring = True

@@ -12,7 +12,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -101,7 +101,8 @@ class HandlerProcess:
         self._direct: ProcessChannel | None = None
         """The second one, if the process has said there that it is ready."""
         self._direct_job: int | None = None
-        self._descendants: set[int] = set()
+        self._sessions: dict[int, int] = {}
+        """The session of each noted subprocess. It tells that from a later process with its id."""
         self._ended = asyncio.Event()
         self._is_killed = False
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001
@@ -124,7 +125,7 @@ class HandlerProcess:
 
     def _wait(self) -> None:
         self._process.wait()
-        kill(self._descendants)
+        kill(self._noted_subprocesses())
         kill_session(self.pid)
         with suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self._ended.set)
@@ -186,12 +187,26 @@ class HandlerProcess:
         elif self._channel is not None:
             self._channel.send(item)
 
-    def note_subprocesses(self) -> bool:
+    def note_subprocesses(self, known: Iterable[int] = ()) -> bool:
         """Remember them, to find those in other sessions after it has exited. Return if there are any."""
-        self._descendants = descendants(self.pid, session=True)
-        return bool(self._descendants)
+        found = descendants(self.pid, session=True)
+        self._sessions = _sessions_of([*found, *known, *self._noted_subprocesses()])
+        return bool(self._sessions)
+
+    def _noted_subprocesses(self) -> list[int]:
+        noted = self._sessions
+        return [pid for pid, session in _sessions_of(noted).items() if session == noted[pid]]
 
     def kill(self) -> None:
         if self._process.returncode is None and not self._is_killed:
             self._is_killed = True
             kill_session(self.pid)
+
+
+def _sessions_of(processes: Iterable[int]) -> dict[int, int]:
+    """The session of each process that still exists."""
+    sessions = {}
+    for pid in processes:
+        with suppress(OSError):
+            sessions[pid] = os.getsid(pid)
+    return sessions

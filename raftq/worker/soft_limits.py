@@ -12,7 +12,7 @@ import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, Final, TypeVar
 
@@ -28,6 +28,9 @@ class _Interruption(threading.local):
 
 
 _interruption: Final = _Interruption()
+
+before_expiry: Final[list[Callable[[], None]]] = []
+"""Called on any thread, just before a job of this process is interrupted."""
 
 
 @contextmanager
@@ -73,6 +76,7 @@ class SoftLimit:
     def _expire(self, thread: int) -> None:
         stack = traceback.extract_stack(sys._current_frames().get(thread))  # noqa: SLF001
         if self._is_calling:
+            _announce_expiry()
             self._has_expired = True
             # The signal comes first, because the job may hang while it holds a log handler's lock.
             signal.pthread_kill(thread, signal.SIGVTALRM)
@@ -91,6 +95,7 @@ class SoftLimit:
         timeout = asyncio.timeout(None)
 
         def expire() -> None:
+            _announce_expiry()
             self._report(_stack_of(work))
             timeout.reschedule(loop.time())
 
@@ -118,6 +123,12 @@ class SoftLimit:
             self._seconds,
             escape("".join(stack.format()).rstrip(), keep="\n"),
         )
+
+
+def _announce_expiry() -> None:
+    for callback in before_expiry:
+        with suppress(OSError):  # A job that has used up the descriptors must still be interrupted.
+            callback()
 
 
 def _stack_of(coroutine: Any) -> traceback.StackSummary:

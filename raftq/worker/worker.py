@@ -45,7 +45,7 @@ from raftq.worker.handlers import (
 )
 from raftq.worker.health import WorkerHealth
 from raftq.worker.hooks import Hook, Hooks, Middleware
-from raftq.worker.jobs import SupervisedHandler, WorkerFacts, runs_alone
+from raftq.worker.jobs import SupervisedHandler, WorkerFacts, allows_async_middleware, runs_alone
 from raftq.worker.loading import check_handler, is_async
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, suits_main_thread
 from raftq.worker.pool import ProcessPool
@@ -146,8 +146,8 @@ class Worker:
         **client_options: Unpack[ClientOptions],
     ) -> None:
         check_handler(handler)
-        self._hooks = Hooks(_listed(middleware, "middleware"), on_start, on_stop)
-        self._hooks.check(handler)
+        self._hooks = Hooks.read(middleware, on_start, on_stop)
+        self._hooks.check(allows_async_middleware=allows_async_middleware(handler))
         self._schedules = _listed(schedules, "schedules")
         check_schedules(self._schedules)
         slots = _slots(concurrency, processes)

@@ -1,10 +1,11 @@
 """Decides whether a worker runs a call, leaves it to a newer worker, or gives it its last attempt."""
 
+import asyncio
 import inspect
 import random
 import time
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from raftq.client.blocking.message import BlockingMessage
@@ -61,7 +62,10 @@ def wait_for_newer_worker(
     delay = unknown_task_delay(call, message, timeout)
     if delay is not None:
         _warn_of_unknown(problem, time.monotonic() // 60)
-        message.nack(delay=delay, count=False, reason=f"UnknownTask: {problem}")
+        requeue = partial(message.nack, delay=delay, count=False, reason=f"UnknownTask: {problem}")
+        if asyncio._get_running_loop() is not None:  # noqa: SLF001 - the form that does not raise.
+            raise Postponed(requeue=requeue)
+        requeue()
         raise Postponed
 
 

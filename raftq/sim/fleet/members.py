@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import random
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -127,8 +127,8 @@ class _HandlerProcess:
     def send(self, item: object) -> None:
         self._inbox.put_nowait(item)
 
-    def note_subprocesses(self) -> bool:
-        return False
+    def note_subprocesses(self, known: Iterable[int] = ()) -> bool:
+        return bool(known)
 
     def kill(self) -> None:
         self.send(channel.Exit())

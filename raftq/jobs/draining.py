@@ -1,0 +1,106 @@
+"""What the testing mode has in place of a worker: an event loop, and a message for middleware."""
+
+import asyncio
+import inspect
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack
+from typing import Any, TypeVar
+
+from raftq.client.blocking.message import BlockingMessage
+from raftq.client.message import Nack, Source, Target
+from raftq.client.ports import SECOND_US
+from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
+from raftq.parsing import Duration
+from raftq.worker.async_steps import AsyncSteps
+from raftq.worker.hooks import Hooks
+
+Result = TypeVar("Result")
+
+
+class RecordedSource(Source):
+    """The source of a message that no queue holds."""
+
+    __slots__ = ("_key",)
+
+    def __init__(
+        self, queue: str, key: bytes | None, *, delivery_count: int, failures: int
+    ) -> None:
+        self._key = key
+        self.target = Target(queue, QueueId(0), DEFAULT_SUBSCRIPTION, GroupId(0), SessionId(0))
+        self.partition = Partition(0)
+        self.delivery = self.delivery_count = delivery_count
+        self.failures = failures
+        self.log_time = Micros(int(time.time() * SECOND_US))
+        self.suspicion = 0
+
+    def key(self, offset: Offset) -> bytes | None:  # noqa: ARG002
+        return self._key
+
+    def headers(self, offset: Offset) -> dict[str, Any]:  # noqa: ARG002
+        return {}
+
+    def time_us(self, offset: Offset) -> int:  # noqa: ARG002
+        return self.log_time
+
+
+class RecordedMessage(BlockingMessage):
+    """A message that only notes how it is settled."""
+
+    is_acked: bool = False
+    nacked: Nack | None = None
+
+    def ack(self) -> None:
+        self.is_acked = True
+
+    def nack(
+        self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False
+    ) -> None:
+        if not self.is_acked:
+            self.nacked = Nack(delay=delay, reason=reason, count=count, reject=reject)
+
+    def extend(self, seconds: Duration) -> None:
+        del seconds  # Nothing times out here.
+
+
+class DrainLoop:
+    """The event loop of one `drain`. It runs only while a job waits for it, so a plain task may run its own."""
+
+    def __init__(self) -> None:
+        self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        self._thread = ThreadPoolExecutor(1)
+        """Runs the loop if the caller's thread already has one."""
+
+    def call(self, hooks: Hooks, message: RecordedMessage, task: Callable[[], object]) -> object:
+        """Call the task inside the middleware, and return its value."""
+        steps = AsyncSteps(self._runner.get_loop, set(), wait=self._wait)
+        with ExitStack() as stack:
+            hooks.enter(stack, message, steps.enter)
+            value = task()
+            return steps.finish(value) if inspect.isawaitable(value) else value
+
+    def close(self) -> None:
+        with self._thread:
+            self._without_running_loop(self._runner.close)
+
+    def _wait(self, future: Future[Result]) -> Result:
+        loop = self._runner.get_loop()
+        done = asyncio.wrap_future(future, loop=loop)
+        return self._without_running_loop(lambda: loop.run_until_complete(done))
+
+    def _without_running_loop(self, work: Callable[[], Result]) -> Result:
+        if asyncio._get_running_loop() is None:  # noqa: SLF001 - the documented form that does not raise.
+            return work()
+        return self._thread.submit(work).result()
+
+
+async def call_on_this_loop(
+    hooks: Hooks, message: RecordedMessage, task: Callable[[], object]
+) -> object:
+    """As `DrainLoop.call`, on the caller's event loop."""
+    async with AsyncExitStack() as stack:
+        await hooks.enter_async(stack, message)
+        value = task()
+        return await value if inspect.isawaitable(value) else value
