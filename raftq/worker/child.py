@@ -40,7 +40,7 @@ from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, Submit, clean
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import JobOptions, JobReport, allows_async_middleware, flush
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
-from raftq.worker.logs import escape, log_to_stderr
+from raftq.worker.logs import escape, log_to_stderr, logs_json
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
 from raftq.worker.recycling import resident_bytes
 from raftq.worker.soft_limits import before_expiry
@@ -345,7 +345,7 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     survive_hangup()
     prepare_streams()
-    buffer_output()
+    buffer_output(as_json=logs_json())
     with default_signals_in_forks():
         try:
             setup = channel.receive_blocking(connection)

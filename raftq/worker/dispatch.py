@@ -12,12 +12,15 @@ from raftq.backoff import Backoff
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import Scheduler
-from raftq.client.message import BaseMessage
+from raftq.client.message import BaseMessage, Nack
+from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.errors import RaftqError
 from raftq.federation.polled import PolledParts
+from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.queue_options import OPTIONS
 from raftq.tasks import cancel_all
+from raftq.worker import failures
 from raftq.worker.burst import Burst
 from raftq.worker.health import QueueJobs, WorkerHealth
 from raftq.worker.jobs import (
@@ -44,6 +47,9 @@ _NAME_LENGTH_MAX: Final = 200
 
 _STORING_MAX: Final = 256
 """How many jobs may wait for their results to be stored without taking a slot. A crash repeats them."""
+
+_DYING_SECONDS: Final = 1.0
+"""After this time in `job_dying`, a job frees its slot."""
 
 PolledConsumer = Consumer[Any] | PolledParts
 
@@ -109,6 +115,11 @@ class Job:
     """
     options: JobOptions = field(default_factory=JobOptions)
     report: JobReport = field(default_factory=JobReport)
+    own_nack: Nack | None = None
+    """How the application has nacked the message by itself, if it has."""
+    supervised: SupervisedHandler | None = None
+    delivery_limit: int = 0
+    """The lower of its task's and its queue's; 0 for none."""
 
     @property
     def name(self) -> str:
@@ -116,9 +127,10 @@ class Job:
         return escape(self.options.name[:_NAME_LENGTH_MAX])
 
     @property
-    def label(self) -> str:
+    def label(self) -> failures.JobLabel:
         """What the log calls it."""
-        return f"{self.name} {self.message!r}".lstrip()
+        job_id = "" if self.supervised is None else self.supervised.job_id(self.message)
+        return failures.JobLabel(self.message, self.name, escape(job_id), self.delivery_limit)
 
     @property
     def overdue_reason(self) -> str:
@@ -214,11 +226,15 @@ class JobDispatcher:
             runs_alone=partial(runs_alone, policy.supervised),
         )
         for consumer in consumers:
-            consumer.join(self._scheduler, self._schedule)
+            consumer.join(self._scheduler, self._schedule, self._before_nack)
         self._is_due = False
         self._running: set[asyncio.Task[None]] = set()
         self._storing: set[Job] = set()
         """The running jobs that have freed their slots, and only wait for `job_ended`."""
+        self._dying: set[Job] = set()
+        """Likewise for `job_dying`. They keep their keys."""
+        self._in_handler: dict[BaseMessage, Job] = {}
+        """The supervised jobs that have not ended. A nack of one is the application's own."""
         self._is_stopping = False
         self._finished = asyncio.Event()
         self._error: Exception | None = None
@@ -313,7 +329,7 @@ class JobDispatcher:
 
     def _free(self) -> int:
         deferred = self._isolation.deferred if self._isolation else 0
-        taken = len(self._running) - len(self._storing) - deferred
+        taken = len(self._running) - len(self._storing) - len(self._dying) - deferred
         return min(self._policy.slots - taken, self._runner.free)
 
     def _schedule_soon(self) -> None:
@@ -342,16 +358,27 @@ class JobDispatcher:
         options = options_of(self._policy.supervised, message)
         time_limit = options.time_limit or seconds or None
         job = Job(message, time_limit, consumer.is_unsettled, confirm, options)
+        if self._policy.supervised is not None:
+            self._supervise(consumer, job)
         outcome: asyncio.Future[Outcome] | None = None
         if options.is_lost:
             job.confirm = None
             job.time_limit = None
             outcome = self._loop.create_future()
-            outcome.set_result(Killed.by(ProcessDied("its worker died during its last attempt")))
-            log.error("the handler failed on %s: %s", job.label, outcome.result())
+            loss = ProcessDied("its worker died during its last attempt")
+            outcome.set_result(Killed.by(loss))
+            failures.log_loss(job.label, loss)
         elif self._runner.is_isolated or not confirm:
             outcome = self._runner.start(job)
         self._running.add(self._loop.create_task(self._handle(consumer, job, outcome)))
+
+    def _supervise(self, consumer: PolledConsumer, job: Job) -> None:
+        job.supervised = self._policy.supervised
+        own, of_queue = job.options.delivery_limit, _queue_limit(consumer)
+        job.delivery_limit = min(own, of_queue or own) if own else of_queue
+        self._in_handler[job.message] = job
+        if job.message.source.suspicion and not job.options.is_lost:
+            failures.log_return(job.label)
 
     async def _handle(
         self, consumer: PolledConsumer, job: Job, outcome: asyncio.Future[Outcome] | None
@@ -368,6 +395,8 @@ class JobDispatcher:
         except Exception as error:
             self._fail(error)
         finally:
+            self._in_handler.pop(message, None)
+            self._dying.discard(job)
             if job in self._storing:
                 self._storing.remove(job)
             else:
@@ -408,29 +437,28 @@ class JobDispatcher:
 
     def _count(self, jobs: QueueJobs, job: Job, outcome: str, began: int) -> None:
         setattr(self._stats, outcome, getattr(self._stats, outcome) + 1)
-        duration_us = self._now() - began
-        jobs.add(outcome, duration_us)
+        elapsed_us = self._now() - began
+        jobs.add(outcome, elapsed_us)
         if name := job.name:
-            jobs.of_task(name).add(outcome, duration_us)
-            log.debug("%s %r: %s after %.3f s", name, job.message, outcome, duration_us / SECOND_US)
+            jobs.of_task(name).add(outcome, elapsed_us)
+            log.debug("%s %r: %s after %.3f s", name, job.message, outcome, elapsed_us / SECOND_US)
 
     async def _fail_stuck(self, consumer: PolledConsumer, job: Job) -> None:
-        log.error(
-            "the handler failed on %s: %s. It is still running; only a worker with processes "
-            "can kill it",
-            job.label,
-            job.overdue_reason,
-        )
+        loss = TimeoutError(job.overdue_reason)
+        failures.log_loss(job.label, loss, is_running=True)
         self._scheduler.overdue(job.message)
         self._schedule_soon()
-        await self._end(consumer, job, Killed.by(TimeoutError(job.overdue_reason)))
+        await self._end(consumer, job, Killed.by(loss), is_stuck=True)
 
-    async def _end(self, consumer: PolledConsumer, job: Job, reason: Outcome) -> None:
+    async def _end(
+        self, consumer: PolledConsumer, job: Job, reason: Outcome, *, is_stuck: bool = False
+    ) -> None:
         """Settle only after `job_ended`. Otherwise a crash could leave an acknowledged job without its result."""
         loss = reason.error if isinstance(reason, Killed) else None
         # A handler that could not be stopped may still write to its report.
         report = job.report if loss is None else JobReport()
         if (handler := self._policy.supervised) is not None:
+            del self._in_handler[job.message]
             has_failed = reason not in {None, NOT_STARTED}
             dead_reason = _dead_reason(consumer, job, report) if has_failed else ""
             ending = JobEnding(reason, dead_reason, report.details, loss)
@@ -439,7 +467,58 @@ class JobDispatcher:
                     self._free_slot_early(job)
                 problem = await self._store(consumer, job, work)
                 reason = problem or reason
+            if job.own_nack is not None:
+                if reason is None and _is_fatal(consumer, job, job.own_nack):
+                    failures.tell_trackers(job.label, failures.JobDied(_reason_of(job.own_nack)))
+            elif reason:
+                await self._after_failure(consumer, job, report, reason, is_stuck=is_stuck)
         await self._settle(consumer, job, report, reason)
+
+    async def _after_failure(
+        self, consumer: PolledConsumer, job: Job, report: JobReport, reason: str, *, is_stuck: bool
+    ) -> None:
+        is_final = bool(_dead_reason(consumer, job, report))
+        if not consumer.is_unsettled(job.message):
+            failures.log_late_failure(job.label, reason)
+        elif is_final:
+            failures.log_death(job.label, reason, is_rejected=report.is_rejected)
+        if is_final:
+            if report.retry_delay is not None:
+                failures.tell_trackers(job.label, failures.JobDied(reason))
+            await self._prepare_death(job, may_free_slot=not is_stuck and job not in self._storing)
+
+    async def _before_nack(self, message: BaseMessage, how: Nack) -> None:
+        """Treat the application's own nack like the worker's. Afterwards, a crash could hide a death."""
+        job = self._in_handler.get(message)
+        if job is None or not job.is_unsettled(message):
+            return
+        consumer = self._queues[message.queue]
+        if _is_fatal(consumer, job, how):
+            failures.log_death(job.label, _reason_of(how), is_rejected=how["reject"])
+            await self._prepare_death(job, may_free_slot=False)
+        elif how["count"]:
+            delay = duration_us(how["delay"], "delay") / SECOND_US
+            _log_retry(consumer, job, _reason_of(how), delay)
+        job.own_nack = how
+
+    async def _prepare_death(self, job: Job, *, may_free_slot: bool) -> None:
+        """Await the work of `job_dying`. It may wait for room in a queue that only this worker empties."""
+        assert job.supervised is not None
+        work = job.supervised.job_dying(job.message)
+        if work is None:
+            return
+
+        def free_slot() -> None:
+            if may_free_slot and len(self._dying) < _STORING_MAX:
+                self._dying.add(job)
+                self._scheduler.overdue(job.message)
+                self._schedule_soon()
+
+        timer = self._loop.call_later(_DYING_SECONDS, free_slot)
+        try:
+            await self._store(self._queues[job.message.queue], job, work)
+        finally:
+            timer.cancel()
 
     async def _store(self, consumer: PolledConsumer, job: Job, work: Awaitable[None]) -> str | None:
         """Await the work of `job_ended`. If that fails, return why: the job then fails, and not the worker."""
@@ -488,6 +567,8 @@ class JobDispatcher:
                 return
             is_rejected = report.is_rejected or job.options.is_last_attempt
             delay = 0.0 if is_rejected else report.retry_delay or self._delay(consumer, job)
+            if job.supervised is not None and not _dead_reason(consumer, job, report):
+                _log_retry(consumer, job, reason, delay)
             await consumer.settle_nack(
                 [message], delay=delay, reason=str(reason), count=True, reject=is_rejected
             )
@@ -513,5 +594,28 @@ def _dead_reason(consumer: PolledConsumer, job: Job, report: JobReport) -> str:
     """Why the job's failure makes its message a dead letter; empty if it does not."""
     if report.is_rejected or job.options.is_last_attempt:
         return "rejected"
-    queue_limit = consumer.info.config.get("delivery_limit", OPTIONS["delivery_limit"].default)
-    return "delivery_limit" if is_last_attempt(job.message, queue_limit) else ""
+    return "delivery_limit" if is_last_attempt(job.message, _queue_limit(consumer)) else ""
+
+
+def _queue_limit(consumer: PolledConsumer) -> int:
+    limit: int = consumer.info.config.get("delivery_limit", OPTIONS["delivery_limit"].default)
+    return limit
+
+
+def _is_fatal(consumer: PolledConsumer, job: Job, nack: Nack) -> bool:
+    is_last = is_last_attempt(job.message, _queue_limit(consumer))
+    return nack["reject"] or (nack["count"] and is_last)
+
+
+def _reason_of(nack: Nack) -> str:
+    return str(nack["reason"]) or "the application has nacked its message"
+
+
+def _log_retry(consumer: PolledConsumer, job: Job, reason: str, delay: float) -> None:
+    """With a `delay` of 0, the queue applies its own backoff, and draws the jitter."""
+    first_us = consumer.info.config.get("backoff_us", 0)
+    if delay or not first_us:
+        failures.log_retry(job.label, reason, delay, is_exact=True)
+    else:
+        backoff = Backoff(first=first_us / SECOND_US, limit=BACKOFF_MICROS_MAX / SECOND_US)
+        failures.log_retry(job.label, reason, backoff.pause(job.message.failures), is_exact=False)

@@ -33,7 +33,9 @@ def parse_function(text: str, *, is_needed_here: bool) -> Callable[..., Any]:
     if not module or not function:
         raise BadFlag(f"expected MODULE:FUNCTION, such as tasks:resize, not {text!r}")
     named = NamedHandler(module, function)
-    return named.load() if is_needed_here else named
+    # An integration also reports what only the worker's own process sees, such as a handler's crash.
+    is_integration = module.startswith("raftq.contrib.")
+    return named.load() if is_needed_here or is_integration else named
 
 
 def parse_schedules(text: str) -> list[Any]:

@@ -17,6 +17,7 @@ from raftq.env.threads import is_patched, run_on_thread
 from raftq.parsing import Duration
 from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
+from raftq.worker.failures import log_error
 from raftq.worker.hooks import Hooks, Lifespan
 from raftq.worker.jobs import Postponed, SupervisedHandler, allows_async_middleware, around_job
 from raftq.worker.loading import Handler, is_async
@@ -285,8 +286,9 @@ class HandlerRunner:
             return NOT_STARTED
         if isinstance(error, asyncio.CancelledError) and self._is_closed:
             return NOT_STARTED  # It was abandoned, which the dispatcher has logged.
+        job.supervised = self._supervised  # A handler process has no dispatcher to set it.
         if job.report.retry_delay is None:
-            log.error("the handler failed on %s", job.label, exc_info=error)
+            log_error(job.label, error)
         else:
             log.warning("the handler asks for a retry of %s: %s", job.label, escape(str(error)))
         return describe(error)

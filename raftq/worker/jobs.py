@@ -42,6 +42,8 @@ class JobOptions(NamedTuple):
     """Its last attempt has ended with a worker, so it fails without running again."""
     caps_queue_backoff: bool = False
     """The queue's `backoff` doubles only up to the worker's `max_backoff`."""
+    delivery_limit: int | None = None
+    """The task's own, for the log."""
 
 
 @dataclass(slots=True)
@@ -103,6 +105,19 @@ class SupervisedHandler(ABC):
     def flush(self, seconds: float) -> None:
         """Finish pending work in time. Called on a new thread in each process that stops."""
         del seconds
+
+    def job_id(self, message: BaseMessage) -> str:
+        """The id that the application holds; empty if there is none. Called in any process, for the log."""
+        del message
+        return ""
+
+    def job_dying(self, message: BaseMessage) -> Awaitable[None] | None:
+        """Return the work, if any, that must be done before the message becomes a dead letter.
+
+        The rules of `job_ended` apply. It is also called if the application rejects the message itself.
+        """
+        del message
+        return None
 
     @abstractmethod
     def job_options(self, message: BaseMessage) -> JobOptions:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from raftq.errors import InvalidArgument
@@ -62,26 +63,30 @@ class NamedHandler:
 
     def load(self) -> Callable[..., Any]:
         """Import the handler, searching the current directory first. Raises: InvalidArgument."""
-        name = self.module
-        sys.path.insert(0, str(Path.cwd()))
-        if name.endswith(".py"):
-            path = Path(name).expanduser().absolute()
-            sys.path.insert(0, str(path.parent))
-            name = path.stem
-        try:
-            module = import_module(name)
-        except Exception as error:
-            is_missing = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(
-                f"{error.name}."
-            )
-            if not is_missing:
-                sys.stderr.write(escape(traceback.format_exc(), keep="\n"))
-            raise InvalidArgument(f"cannot import {name!r} from {sys.path[0]}: {error}") from error
+        module = import_named(self.module)
         try:
             handler: Callable[..., Any] = attrgetter(self.function)(module)
         except AttributeError:
             raise InvalidArgument(f"{module!r} has no function {self.function!r}") from None
         return handler
+
+
+def import_named(name: str) -> ModuleType:
+    """Import `package.module` or a .py file. Raises: InvalidArgument."""
+    sys.path.insert(0, str(Path.cwd()))
+    if name.endswith(".py"):
+        path = Path(name).expanduser().absolute()
+        sys.path.insert(0, str(path.parent))
+        name = path.stem
+    try:
+        return import_module(name)
+    except Exception as error:
+        is_missing = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(
+            f"{error.name}."
+        )
+        if not is_missing:
+            sys.stderr.write(escape(traceback.format_exc(), keep="\n"))
+        raise InvalidArgument(f"cannot import {name!r} from {sys.path[0]}: {error}") from error
 
 
 def loaded(function: Any) -> Any:

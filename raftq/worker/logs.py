@@ -1,12 +1,20 @@
 """The worker's logger. Exceptions often quote a message, so their text is escaped."""
 
+import json
 import logging
+import os
 import traceback
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
 log: Final = logging.getLogger("raftq.worker")
+
+FIELDS: Final = "_raftq_fields"
+"""The key in `extra` for the fields of a record that tells of a job's failure."""
+
+_JSON_VARIABLE: Final = "RAFTQ_WORKER_LOG_JSON"
 
 
 def escape(text: str, *, keep: str = "") -> str:
@@ -49,7 +57,15 @@ def _escape_traceback(record: logging.LogRecord) -> bool:
     return True
 
 
+def _add_fields(record: logging.LogRecord) -> bool:
+    """Make each field an attribute. `extra` would raise if the application's records have one already."""
+    for name, value in getattr(record, FIELDS, {}).items():
+        vars(record).setdefault(name, value)
+    return True
+
+
 log.addFilter(_escape_traceback)
+log.addFilter(_add_fields)
 
 
 class _EscapingFormatter(logging.Formatter):
@@ -60,11 +76,41 @@ class _EscapingFormatter(logging.Formatter):
         return escape(super().format(record), keep="\n\t")
 
 
+class _JsonFormatter(logging.Formatter):
+    """Writes a JSON object on one line, with the keys that a node's log has."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        line = {
+            "timestamp": f"{datetime.fromtimestamp(record.created, UTC):%Y-%m-%dT%H:%M:%S.%fZ}",
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "event": record.getMessage(),
+            **getattr(record, FIELDS, {}),
+        }
+        if record.exc_info and record.exc_info[1] is not None:
+            line["exception"] = format_exception(record.exc_info[1])
+        return json.dumps(line)
+
+
+def choose_json() -> None:
+    """Apply `--log-json`. Handler processes inherit the variable."""
+    os.environ[_JSON_VARIABLE] = "1"
+
+
+def logs_json() -> bool:
+    return _JSON_VARIABLE in os.environ
+
+
+def stderr_handler() -> logging.Handler:
+    output = logging.StreamHandler()
+    text = _EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
+    output.setFormatter(_JsonFormatter() if logs_json() else text)
+    return output
+
+
 def log_to_stderr() -> None:
     """Configure logging for `raftq worker`, unless the handler's module has done so."""
-    output = logging.StreamHandler()
-    output.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-    logging.basicConfig(level=logging.INFO, handlers=[output])
+    logging.basicConfig(level=logging.INFO, handlers=[stderr_handler()])
     enable_loggers()
 
 

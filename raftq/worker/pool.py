@@ -29,9 +29,10 @@ from raftq.env.service_output import count_dropped_by_child
 from raftq.errors import InvalidArgument, StaleReceipt
 from raftq.worker import channel
 from raftq.worker.dispatch import NOT_STARTED, Job, Killed, Outcome
+from raftq.worker.failures import log_loss
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.jobs import ProcessDied
-from raftq.worker.logs import escape, log
+from raftq.worker.logs import FIELDS, escape, log
 from raftq.worker.process import HandlerProcess, describe_exit
 from raftq.worker.watchdog import ProcessWatchdog
 
@@ -397,7 +398,9 @@ class ProcessPool:
         if child.ready_at is None:
             child.start_error = child.start_error or f"it {ending}"
         elif not child.is_retiring:
-            log.error("handler process %d %s", child.process.pid, ending)
+            # The crash of a process with one job is that job's failure, which trackers get once.
+            extra = {FIELDS: {"pid": child.process.pid}} if len(child.calls) == 1 else None
+            log.error("handler process %d %s", child.process.pid, ending, extra=extra)
         self._recover(child, ending)
         child.replace.set()
         self._assign()
@@ -429,7 +432,7 @@ class ProcessPool:
 
     def _blame(self, call: _Call, error: Exception) -> None:
         message = call.job.message
-        log.error("the handler failed on %s: %s", call.job.label, error)
+        log_loss(call.job.label, error)
         self._culprits[_identity(message)] = None
         if len(self._culprits) > _CULPRITS_MAX:
             del self._culprits[next(iter(self._culprits))]

@@ -109,10 +109,12 @@ def test_a_burst_waits_for_a_slow_replacement_of_its_process(tmp_path, cluster, 
         (["jobs_app:jobs"], "use --app"),
         (["json:loads", "--app", "jobs_app:jobs"], "give either"),
         (["--app", "json:loads"], "is function"),
+        (["--app", "json"], "has no raftq.jobs.Jobs"),
+        (["--app", ":jobs"], "such as tasks:jobs"),
     ],
 )
 def test_a_wrong_command_says_what_to_do(arguments, text, monkeypatch):
-    monkeypatch.setattr("raftq.cli.messages.worker.buffer_output", lambda: None)
+    monkeypatch.setattr("raftq.cli.messages.worker.buffer_output", lambda as_json: None)
     monkeypatch.setattr("raftq.cli.messages.worker.survive_hangup", lambda: None)
     monkeypatch.setattr(sys, "path", list(sys.path))
     result = CliRunner().invoke(command_line, ["worker", *arguments], env={"COLUMNS": "200"})

@@ -32,7 +32,8 @@ from raftq.errors import InvalidArgument
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
-from raftq.worker.logs import log_to_stderr
+from raftq.worker.loading import NamedHandler, import_named
+from raftq.worker.logs import choose_json, log_to_stderr
 
 HandlerArgument = Annotated[
     str | None,
@@ -44,7 +45,8 @@ HandlerArgument = Annotated[
 AppOption = Annotated[
     str | None,
     typer.Option(
-        metavar="MODULE:NAME", help="Run the tasks of this raftq.jobs.Jobs, in place of a function."
+        metavar="MODULE:NAME",
+        help="Run the tasks of this raftq.jobs.Jobs, in place of a function. A module with only one needs no NAME.",
     ),
 ]
 QueueOption = Annotated[
@@ -138,6 +140,10 @@ ScheduleOption = Annotated[
         help="Send a recurring message. Give FIELD=VALUE pairs of name, queue, cron or every, timezone, body, key, priority and catch_up, quoted as in a shell (a JSON object or array needs no quotes); or MODULE:NAME of a raftq.Schedule or a list of them. Repeat it for several.",
     ),
 ]
+LogJsonOption = Annotated[
+    bool,
+    typer.Option("--log-json", help="Log JSON lines, unless the application configures logging."),
+]
 AdminOption = Annotated[
     str | None,
     typer.Option(metavar="HOST:PORT", help="Serve /health and /metrics here. Off by default."),
@@ -168,6 +174,7 @@ def worker(
     on_stop: OnStopOption = None,
     schedule: ScheduleOption = None,
     admin_listen: AdminOption = None,
+    log_json: LogJsonOption = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     json: JsonOption = False,
 ) -> None:
@@ -190,7 +197,9 @@ def worker(
     names = [name.strip() for names in queue or () for name in names.split(",")]
     _check_work(handler, app, names)
     survive_hangup()
-    buffer_output()
+    buffer_output(as_json=log_json)
+    if log_json:
+        choose_json()
     function = partial(_usage, parse_function, is_needed_here=processes is None)
     # With --app, the worker must see whether `on_start` is async, and imports the application anyway.
     start_hook = partial(
@@ -241,11 +250,16 @@ def _load_app(name: str, servers: ServerOptions, context: typer.Context) -> Any:
     """
     from raftq.jobs import Jobs  # noqa: PLC0415 - a plain worker starts sooner without it.
 
-    named = _usage(parse_function, _as_imported(name), is_needed_here=False)
-    jobs = named.load()
+    given, _, attribute = name.rpartition(":") if ":" in name else (name, "", "")
+    if not given.strip():
+        raise typer.BadParameter(
+            f"--app is MODULE or MODULE:NAME, such as tasks:jobs, not {name!r}"
+        )
+    module = _as_imported(given.strip())
+    jobs = NamedHandler(module, attribute.strip() or _only_app(module, Jobs)).load()
     if not isinstance(jobs, Jobs):
         raise InvalidArgument(f"--app names a raftq.jobs.Jobs, but {name} is {type(jobs).__name__}")
-    jobs.app_module = named.module
+    jobs.app_module = module
     if jobs.settings.url is None or is_on_command_line(context, "url"):
         jobs.configure(servers.url)
         note_default_cluster(servers)
@@ -254,11 +268,25 @@ def _load_app(name: str, servers: ServerOptions, context: typer.Context) -> Any:
     return jobs
 
 
-def _as_imported(name: str) -> str:
+def _only_app(module: str, kind: type) -> str:
+    """The name of the module's one object of this kind. Raises: InvalidArgument."""
+    # `isinstance` would resolve a lazy proxy, such as Django's settings.
+    members = vars(import_named(module)).items()
+    names = [*{id(each): name for name, each in members if issubclass(type(each), kind)}.values()]
+    if not names:
+        raise InvalidArgument(
+            f"the module {module!r} has no raftq.jobs.Jobs; give --app the one with `jobs = Jobs()`"
+        )
+    if len(names) > 1:
+        choices = " or ".join(f"--app {module}:{name}" for name in names)
+        raise InvalidArgument(f"the module {module!r} has several Jobs; use {choices}")
+    return names[0]
+
+
+def _as_imported(file: str) -> str:
     """Name a file in a package as its senders import it, because tasks are named after their module."""
-    file, colon, attribute = name.rpartition(":")
     if not file.endswith(".py"):
-        return name
+        return file
     path = Path(file).expanduser().absolute()
     parts = [] if path.stem == "__init__" else [path.stem]
     root = path.parent
@@ -266,7 +294,7 @@ def _as_imported(name: str) -> str:
         parts.insert(0, root.name)
         root = root.parent
     sys.path.insert(0, str(root))
-    return f"{'.'.join(parts)}{colon}{attribute}"
+    return ".".join(parts)
 
 
 def _usage(parse: Callable[..., Any], text: str, **options: Any) -> Any:

@@ -57,6 +57,9 @@ from raftq.redaction import printable
 from raftq.tasks import cancel_all
 from raftq.wire.requests import NACK
 
+BeforeNack = Callable[[BaseMessage, Nack], Awaitable[None]]
+"""What a worker does before any nack of its messages is sent."""
+
 HANDLING_FRACTION: Final = 8
 """Checks for overdue messages per `max_handling_time`."""
 
@@ -120,6 +123,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._scheduler.feeds.append(self.feed)
         self._slots: int | None = None
         """As of the last `review`; None stands for the number of readers."""
+        self._before_nack: BeforeNack | None = None
         self.changed: Callable[[], None] = _nothing
         """Internal: called when the feed has news for whoever shares out its slots."""
         self._ticker: asyncio.TimerHandle | None = None
@@ -407,9 +411,15 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     # --- For a worker, a federated consumer or the Celery transport ------------------------------
 
-    def join(self, scheduler: Scheduler, changed: Callable[[], None]) -> None:
+    def join(
+        self,
+        scheduler: Scheduler,
+        changed: Callable[[], None],
+        before_nack: BeforeNack | None = None,
+    ) -> None:
         """Internal, before `open`: a worker takes the messages from its scheduler, and times them."""
         self._scheduler, self.changed = scheduler, changed
+        self._before_nack = before_nack
         self.feed.set_role(Role.WORKER if scheduler.fetches_ahead else Role.WORKER_WITHOUT_PREFETCH)
         scheduler.feeds.append(self.feed)
 
@@ -525,6 +535,9 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self.settled(messages)
 
     async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[Nack]) -> None:
+        if self._before_nack is not None:
+            for message in messages:
+                await self._before_nack(message, how)
         if self.feed.is_by_key and not how["reject"]:
             self._drop_same_key(messages)
         try:

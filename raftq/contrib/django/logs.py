@@ -5,7 +5,7 @@ from typing import Final
 
 from django.utils.log import AdminEmailHandler
 
-from raftq.worker.logs import enable_loggers, log
+from raftq.worker.logs import enable_loggers, log, stderr_handler
 
 _BACKPORT: Final = "django_tasks"
 
@@ -14,9 +14,8 @@ def prepare_logging() -> None:
     """Call it once Django is set up and the tasks are imported."""
     enable_loggers("django.tasks", _BACKPORT, "django.dispatch")
     if not log.hasHandlers():
-        logger, output = logging.getLogger("raftq"), logging.StreamHandler()
-        output.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-        logger.addHandler(output)
+        logger = logging.getLogger("raftq")
+        logger.addHandler(stderr_handler())
         logger.setLevel(logger.level or logging.INFO)
     _mail_failures_of_backport()
 

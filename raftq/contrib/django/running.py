@@ -39,7 +39,7 @@ from raftq.jobs.core.attempts import (
     refuse_generator,
     wait_for_newer_worker,
 )
-from raftq.jobs.core.calls import Call, MalformedTask, decode
+from raftq.jobs.core.calls import Call, MalformedTask, call_id, decode
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.worker.flags import parse_function
@@ -183,6 +183,12 @@ class TaskHandler(SupervisedHandler):
 
     def job_options(self, message: BaseMessage) -> JobOptions:
         return job_options(message, self.backend.settings.of_call)
+
+    def job_id(self, message: BaseMessage) -> str:
+        try:
+            return call_id(decode(message.body), message)
+        except MalformedTask:
+            return ""
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
         if ending.loss is None and ending.details is None:

@@ -38,6 +38,7 @@ def job_options(message: BaseMessage, options_of: Callable[[Call], TaskOptions])
         name=call.task,
         time_limit=options.max_handling_time,
         backoff=options.backoff,
+        delivery_limit=options.delivery_limit,
         is_last_attempt=is_last_attempt(message, options.delivery_limit),
         is_lost=_has_no_attempt_left(message, options.delivery_limit),
     )

@@ -34,7 +34,7 @@ from raftq.platforms import is_posix, require_posix
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
-from raftq.worker.logs import log
+from raftq.worker.logs import choose_json, log
 from raftq.worker.soft_limits import can_interrupt_here
 
 _DURATION: Final = {"metavar": "DURATION"}
@@ -89,13 +89,14 @@ class Command(BaseCommand):
         add("--on-stop", help="Call this in each process after its last task.", **named)
         add("--schedule", action="append", metavar="FIELDS", help="As for `raftq worker`.")
         add("--reload", action="store_true", help="For development: restart when code changes.")
+        add("--log-json", action="store_true", help="Log JSON lines, unless LOGGING covers raftq.")
         add("--json", action="store_true", help="Print the final counts as JSON.")
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Here the process is the worker's own, unlike under `call_command`."""
         if is_posix():
             prepare_streams()
-            buffer_output()
+            buffer_output(as_json="--log-json" in argv)
             self.stdout, self.stderr = OutputWrapper(sys.stdout), OutputWrapper(sys.stderr)
         super().run_from_argv(argv)
 
@@ -108,6 +109,8 @@ class Command(BaseCommand):
         return super().execute(*args, **flags)
 
     def handle(self, **flags: Any) -> None:
+        if flags["log_json"]:
+            choose_json()
         stack = ExitStack()
         try:
             require_posix("a raftq worker")

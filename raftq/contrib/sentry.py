@@ -1,0 +1,126 @@
+"""Reports failed jobs to Sentry: `Jobs(middleware=[raftq.contrib.sentry.report])`.
+
+The application calls `sentry_sdk.init` itself. No middleware sees a killed process or a malformed
+call, so importing this module also subscribes to the failures that the process's workers log.
+"""
+
+import atexit
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+from raftq.calls.format import MalformedTask, call_id, decode
+from raftq.client.message import BaseMessage
+from raftq.errors import InvalidArgument
+from raftq.jobs.context import Retry, current
+from raftq.worker.failures import JobLabel, trackers
+from raftq.worker.jobs import Postponed
+from raftq.worker.logs import FIELDS
+
+try:
+    import sentry_sdk
+    from sentry_sdk.scope import add_global_event_processor
+except ImportError as missing:
+    missing.add_note("raftq.contrib.sentry needs the SDK: pip install 'raftq[sentry]'")
+    raise
+
+if TYPE_CHECKING:
+    from sentry_sdk.types import Event, Hint
+
+__all__ = ["report"]
+
+_REPORTED: Final = "_raftq_reported"
+"""An attribute of an exception: the delivery for which it was last reported."""
+
+
+class report:  # noqa: N801 - it is used like a function, as `contextlib.suppress` is.
+    """A middleware that gives each job a Sentry scope of its own, and reports its failure.
+
+    It serves plain and async tasks, Django's tasks and plain handlers. A `Retry` is reported only
+    if it makes the job dead.
+
+    Args:
+        message: The job's message, which the worker passes.
+    """
+
+    def __init__(self, message: BaseMessage) -> None:
+        self._message = message
+        self._scope = _own_scope(_tags_of_running(message))
+
+    def __enter__(self) -> None:
+        self._scope.__enter__()
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            if isinstance(error, Exception) and not isinstance(error, Postponed | Retry):
+                _capture(error, self._message)
+        finally:
+            self._scope.__exit__(None, None, None)
+
+    async def __aenter__(self) -> None:
+        """Nothing here blocks. Without this form, a worker would give each async task a thread."""
+        self.__enter__()
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.__exit__(kind, error, traceback)
+
+
+def _tags_of_running(message: BaseMessage) -> dict[str, str]:
+    with suppress(InvalidArgument):  # Only `raftq.jobs` has a current job.
+        job = current()
+        return _tags(JobLabel(message, job.task, job.id))
+    try:
+        call = decode(message.body)
+    except MalformedTask:
+        return _tags(JobLabel(message))
+    return _tags(JobLabel(message, call.task, call_id(call, message)))
+
+
+def _tags(label: JobLabel) -> dict[str, str]:
+    tags = {"queue": label.message.queue, "attempt": str(label.attempt)}
+    if label.job_id:
+        tags |= {"task": label.task, "job_id": label.job_id}
+    return tags
+
+
+@contextmanager
+def _own_scope(tags: dict[str, str]) -> Iterator[None]:
+    with sentry_sdk.isolation_scope() as scope:
+        scope.clear_breadcrumbs()
+        scope.set_new_propagation_context()
+        scope.set_tags(tags)
+        name = tags.get("task") or tags["queue"]
+        sentry_sdk.get_current_scope().set_transaction_name(name, source="task")
+        yield
+
+
+def _capture(error: BaseException, message: BaseMessage) -> None:
+    vars(error)[_REPORTED] = id(message)
+    # Without a traceback, Sentry would group the crashes of all tasks as one issue.
+    by_task = ["{{ transaction }}", type(error).__name__]
+    sentry_sdk.capture_exception(error, fingerprint=None if error.__traceback__ else by_task)
+
+
+def _report_unseen(label: JobLabel, error: BaseException) -> None:
+    if vars(error).get(_REPORTED) != id(label.message):
+        with _own_scope(_tags(label)):
+            _capture(error, label.message)
+
+
+def _drop_repeat(event: "Event", hint: "Hint") -> "Event | None":
+    """The SDK can make an event of each logged error, and one failure is logged up to four times."""
+    record = hint.get("log_record")
+    if record is None:
+        return event
+    error = record.exc_info[1] if record.exc_info else None
+    return None if hasattr(record, FIELDS) or hasattr(error, _REPORTED) else event
+
+
+def _flush_unless_sdk_does() -> None:
+    if sentry_sdk.get_client().get_integration("atexit") is None:
+        sentry_sdk.flush()
+
+
+trackers.append(_report_unseen)
+add_global_event_processor(_drop_repeat)
+atexit.register(_flush_unless_sdk_does)
