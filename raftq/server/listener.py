@@ -297,6 +297,8 @@ class ClientConnection(BufferedProtocol):
         """CONTROL requests that have not started. A small one can cause much work, so each loop
         iteration starts only `CONTROLS_PER_ITERATION` of them.
         """
+        self._cancelled_controls: set[int] = set()
+        """The streams of those in `_controls` that a CANCEL has overtaken."""
         self._controls_left = CONTROLS_PER_ITERATION
         self._sessions: dict[int, dict[int, int]] = {}
         """By group and session, the attachment."""
@@ -463,14 +465,18 @@ class ClientConnection(BufferedProtocol):
             assert self._transport is not None
             self._transport.close()
         elif kind == FrameKind.CANCEL:
-            waiting = self._requests.get(stream)
-            if waiting is not None:
-                waiting.cancel()
-            elif stream in self._held:
-                self._held[stream] = True
+            self._cancel(stream)
         elif kind == FrameKind.CONTROL:
             self._arrivals[stream] = self._last_read_at
             self._control(frame)
+
+    def _cancel(self, stream: int) -> None:
+        if (waiting := self._requests.get(stream)) is not None:
+            waiting.cancel()
+        elif stream in self._held:
+            self._held[stream] = True
+        elif self._wire.streams.get(stream) == FrameKind.CONTROL:
+            self._cancelled_controls.add(stream)
 
     def _serve(self, frame: Frame, confirmed: bool | None = None) -> None:
         """Check a request's permissions, then coalesce or route it."""
@@ -533,7 +539,7 @@ class ClientConnection(BufferedProtocol):
             or now >= self._access.confirmation.confirmed_until
         ):
             for request in list(self._requests.values()):
-                if request.kind in CANCELLABLE:
+                if request.may_wait:
                     request.cancel()
         if self._guard.is_revoked:
             # Let responses out first: one may be to the request that caused the revocation.
@@ -553,6 +559,9 @@ class ClientConnection(BufferedProtocol):
             self._context.loop.call_soon(self._next_controls)
         self._controls_left -= 1
         self._serve(frame)
+        if frame.stream in self._cancelled_controls:
+            self._cancelled_controls.remove(frame.stream)
+            self._cancel(frame.stream)
 
     def _next_controls(self) -> None:
         self._controls_left = CONTROLS_PER_ITERATION
@@ -824,8 +833,9 @@ class ClientConnection(BufferedProtocol):
     def is_busy(self) -> bool:
         if self._transport is None or self._transport.is_closing():
             return False  # Its responses could not be sent anyway.
-        waiting = self._wire.streams.values()
-        return bool(self._controls) or any(kind not in CANCELLABLE for kind in waiting)
+        long_polls = {stream for stream, each in self._requests.items() if each.may_wait}
+        others = (kind for stream, kind in self._wire.streams.items() if stream not in long_polls)
+        return bool(self._controls) or not CANCELLABLE.issuperset(others)
 
     def close(self) -> None:
         """Close after writing the pending responses."""

@@ -83,6 +83,7 @@ from raftq.server.controller.survey import ReplicaSurvey
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
 from raftq.server.erasure import Erasure
 from raftq.server.events import Events
+from raftq.server.handlers.awaited import AwaitedMessages
 from raftq.server.handlers.coalesce import PublishCoalescer
 from raftq.server.handlers.disconnect import DisconnectHandler
 from raftq.server.handlers.leases import LeaseOperations
@@ -231,7 +232,9 @@ class Node:
         self.receive_handler = ReceiveHandler(
             context, router, calls, stats, relay, publishes.arriving_bytes
         )
-        SettleHandler(router, stats, relay)
+        self.awaited = AwaitedMessages(context)
+        add(message_status.AwaitOperation(self.awaited))
+        SettleHandler(router, stats, relay, self.awaited)
         TransactionHandler(context, router, calls, stats, relay, admission)
         self._skipped_offsets = add(SkippedOffsets(context))
         ReadHandler(context, router, self._skipped_offsets.has_none)

@@ -112,6 +112,7 @@ async def use_queues(client):
         await call(ops.MESSAGE_STATES(name="q", subscription="other", partition=partition, start=0))
     await call(ops.OFFSETS_AT(name="q", time=1))
     await client.message_status("q", [(0, 0)])
+    await call(ops.AWAIT_MESSAGES(**at, subscription="default", id=99, offsets=bytes(8), wait_us=0))
     await call(ops.HOLDS_BATCH(**at, base_offset=0, sent_to=1, checksum=0))
     await call(ops.FIND_ORIGINAL(**at, dedup_hash=bytes(16)))
     await client.create_queue("indexed", retain="log", index_keys=True)

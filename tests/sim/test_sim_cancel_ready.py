@@ -4,8 +4,9 @@ import pytest
 
 from raftq.limits import FEATURE_LEVEL
 from raftq.server.admin import message_status
+from raftq.server.handlers.awaited import AwaitedMessages
 from raftq.sim.checks.coverage import ON_A_COPY
-from raftq.sim.checks.status_calls import CANCELLED, CHECKED, FOLDED
+from raftq.sim.checks.status_calls import CANCELLED, CHECKED, FOLDED, WOKEN
 from raftq.sim.crossing import draw_crossing
 from raftq.sim.deployment.setup import Setup, draw_setup
 from raftq.sim.run import Plan, has_ready_cancels, run_plan, simulate
@@ -53,6 +54,13 @@ def test_an_outdated_status_is_a_violation(monkeypatch):
         if "but during the call it had" in " ".join(run_plan(seed, plan).violations):
             return
     pytest.fail("no run has noticed it")
+
+
+def test_waiters_are_woken_and_one_that_is_not_is_a_violation(monkeypatch):
+    plan = Plan(nodes=1, groups=1, features=(READY_CANCELS,), **SHORT)
+    assert any(counters_of(run_plan(seed, plan)).get(WOKEN) for seed in range(10))
+    monkeypatch.setattr(AwaitedMessages, "_compare", lambda *_: None)
+    assert any("has not woken" in " ".join(run_plan(seed, plan).violations) for seed in range(10))
 
 
 def test_a_campaign_draws_them_with_every_copy_and_with_upgrades():

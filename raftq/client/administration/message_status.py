@@ -10,6 +10,20 @@ from raftq.ids import QueueId
 from raftq.wire import operations as ops
 
 UNKNOWN = MessageStatus("unknown")
+UNFINISHED = frozenset({"delayed", "ready", "in_flight"})
+
+
+def check_positions(references: list[Reference]) -> None:
+    """Raises: InvalidArgument."""
+    if any(min(each.position) < 0 for each in references):
+        raise InvalidArgument(
+            'a position cannot be negative; only a send with acks="quorum" learns its offset'
+        )
+
+
+def status_of(row: ops.StatusRow) -> MessageStatus:
+    state, reason, error, delivery_count, until = row
+    return MessageStatus(state, reason, error, delivery_count, until / SECOND_US or None)
 
 
 class StatusLookup:
@@ -22,10 +36,7 @@ class StatusLookup:
         self._subscription = subscription
 
     async def run(self, references: list[Reference], queue_id: int | None) -> list[MessageStatus]:
-        if any(min(each.position) < 0 for each in references):
-            raise InvalidArgument(
-                'a position cannot be negative; only a send with acks="quorum" learns its offset'
-            )
+        check_positions(references)
         located = await locate(self._router, self._seconds, self._name, references)
         if queue_id is not None:
             return await self._ask_all(located._replace(queue_id=QueueId(queue_id)))
@@ -80,7 +91,4 @@ class StatusLookup:
             if older_nodes.lacks_operation(error):
                 raise older_nodes.too_old("the status of a message needs raftq 0.6") from error
             raise
-        return [
-            MessageStatus(state, reason, error, delivery_count, until / SECOND_US or None)
-            for state, reason, error, delivery_count, until in reply["statuses"]
-        ]
+        return list(map(status_of, reply["statuses"]))

@@ -242,11 +242,12 @@ def standings_at(
 ) -> dict[int, Standing]:
     """The state of those of the messages that the subscription covers, by offset.
 
-    Deliveries have no index by offset, so all the messages share one scan of them.
+    Deliveries have no index by offset, so the unfinished messages share one scan of them.
     """
     covered = range(subscription.start, partition.next_offset)
     wanted = sorted({offset for offset in offsets if offset in covered})
-    holders = subscription.in_flight.holding(wanted)
+    unfinished = [each for each in wanted if not subscription.finished.overlaps(each, each + 1)]
+    holders = subscription.in_flight.holding(unfinished) if unfinished else {}
     return {
         offset: next(
             _standings(partition, subscription, offset, offset + 1, holders.get(offset, ()))

@@ -4,6 +4,8 @@ It differs from a `Standing` in naming a message's fate instead of the record th
 that was forwarded is still dead, and an outcome of which only a total remains is unknown.
 """
 
+from bisect import bisect_left
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from raftq.queue.administration import queries
@@ -32,6 +34,26 @@ def statuses(partition: Partition, subscription: Subscription, offsets: list[int
     """One status for each offset, in the same order."""
     standings = queries.standings_at(partition, subscription, offsets)
     return [_status(standings.get(offset), partition, subscription) for offset in offsets]
+
+
+def finished_among(
+    partition: Partition, subscription: Subscription, offsets: list[int]
+) -> Iterator[list[int]]:
+    """Those of these ascending offsets that are finished or unknown, in runs that may be empty.
+
+    Each run takes one step, which skips all offsets up to the next finished range.
+    """
+    at = bisect_left(offsets, subscription.start)
+    end = bisect_left(offsets, partition.next_offset, at)
+    yield offsets[:at] + offsets[end:]
+    while at < end:
+        finished = next(subscription.finished.covered(offsets[at], partition.next_offset), None)
+        if finished is None:
+            return
+        start, stop = finished
+        first = bisect_left(offsets, start, at)
+        at = bisect_left(offsets, stop, first)
+        yield offsets[first:at]
 
 
 def _status(

@@ -8,8 +8,10 @@ from raftq.batch import read_header, with_queue
 from raftq.errors import Corrupted, InvalidArgument, RaftqError, ReplicaDamaged
 from raftq.ids import Offset
 from raftq.limits import KIB, MAX_BATCH_MESSAGES
-from raftq.queue.administration.statuses import UNKNOWN, Status, statuses
+from raftq.queue.administration.statuses import UNKNOWN, Status, finished_among, statuses
 from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.server.handlers.awaited import AwaitedMessages, Place
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.eager import Signal
 from raftq.server.routing.server_call import ServerCall
@@ -28,13 +30,51 @@ async def _message_status(call: ServerCall, fields: ops.GetMessageStatus) -> ops
         raise InvalidArgument(f"all messages must be in partition {partition.number}")
     if fields.get("id") not in {None, partition.queue}:
         return {"statuses": [_row(UNKNOWN, 0)] * len(offsets)}
+    return {"statuses": _rows(call, partition, _subscription(partition, fields), offsets)}
+
+
+class AwaitOperation:
+    """Serves `await_messages`."""
+
+    def __init__(self, awaited: AwaitedMessages) -> None:
+        self._awaited = awaited
+
+    @serves(ops.AWAIT_MESSAGES)
+    async def await_messages(
+        self, call: ServerCall, fields: ops.AwaitMessages
+    ) -> ops.FinishedMessages:
+        """One confirmation is enough, because every later state also arises during the call."""
+        offsets = ops.unpack_offsets(fields["offsets"])
+        partition = await _confirmed_partition(call)
+        if fields["id"] != partition.queue:
+            return {"offsets": offsets, "statuses": [_row(UNKNOWN, 0)] * len(offsets)}
+        is_any_finished = any(finished_among(partition, _subscription(partition, fields), offsets))
+        if not is_any_finished and call.group.leading:
+            place = Place(partition.queue, partition.number, fields["subscription"])
+            await self._awaited.wait(call.request, call.group, place, offsets, fields["wait_us"])
+        if not call.group.leading:
+            raise call.group.redirect()
+        partition = open_partition(call.machine, *call.partition)
+        subscription = _subscription(partition, fields)
+        finished = list(chain.from_iterable(finished_among(partition, subscription, offsets)))
+        rows = _rows(call, partition, subscription, finished)
+        return {"offsets": finished, "statuses": rows}
+
+
+def _subscription(partition: Partition, fields: ops.OfSubscription) -> Subscription:
     subscription = partition.subscriptions.get(fields["subscription"])
     if subscription is None:
         raise InvalidArgument(
             f"queue {fields['name']!r} has no subscription {fields['subscription']!r}"
         )
+    return subscription
+
+
+def _rows(
+    call: ServerCall, partition: Partition, subscription: Subscription, offsets: list[int]
+) -> list[ops.StatusRow]:
     lead = call.group.raft.lead_micros()
-    return {"statuses": [_row(each, lead) for each in statuses(partition, subscription, offsets)]}
+    return [_row(each, lead) for each in statuses(partition, subscription, offsets)]
 
 
 def _row(status: Status, lead: int) -> ops.StatusRow:

@@ -10,6 +10,7 @@ from raftq.queue import commands
 from raftq.queue.commands import By
 from raftq.queue.replies import PartlySettled, Settled
 from raftq.server.context import machine_of
+from raftq.server.handlers.awaited import AwaitedMessages
 from raftq.server.handlers.lazy_acks import hold_micros
 from raftq.server.handlers.relay.sending import Relay
 from raftq.server.handlers.relay.settles import away_partitions, settle_away
@@ -24,7 +25,10 @@ from raftq.wire.frames import FrameKind
 class SettleHandler:
     """Handles SETTLE. Settling frees space, so it may use the disk's reserve."""
 
-    def __init__(self, router: Router, stats: NodeStats, relay: Relay) -> None:
+    def __init__(
+        self, router: Router, stats: NodeStats, relay: Relay, awaited: AwaitedMessages
+    ) -> None:
+        self._awaited = awaited
         self._relay = relay
         self._router = router
         self._stats = stats
@@ -57,7 +61,8 @@ class SettleHandler:
 
         command = command_of(settle)
         done = Preparing(answer_with(request, settled), partial(_prepare, request), is_urgent=False)
-        if not request.is_cancelled and (hold := hold_micros(group, settle)):
+        is_awaited = request.is_cancelled or self._awaited.has_any_of(settle)
+        if not is_awaited and (hold := hold_micros(group, settle)):
             request.on_cancel = group.hurry
             group.propose_lazily(command, done, within=hold)
         else:

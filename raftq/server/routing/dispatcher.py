@@ -105,6 +105,7 @@ class OperationDispatcher:
             ops.check_request(fields)
         operation, handler = self.handlers[fields.pop("do")]
         request.operation = operation.name
+        request.is_long_poll |= operation.long_poll
         call = ServerCall(self._shared, request)
         self._tasks.run(self._serve(call, operation, handler, fields))
         call.has_waited = True

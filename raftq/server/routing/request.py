@@ -12,6 +12,7 @@ from raftq.security.permissions import UNRESTRICTED
 from raftq.server.buffers.requests import RequestMemory, is_exempt
 from raftq.server.buffers.responses import Need, Recipient, Reservation
 from raftq.wire import cbor, errors
+from raftq.wire.connection import CANCELLABLE
 from raftq.wire.frames import FrameKind
 from raftq.wire.requests import Receive
 
@@ -65,7 +66,7 @@ class Request:
         self.operation: str | None = None
         """The name of a CONTROL request's operation, once it has been validated."""
         self.is_long_poll = False
-        """It may wait for messages to be published."""
+        """It may wait for messages to be published or finished."""
         self.user_id = 0
         """The logged-in user, also after forwarding; 0 in an open cluster."""
         self.principal = UNRESTRICTED
@@ -96,6 +97,11 @@ class Request:
     @property
     def is_answered(self) -> bool:
         return self._answer is None
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether it is of a kind that waits for messages, and that a cancel ends without harm."""
+        return self.is_long_poll or self.kind in CANCELLABLE
 
     def answer(self, kind: int, *parts: Buffer) -> None:
         assert self._answer is not None, "a request is answered once"

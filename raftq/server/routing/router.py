@@ -24,7 +24,6 @@ from raftq.server.routing.awaiting_move import AwaitingMove
 from raftq.server.routing.leaders import LeaderDirectory
 from raftq.server.routing.request import Request
 from raftq.wire import forwarding
-from raftq.wire.connection import CANCELLABLE
 from raftq.wire.errors import NotLeader
 from raftq.wire.frames import FrameKind
 
@@ -267,7 +266,7 @@ class Router:
 
     def is_busy(self) -> bool:
         """Whether a request that a peer forwarded is in progress, not counting long polls."""
-        return any(each.kind not in CANCELLABLE for each in self._forwarded.values())
+        return not all(each.may_wait for each in self._forwarded.values())
 
     def _leader_replaced(self, node: str) -> None:
         if (delays := self._context.host.delays.links.get(node)) is not None:

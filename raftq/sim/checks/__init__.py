@@ -8,6 +8,7 @@ buffers.py          what a node's connections hold, against its budget for buffe
 prefetch.py         the messages in flight to one consumer
 register.py         linearizability of queue creation and deletion
 status_calls.py     linearizability of `message_status`
+waits.py            no node lets a request wait for a finished message
 copies.py           a restored, promoted or recovered queue, against a committed prefix of its original
 queue_model.py      the reference model of the queue state machine, which uses
                     partition_model.py, key_order.py, lateness.py and delivery_limits.py

@@ -16,6 +16,7 @@ from raftq.sim.checks.replication import ViolationError
 
 CHECKED: Final = "statuses checked"
 CANCELLED: Final = "statuses of cancelled messages"
+WOKEN: Final = "waiters woken"
 FOLDED: Final = "statuses of folded messages"
 
 

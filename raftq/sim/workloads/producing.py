@@ -1,6 +1,7 @@
 """Workers that send messages."""
 
 import asyncio
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -8,14 +9,17 @@ from raftq.client.client import AsyncClient
 from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import PendingReceipt, Receipt
 from raftq.client.results import MessageStatus
+from raftq.client.waiting import MessageWaits
 from raftq.errors import ProducerFenced, RaftqError, UnsupportedVersion
-from raftq.sim.checks.status_calls import WatchedMessage
+from raftq.sim.checks.status_calls import WOKEN, WatchedMessage
 from raftq.sim.workloads.queues import READY_CANCELS, QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import Workload
+from raftq.tasks import together
 
 ATTEMPTS_MAX: Final = 3
 EARLIER_MESSAGES: Final = 5
+WAIT_SECONDS: Final = (0.1, 0.1, 0.6, 2.0)
 
 
 class Synchronous(WorkloadWorker):
@@ -162,6 +166,7 @@ class ReadyCanceller(Bulk):
     """Races the consumers to cancel some messages that it has just sent, and then asks for the status of all.
 
     Both calls also name earlier messages, which may have moved or been folded since.
+    Meanwhile it waits for the new messages to be finished.
     Only the queue model can judge their deliveries, because a requeued message may be cancelled.
     """
 
@@ -172,6 +177,7 @@ class ReadyCanceller(Bulk):
     def __init__(self, workload: Workload, client: AsyncClient, host: str) -> None:
         super().__init__(workload, client, host)
         self._sent: dict[str, list[Receipt]] = {plan.name: [] for plan in self.plans}
+        self._waits = MessageWaits(client)
 
     async def work(self) -> None:
         plan, count = self.queue(), self.choose.randint(1, 6)
@@ -184,6 +190,24 @@ class ReadyCanceller(Bulk):
         wanted = self.choose.randint(1, count)
         chosen = receipts[:wanted] + earlier[:1]
         spared = receipts[wanted:] + earlier[1:]
+        seconds = self.choose.choice(WAIT_SECONDS)
+        waits = [self._wait(plan, receipt, seconds) for receipt in receipts]
+        await together([self._cancel(plan, chosen, spared), *waits])
+
+    async def _wait(self, plan: QueuePlan, receipt: Receipt, seconds: float) -> None:
+        workload = self.workload
+        await asyncio.sleep(self.choose.choice((0.0, 0.001, 0.01)))
+        message = WatchedMessage(workload.queue_ids[plan.name], receipt.partition, receipt.offset)
+        workload.status_calls.begin([message])
+        statuses = None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                statuses = [await self._waits.finished(plan.name, receipt)]
+                workload.status_calls.counters[WOKEN] += 1
+        workload.check_waits()
+        workload.status_answered([message], statuses, may_forget=workload.may_have_gaps(plan))
+
+    async def _cancel(self, plan: QueuePlan, chosen: list[Receipt], spared: list[Receipt]) -> None:
         await asyncio.sleep(self.choose.choice((0.0, 0.0, 0.02, 0.5)))
         cancelling = self.client.cancel(plan.name, chosen, ready=True)
         cancelled = await self.call("cancel ready", cancelling, (UnsupportedVersion,))

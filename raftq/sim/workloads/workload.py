@@ -41,6 +41,7 @@ from raftq.sim.checks.ledger import ATTEMPT_SEPARATOR, Availability, Delivery, L
 from raftq.sim.checks.register import NameHistory
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.checks.status_calls import StatusCalls, WatchedMessage
+from raftq.sim.checks.waits import check_waits
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.deployment.users import EVERYTHING, Grants
 from raftq.sim.environment.clock import EPOCH
@@ -230,6 +231,11 @@ class Workload:
     ) -> None:
         with self._monitor.recording():
             self.status_calls.end(messages, statuses, may_forget=may_forget)
+
+    def check_waits(self) -> None:
+        with self._monitor.recording():
+            for node in self.cluster.servers.values():
+                check_waits(node)
 
     def check_cancelled(self, queue: str, count: int, statuses: Sequence[MessageStatus]) -> None:
         """After a cancel has counted some messages, that many are cancelled or forgotten."""

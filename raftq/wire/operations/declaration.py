@@ -116,6 +116,8 @@ class Operation(Generic[_Arguments, _Request, Reply]):
     would otherwise outlast the retention."""
     page_bytes: int = 0
     """The size of a full reply, if it carries messages or parts of a log. A node reserves that first."""
+    long_poll: bool = False
+    """It may wait for long. A stopping node does not wait for it, and a change of its user ends it."""
 
     def __call__(self, /, *_: _Arguments.args, **fields: _Arguments.kwargs) -> Call[Reply]:
         return Call(do=self.name, **fields)

@@ -1,8 +1,10 @@
 """Operations on queues, subscriptions, cursors and dead letters."""
 
+import struct
 from typing import Annotated, Any, NotRequired, TypedDict
 
 from raftq import levels
+from raftq.errors import InvalidArgument
 from raftq.ids import GroupId, QueueId
 from raftq.limits import (
     DELAY_MICROS_MAX,
@@ -577,6 +579,39 @@ MESSAGE_STATUS = Operation(
 )
 """A linearizable read of the status of messages, which must all be in `partition`. They are "unknown" if the
 queue has another `id`. `until` is as in `message_states`."""
+
+
+AWAITED_MAX = 256
+_OFFSET = struct.Struct("<Q")
+
+
+class AwaitMessages(OfSubscription):
+    partition: PartitionNumber
+    id: Annotated[QueueId, Field(low=1, high=U32_MAX)]
+    offsets: Annotated[bytes, Field(low=_OFFSET.size, high=AWAITED_MAX * _OFFSET.size)]
+    wait_us: Annotated[int, Field(high=60_000_000)]
+
+
+FinishedMessages = TypedDict(
+    "FinishedMessages", {"offsets": list[int], "statuses": list[StatusRow]}
+)
+AWAIT_MESSAGES = Operation(
+    "await_messages", AwaitMessages, FinishedMessages, "send", "partition leader", long_poll=True
+)
+"""Waits for at most `wait_us` until one of these messages is no longer delayed, ready or in flight, and returns
+all such messages as `message_status` would. The request's `offsets` are little-endian u64 values. A CANCEL
+ends the wait. A node may return nothing before the time is over, so pause before asking again."""
+
+
+def pack_offsets(offsets: list[int]) -> bytes:
+    return b"".join(map(_OFFSET.pack, offsets))
+
+
+def unpack_offsets(packed: bytes) -> list[int]:
+    """The distinct offsets, ascending. Raises: InvalidArgument."""
+    if len(packed) % _OFFSET.size:
+        raise InvalidArgument(f"each offset must have {_OFFSET.size} bytes")
+    return sorted({offset for (offset,) in _OFFSET.iter_unpack(packed)})
 
 
 class FindBatch(QueueRequest):

@@ -1,0 +1,275 @@
+"""Waits until messages are finished. Callers share requests, so any number of them may wait.
+
+Callers who wait in one partition form *pages*. A page has one request at a time, which the leader holds
+until one of its messages is finished.
+
+Rules:
+
+1. A caller who joins a page ends its request, and is part of the next. Only that one can answer the caller:
+   an earlier one could report a death from before the caller's redrive.
+2. A page polls if the node does not hold its request, or is too old for it.
+3. Only `StatusLookup` says that a message is unknown, because it follows a receipt to a restored queue.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from raftq.client.administration.message_status import (
+    UNFINISHED,
+    UNKNOWN,
+    StatusLookup,
+    check_positions,
+    status_of,
+)
+from raftq.client.administration.positions import Reference, locate, read_references
+from raftq.client.client import BaseClient
+from raftq.client.compat import older_nodes
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.receipts import Receipt
+from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
+from raftq.client.transport.connection import Attempt, resolve
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.retry import pause_before
+from raftq.client.transport.routing import Router
+from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError, Timeout
+from raftq.ids import QueueId
+from raftq.limits import MAX_STREAMS
+from raftq.wire import cbor
+from raftq.wire import operations as ops
+from raftq.wire.errors import WIRE_ERRORS
+from raftq.wire.frames import Frame, FrameKind
+
+WAIT_SECONDS: Final = 30
+"""How long a leader holds a request, and how long a page polls before it tries an old node again."""
+
+_HELD_REQUESTS_MAX: Final = MAX_STREAMS // 2
+"""With more pages than this, they poll. Held requests must leave streams for other calls."""
+
+_POLL_SECONDS_MIN: Final = 0.005
+_POLL_SECONDS_MAX: Final = 0.5
+_POLL_SHARE: Final = 0.1
+"""Polling prolongs the wait of a page's newest caller by this share."""
+
+
+class _Subject(NamedTuple):
+    """What the callers of a page have in common. A forked process has another `router`."""
+
+    router: Router
+    queue: str
+    partition: int
+    until_finished: bool
+
+
+@dataclass(slots=True, eq=False)
+class _Caller:
+    reference: Reference
+    status: asyncio.Future[MessageStatus]
+    queue_id: QueueId | None = None
+    """The queue that is known to have the message."""
+
+
+class MessageWaits:
+    """One client's waits in the default subscription. They go on through outages until they are cancelled.
+
+    A message of a deleted queue is unknown. The methods raise only errors that are not retriable.
+    """
+
+    def __init__(self, client: BaseClient[Any]) -> None:
+        self._client = client
+        self._pages: dict[_Subject, list[_Page]] = {}
+        self._page_count = 0
+
+    async def finished(self, queue: str, receipt: Receipt) -> MessageStatus:
+        """Return the message's status once it is no longer delayed, ready or in flight."""
+        return await self._join(queue, receipt, until_finished=True)
+
+    async def status(self, queue: str, receipt: Receipt) -> MessageStatus:
+        """Return the message's present status."""
+        return await self._join(queue, receipt, until_finished=False)
+
+    async def _join(self, queue: str, receipt: Receipt, *, until_finished: bool) -> MessageStatus:
+        router = self._client._router  # noqa: SLF001 - a part of the client, outside its public API.
+        [reference] = read_references(receipt)
+        check_positions([reference])
+        subject = _Subject(router, queue, receipt.partition, until_finished)
+        pages = self._pages.setdefault(subject, [])
+        page = next((each for each in reversed(pages) if each.has_room), None)
+        if page is None:
+            page = _Page(subject, self._client.timeout, self._may_hold)
+            pages.append(page)
+            self._page_count += 1
+        caller = _Caller(reference, asyncio.get_running_loop().create_future())
+        page.add(caller)
+        try:
+            return await caller.status
+        finally:
+            del page.callers[caller]
+            if not page.callers:
+                page.task.cancel()
+                pages.remove(page)
+                self._page_count -= 1
+            if not pages:
+                del self._pages[subject]
+
+    def _may_hold(self) -> bool:
+        return self._page_count <= _HELD_REQUESTS_MAX
+
+
+class _Page:
+    """Some callers, and the task that asks for them."""
+
+    def __init__(self, subject: _Subject, seconds: float, may_hold: Callable[[], bool]) -> None:
+        self.callers: dict[_Caller, None] = {}
+        self._subject = subject
+        self._router = subject.router
+        self._seconds = seconds
+        self._may_hold = may_hold
+        self._loop = asyncio.get_running_loop()
+        self._joined = asyncio.Event()
+        """Set while a caller has not been asked for."""
+        self._joined_at = self._loop.time()
+        self._polls_until = self._loop.time()
+        self._end_request: Callable[[], None] | None = None
+        self.task = self._router.in_background(self._run())
+        self.task.add_done_callback(self._fail_callers)
+
+    @property
+    def has_room(self) -> bool:
+        return len(self.callers) < ops.AWAITED_MAX and not self.task.done()
+
+    def add(self, caller: _Caller) -> None:
+        self.callers[caller] = None
+        self._joined.set()
+        self._joined_at = self._loop.time()
+        if self._end_request is not None:
+            self._end_request()
+
+    def _unanswered(self) -> list[_Caller]:
+        return [caller for caller in self.callers if not caller.status.done()]
+
+    def _fail_callers(self, task: asyncio.Task[None]) -> None:
+        error = None if task.cancelled() else task.exception()
+        for caller in self._unanswered():
+            caller.status.set_exception(error or self._router.closed_error())
+
+    async def _run(self) -> None:
+        failures = 0
+        while callers := self._unanswered():
+            self._joined.clear()
+            began = self._loop.time()
+            try:
+                is_polling = await self._ask(callers)
+            except QueueNotFound:
+                for caller in callers:
+                    self._answer(caller, UNKNOWN)
+            except WIRE_ERRORS as error:
+                if isinstance(error, RaftqError) and not error.retriable:
+                    raise
+                await asyncio.sleep(pause_before(self._router.outside, failures, error) / SECOND_US)
+                failures += 1
+            else:
+                failures = 0
+                if is_polling or not any(caller.status.done() for caller in callers):
+                    await self._pause(began)
+
+    async def _pause(self, began: float) -> None:
+        """It counts from when the request `began`, so none follows a request that was held for long."""
+        seconds = (began - self._joined_at) * _POLL_SHARE
+        seconds = min(max(seconds, _POLL_SECONDS_MIN), _POLL_SECONDS_MAX)
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(began + seconds):
+                await self._joined.wait()
+
+    async def _ask(self, callers: list[_Caller]) -> bool:
+        """Answer those whose messages are finished, and return whether it had to poll."""
+        is_old = self._loop.time() < self._polls_until
+        if self._subject.until_finished and not is_old and self._may_hold():
+            try:
+                await self._look_up(await self._wait_for_any(callers))
+            except InvalidArgument:
+                pass  # The queue may have been created again with fewer partitions. The lookup tells.
+            except ProtocolError as error:
+                if not older_nodes.lacks_operation(error):
+                    raise
+                self._polls_until = self._loop.time() + WAIT_SECONDS
+            else:
+                return False
+        await self._look_up(callers)
+        return True
+
+    async def _look_up(self, callers: list[_Caller]) -> None:
+        lookup = StatusLookup(
+            self._router, self._seconds, self._subject.queue, DEFAULT_SUBSCRIPTION
+        )
+        statuses = await lookup.run([caller.reference for caller in callers], None)
+        for caller, status in zip(callers, statuses, strict=True):
+            self._answer(caller, status)
+
+    async def _wait_for_any(self, callers: list[_Caller]) -> list[_Caller]:
+        """Return the callers whose messages seem to be unknown (rule 3)."""
+        queue = await self._router.queue(self._subject.queue, self._seconds)
+        if self._subject.partition >= len(queue.groups):
+            return callers
+        await self._locate([each for each in callers if each.queue_id != queue.id], queue)
+        if missing := [each for each in callers if each.queue_id != queue.id]:
+            return missing
+        try:
+            reply = await self._request(queue, [each.reference.position.offset for each in callers])
+        except WIRE_ERRORS as error:
+            self._router.note_failure(queue.groups[self._subject.partition], error)
+            raise
+        statuses = dict(zip(reply["offsets"], map(status_of, reply["statuses"]), strict=True))
+        for caller in callers:
+            status = statuses.get(caller.reference.position.offset)
+            if status == UNKNOWN:
+                missing.append(caller)
+            elif status is not None:
+                self._answer(caller, status)
+        return missing
+
+    async def _locate(self, callers: list[_Caller], queue: QueueInfo) -> None:
+        references = [caller.reference for caller in callers]
+        located = await locate(self._router, self._seconds, queue.name, references)
+        for caller, position in zip(callers, located.positions, strict=True):
+            if position is not None:
+                caller.queue_id = located.queue_id or queue.id
+
+    async def _request(self, queue: QueueInfo, offsets: list[int]) -> ops.FinishedMessages:
+        partition = self._subject.partition
+        connection = await self._router.to_leader(queue.groups[partition], self._seconds)
+        wait_seconds = 0 if self._joined.is_set() else WAIT_SECONDS
+        request = ops.AWAIT_MESSAGES(
+            name=queue.name,
+            subscription=DEFAULT_SUBSCRIPTION,
+            partition=partition,
+            id=queue.id,
+            offsets=ops.pack_offsets(offsets),
+            wait_us=wait_seconds * SECOND_US,
+        )
+        response: asyncio.Future[Frame] = self._loop.create_future()
+        body = cbor.encode(request)
+        stream = connection.send(FrameKind.CONTROL, [body], partial(resolve, response))
+        attempt = Attempt(connection, response, self._seconds, wait=wait_seconds)
+
+        def end_request() -> None:
+            self._end_request = None
+            connection.cancel(stream)
+            attempt.stop_waiting()
+
+        self._end_request = end_request
+        try:
+            frame = await attempt.response(is_timed=False)
+        except TimeoutError as error:
+            raise Timeout(f"{connection.node} did not respond in time") from error
+        finally:
+            end_request()
+        return ops.AWAIT_MESSAGES.decode_reply(frame.body)
+
+    def _answer(self, caller: _Caller, status: MessageStatus) -> None:
+        is_early = self._subject.until_finished and status.state in UNFINISHED
+        if not is_early and not caller.status.done():
+            caller.status.set_result(status)

@@ -1,0 +1,27 @@
+"""Checks that no node lets a request wait for a message that is finished, or that it can no longer see end.
+
+That holds under every fault, which a time limit at the client would not. `status_calls.py` checks what
+the waiter is told.
+"""
+
+from raftq.client.administration.message_status import UNFINISHED
+from raftq.queue.administration.statuses import statuses
+from raftq.server import Node
+from raftq.server.context import machine_of
+from raftq.sim.checks.replication import ViolationError
+
+
+def check_waits(node: Node) -> None:
+    """Raises: ViolationError."""
+    for number, place, offsets in node.awaited.compared():
+        problem = f"{node.config.name} has not woken a waiter in {place}"
+        group = node.router.leading(number)
+        if group is None:
+            raise ViolationError(f"{problem}, although it does not lead group {number}")
+        partition = machine_of(group).partition_state(place.queue, place.partition)
+        if partition is None or place.subscription not in partition.subscriptions:
+            raise ViolationError(f"{problem}, which has left group {number}")
+        found = statuses(partition, partition.subscriptions[place.subscription], offsets)
+        for offset, status in zip(offsets, found, strict=True):
+            if status.state not in UNFINISHED:
+                raise ViolationError(f"{problem}, although offset {offset} has {status}")

@@ -1,0 +1,263 @@
+"""Waiting for messages to be finished, on simulated nodes. Every bound is far below `WAIT_SECONDS`."""
+
+import asyncio
+
+import pytest
+from support.server_world import World
+
+import raftq
+from raftq.client.waiting import WAIT_SECONDS, MessageWaits
+from raftq.limits import LAZY_ACK_MICROS, SECOND
+from raftq.server.handlers import awaited
+from raftq.tasks import cancel_all
+from raftq.wire import cbor
+from raftq.wire import operations as ops
+from raftq.wire.frames import FrameKind
+
+
+@pytest.fixture(scope="module")
+def world():
+    with World(groups=2) as world:
+        yield world
+        assert world.failures == []
+
+
+@pytest.fixture
+def asked(monkeypatch):
+    """The names of the operations that nodes get."""
+    names, check = [], ops.check_request
+    monkeypatch.setattr(ops, "check_request", lambda each: names.append(each["do"]) or check(each))
+    return names
+
+
+def held(world):
+    return sum(node.awaited.requests for node in world.nodes.values())
+
+
+async def start(client, name, count=1, **options):
+    await client.create_queue(name, partitions=1)
+    receipts = list(await client.send_many(name, [b"x"] * count, **options))
+    waits = MessageWaits(client)
+    tasks = [asyncio.create_task(waits.finished(name, each)) for each in receipts]
+    await asyncio.sleep(1)
+    assert not any(task.done() for task in tasks)
+    return receipts, tasks
+
+
+async def state_within(seconds, task):
+    async with asyncio.timeout(seconds):
+        return (await task).state
+
+
+async def take(client, name):
+    [message] = await client.receive(name, max_messages=1, wait=10)
+    return message
+
+
+async def ack(client, name, _receipt=None):
+    await client.ack(await take(client, name))
+
+
+async def reject(client, name, _receipt=None):
+    await client.nack(await take(client, name), reject=True)
+
+
+async def retry(client, name, _receipt):
+    await client.nack(await take(client, name), delay=0.2)
+    await ack(client, name)
+
+
+async def replace(client, name, _receipt):
+    await client.delete_queue(name, force=True)
+    await client.create_queue(name)
+    await client.send(name, b"another")
+
+
+ENDINGS = {
+    "ack": (ack, "acked"),
+    "retry": (retry, "acked"),
+    "death": (reject, "dead"),
+    "cancel": (lambda client, name, sent: client.cancel(name, sent, ready=True), "discarded"),
+    "purge": (lambda client, name, _: client.purge_queue(name), "discarded"),
+    "delete": (lambda client, name, _: client.delete_queue(name, force=True), "unknown"),
+    "replace": (replace, "unknown"),
+}
+
+
+@pytest.mark.parametrize("name", ENDINGS)
+def test_every_ending_wakes_the_waiter(world, name):
+    end, state = ENDINGS[name]
+
+    async def scenario(client):
+        [receipt], [task] = await start(client, name)
+        assert held(world) == 1
+        await end(client, name, receipt)
+        assert await state_within(0.5 if state == "unknown" else 0.01, task) == state
+        assert await state_within(0.1, MessageWaits(client).finished(name, receipt)) == state
+        assert held(world) == 0
+
+    world.carry_out(scenario)
+
+
+def test_an_expiry_wakes_the_waiter_after_renewals(world, asked):
+    async def scenario(client):
+        _, [task] = await start(client, "expiry", ttl=WAIT_SECONDS + 5)
+        await state_within(WAIT_SECONDS + 6, task)
+        assert task.result().reason == "expired"
+        assert (asked.count("await_messages"), asked.count("message_status")) == (2, 0)
+
+    world.carry_out(scenario)
+
+
+def test_a_wait_follows_its_partition(world):
+    async def scenario(client):
+        [receipt], [task] = await start(client, "moved")
+        message = await take(client, "moved")
+        await client.move_partition("moved", 0, to_group=3 - receipt.group)
+        await asyncio.sleep(3)
+        assert (await client.describe_queue("moved")).partitions[0].group != receipt.group
+        await client.ack(message)
+        assert await state_within(0.01, task) == "acked"
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("fault", ["killed", "cut off from peers", "cut off from all"])
+def test_a_wait_follows_the_leadership(fault):
+    async def scenario(client):
+        [receipt], [task] = await start(client, "q", ttl=3)
+        [leader] = [name for name in world.names if world.group(name, receipt.group).leading]
+        if fault == "killed":
+            world.kill(leader)
+        else:
+            world.isolate(leader)
+        if fault == "cut off from all":
+            world.fabric.partition([leader], ["client"])
+        await state_within(4, task)
+        assert (task.result().reason, held(world)) == ("expired", 0)
+
+    with World(groups=1) as world:
+        world.carry_out(scenario)
+
+
+def test_ten_thousand_waiters_share_requests(world, asked):
+    async def scenario(client):
+        _, tasks = await start(client, "many", 10_000)
+        assert asked.count("await_messages") == held(world) == 40
+        await client.send("many", b"x")
+        await ack(client, "many")
+        assert await state_within(0.01, tasks[0]) == "acked"
+        await client.purge_queue("many")
+        await asyncio.sleep(0.1)
+        assert {task.result().state for task in tasks[1:]} == {"discarded"}
+
+    world.carry_out(scenario)
+
+
+def test_waiters_join_and_leave_a_request(world):
+    async def scenario(client):
+        await client.create_queue("joined", partitions=1)
+        waits, tasks = MessageWaits(client), []
+        receipts = list(await client.send_many("joined", [b"x"] * 5))
+        for receipt in [*reversed(receipts), receipts[0]]:
+            tasks.append(asyncio.create_task(waits.finished("joined", receipt)))
+            await asyncio.sleep(0.05)
+            assert held(world) == 1
+        tasks.pop().cancel()
+        await ack(client, "joined")
+        assert await state_within(0.01, tasks.pop()) == "acked"
+        await cancel_all(tasks)
+        await asyncio.sleep(0.05)
+        assert (held(world), waits._pages) == (0, {})
+
+    world.carry_out(scenario)
+
+
+def test_an_ending_during_the_pause_after_a_long_comparison_is_seen(world, monkeypatch):
+    monkeypatch.setattr(awaited, "_PAUSE_SECONDS_PER_STEP", 0.001)
+
+    async def scenario(client):
+        receipts, tasks = await start(client, "scattered", 400)
+        await client.cancel("scattered", receipts[300:0:-2], ready=True)
+        await client.cancel("scattered", receipts[-1], ready=True)
+        assert any(node.awaited._pauses for node in world.nodes.values())
+        assert await state_within(0.2, tasks[-1]) == "discarded"
+        assert sum(task.done() for task in tasks) == 151
+        await cancel_all(tasks)
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("name", ["old", "full"])
+def test_waiters_share_a_poller_until_the_node_holds_requests(world, asked, monkeypatch, name):
+    async def scenario(client):
+        with monkeypatch.context() as patch:
+            if name == "old":
+                patch.delitem(ops.OPERATIONS, "await_messages")
+            else:
+                patch.setattr(awaited, "OFFSETS_MAX", 10)
+            _, tasks = await start(client, name, 100)
+            assert held(world) == 0
+            assert asked.count("await_messages") + asked.count("message_status") < 50
+            await ack(client, name)
+            assert await state_within(0.2, tasks[0]) == "acked"
+        await asyncio.sleep(WAIT_SECONDS + 0.1)
+        assert held(world) == 1
+        await cancel_all(tasks)
+
+    world.carry_out(scenario)
+
+
+def test_closing_the_client_ends_its_waits(world):
+    async def scenario(client):
+        _, [task] = await start(client, "closed")
+        await client.close()
+        with pytest.raises(raftq.RaftqError, match="closed"):
+            await state_within(0.01, task)
+
+    world.carry_out(scenario)
+
+
+def request_for(queue, **changes):
+    request = ops.AWAIT_MESSAGES(
+        name=queue["name"],
+        subscription="default",
+        partition=0,
+        id=queue["id"],
+        offsets=ops.pack_offsets([0, 0]),
+        wait_us=60 * SECOND,
+    )
+    return cbor.encode(request | changes)
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_a_wait_ends_with_a_cancel_or_its_connection_and_delays_no_shutdown(world, node):
+    wire = world.connect(node)
+    queue = wire.create(f"ended-{node}", partitions=1)
+    wire.publish(queue, [b"x"])
+    with pytest.raises(raftq.InvalidArgument, match="8 bytes"):
+        wire.answer(FrameKind.CONTROL, request_for(queue, offsets=bytes(9)))
+    frames = []
+    for _ in range(30):  # The node serves only a few at once, so the CANCEL overtakes the last.
+        stream, vectors = wire.wire.request(FrameKind.CONTROL, request_for(queue))
+        frames += vectors
+    wire.transport.write(b"".join(frames + wire.wire.cancel(stream)))
+    assert cbor.decode(wire.reply(wire.expect(stream), seconds=1)[1])["offsets"] == []
+    assert held(world) == 29
+    assert not world.nodes[node].listener.is_busy()
+    wire.transport.abort()
+    world.until(lambda: not held(world), 1)
+
+
+def test_only_an_awaited_ack_is_hurried(world):
+    wire = world.connect()
+    queue = wire.create("lazy", partitions=1)
+    wire.publish(queue, [b"x"] * 2)
+    session = wire.open_session(queue["groups"][0])
+    wire.ask(FrameKind.CONTROL, request_for(queue, offsets=ops.pack_offsets([1])))
+    for is_awaited in (False, True):
+        delivered = wire.receive(session, queue, max_messages=1)
+        world.run(0.3)
+        began = world.loop.now
+        wire.settle(session, queue, delivered, time_us=LAZY_ACK_MICROS)
+        assert (world.loop.now - began < LAZY_ACK_MICROS) == is_awaited
