@@ -15,6 +15,7 @@ from raftq.client.results import MessageStatus
 from raftq.client.stored import read_stored
 from raftq.client.transport.own_loop import refuse_deadlock
 from raftq.client.transport.url import parse_url
+from raftq.client.waiting import MessageWaits
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
@@ -35,10 +36,28 @@ from raftq.jobs.job import Result
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome
 from raftq.jobs.unique import Sent, UniqueSender
 
-_POLL_SECONDS: Final = Backoff(first=0.005, limit=0.5)
+_RETRY_SECONDS: Final = Backoff(first=0.005, limit=0.5)
 
 _LOOK_SECONDS_MIN: Final = 2.0
 """However short the timeout of `result` is, one look at the job gets this long."""
+
+_LAST_LOOK_SECONDS: Final = 0.5
+"""The time for finding out, after the timeout, what the job is doing."""
+
+_READS_MAX: Final = 32
+"""Thousands of jobs can end together. Reading all their results at once would hold up enqueues."""
+
+
+class Waiting:
+    """What the callers of `result` share."""
+
+    def __init__(self, client: BaseClient[Any]) -> None:
+        self.messages = MessageWaits(client)
+        self._turns: dict[asyncio.AbstractEventLoop, asyncio.Semaphore] = {}
+        """A forked process has another loop, and must not wait for its parent's reads."""
+
+    def turn_to_read(self) -> asyncio.Semaphore:
+        return self._turns.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(_READS_MAX))
 
 
 class ClusterJob:
@@ -51,6 +70,7 @@ class ClusterJob:
         self,
         client: BaseClient[Any],
         results: ResultLog,
+        waiting: Waiting,
         job_id: JobId,
         receipt: Receipt | None,
         *,
@@ -63,6 +83,7 @@ class ClusterJob:
         self.keeps_result = keeps_result
         self._client = client
         self._results = results
+        self._waiting = waiting
         self._job_id = job_id
         self._receipt = receipt
         self._call_id = call_id
@@ -82,32 +103,42 @@ class ClusterJob:
             return False
 
     async def wait(self, seconds: float | None) -> Ending:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + (float("inf") if seconds is None else seconds)
-        pauses = _POLL_SECONDS.pauses()
-        while True:
-            look_seconds = (
-                None if seconds is None else max(deadline - loop.time(), _LOOK_SECONDS_MIN)
-            )
-            try:
-                async with asyncio.timeout(look_seconds):
-                    status = await self._queues_status()
-                    if status.state not in UNFINISHED:
-                        return await self._ending(status)
+        limit = None if seconds is None else max(seconds + _LAST_LOOK_SECONDS, _LOOK_SECONDS_MIN)
+        problem = "the cluster is unavailable"
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit):
+                status = await self._status_after(seconds)
+                if status.state not in UNFINISHED:
+                    problem = f"it is {status.state}, but the log of results is slow or unavailable"
+                    return await self._ending_through_outages(status)
                 problem = f"it is {status.state}"
-            except (RaftqError, TimeoutError) as error:
-                if isinstance(error, RaftqError) and not error.retriable:
+        raise Timeout(f"the job {self.id} has no result after {seconds:g} s: {problem}")
+
+    async def _status_after(self, seconds: float | None) -> MessageStatus:
+        """The status when the job has ended, or else when the time is over."""
+        if self._receipt is None:
+            return UNKNOWN
+        if seconds != 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    return await self._waiting.messages.finished(self._job_id.queue, self._receipt)
+        return await self._waiting.messages.status(self._job_id.queue, self._receipt)
+
+    async def _ending_through_outages(self, status: MessageStatus) -> Ending:
+        if status.state == "discarded" or not self.keeps_result:
+            return Ending(status, None)
+        pauses = _RETRY_SECONDS.pauses()
+        while True:
+            try:
+                async with self._waiting.turn_to_read():
+                    return await self._ending(status)
+            except RaftqError as error:
+                if not error.retriable:
                     raise
-                problem = "the cluster is unavailable"
-            seconds_left = deadline - loop.time()
-            if seconds_left <= 0:
-                raise Timeout(f"the job {self.id} has no result after {seconds:g} s: {problem}")
-            await asyncio.sleep(min(next(pauses), seconds_left))
+            await asyncio.sleep(next(pauses))
 
     async def _ending(self, status: MessageStatus) -> Ending:
         """The record is read after the status, because a worker writes it before it settles."""
-        if status.state == "discarded":
-            return Ending(status, None)
         try:
             return Ending(status, await self._outcome(status))
         except RaftqError:
@@ -163,6 +194,7 @@ class ClusterJobs:
         self._tasks = tasks
         self._queues = TaskQueues(client, settings, partial(tasks.new_queue, settings))
         self._results = ResultLog(client, self._queues)
+        self._waiting = Waiting(client)
         self._unique = UniqueSender(client, self._queues, self._results, tasks)
         self._checked_for_results: set[str] = set()
 
@@ -244,6 +276,7 @@ class ClusterJobs:
         return ClusterJob(
             self._client,
             self._results,
+            self._waiting,
             job_id,
             receipt,
             call_id=call_id,

@@ -19,12 +19,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq.client.administration.message_status import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.client.results import MessageStatus
 from raftq.errors import JobFailed, JobNotFound, RaftqError
 from raftq.jobs.ids import not_found
 from raftq.worker.logs import describe, escape
-
-UNFINISHED: Final = frozenset({"delayed", "ready", "in_flight"})
 
 _UNSTORABLE: Final = "unstorable_result"
 _TEXT_LENGTH_MAX: Final = 16_000

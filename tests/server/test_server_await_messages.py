@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from support.secured_world import SecuredWorld
 from support.server_world import World
 
 import raftq
@@ -113,7 +114,7 @@ def test_a_wait_follows_its_partition(world):
     async def scenario(client):
         [receipt], [task] = await start(client, "moved")
         message = await take(client, "moved")
-        await client.move_partition("moved", 0, to_group=3 - receipt.group)
+        await client.admin.move_partition("moved", 0, 3 - receipt.group)
         await asyncio.sleep(3)
         assert (await client.describe_queue("moved")).partitions[0].group != receipt.group
         await client.ack(message)
@@ -249,11 +250,28 @@ def test_a_wait_ends_with_a_cancel_or_its_connection_and_delays_no_shutdown(worl
     world.until(lambda: not held(world), 1)
 
 
+def test_a_wait_ends_with_its_permission():
+    with SecuredWorld(groups=1) as world:
+        admin = world.login()
+        queue = admin.create("q", partitions=1)
+        admin.publish(queue, [b"x"])
+        world.add_user("sender", send="q")
+        wires = [world.login("sender", node) for node in world.names]
+        responses = [wire.ask(FrameKind.CONTROL, request_for(queue)) for wire in wires]
+        world.run(WAIT_SECONDS)
+        assert held(world) == 3
+        admin.control(do="revoke", user="sender", permissions="send", queues="q")
+        for wire, response in zip(wires, responses, strict=True):
+            assert cbor.decode(wire.reply(response, seconds=1)[1])["offsets"] == []
+            with pytest.raises(raftq.AccessDenied):
+                wire.answer(FrameKind.CONTROL, request_for(queue))
+
+
 def test_only_an_awaited_ack_is_hurried(world):
     wire = world.connect()
     queue = wire.create("lazy", partitions=1)
     wire.publish(queue, [b"x"] * 2)
-    session = wire.open_session(queue["groups"][0])
+    session = wire.open_session(world.nodes["n1"].metadata.group_of(queue["id"], 0))
     wire.ask(FrameKind.CONTROL, request_for(queue, offsets=ops.pack_offsets([1])))
     for is_awaited in (False, True):
         delivered = wire.receive(session, queue, max_messages=1)
