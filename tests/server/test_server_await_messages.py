@@ -114,7 +114,7 @@ def test_a_wait_follows_its_partition(world):
     async def scenario(client):
         [receipt], [task] = await start(client, "moved")
         message = await take(client, "moved")
-        await client.admin.move_partition("moved", 0, 3 - receipt.group)
+        await client.cluster.move_partition("moved", 0, 3 - receipt.group)
         await asyncio.sleep(3)
         assert (await client.describe_queue("moved")).partitions[0].group != receipt.group
         await client.ack(message)
