@@ -261,6 +261,22 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} has been paused for an hour. Run raftq queue resume."
 
+      # The thresholds are those of `raftq queue why`: 0.25 is 5% of what is settled in 5 seconds.
+      # A change of leader can leave a gap of one scrape, which max_over_time bridges.
+      - alert: RaftqQueueFailing
+        expr: |
+          max_over_time((
+            sum by (job, queue, subscription) (raftq_queue_retrying) >= 10
+              unless sum by (job, queue, subscription) (raftq_queue_retrying)
+                < 0.25 * sum by (job, queue, subscription) (rate(raftq_queue_settled_total[5m]))
+            or sum by (job, queue, subscription) (raftq_queue_retrying_repeatedly) >= 3
+          )[90s:15s])
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages of {{ $labels.queue }}/{{ $labels.subscription }} keep failing. Run raftq queue why."
+
       - alert: RaftqDeadLetters
         expr: sum by (job, queue, subscription) (raftq_queue_dead{queue!~"__audit|__usage"}) > 0
         for: 5m

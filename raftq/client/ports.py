@@ -1,12 +1,13 @@
 """The client's environment: clock, network and randomness, which the simulator replaces."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
-from raftq.env import Clock, Entropy, Network
+from raftq.env import Clock, Entropy, Network, ProcessInfo
 from raftq.env.clock import RealClock
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
+from raftq.env.process import RealProcessInfo
 
 SECOND_US = 1_000_000
 
@@ -31,7 +32,13 @@ class RealOutside:
     clock: Clock
     network: Network
     entropy: Entropy
+    process: ProcessInfo = field(default_factory=RealProcessInfo)
 
 
 def real_outside() -> RealOutside:
     return RealOutside(RealClock(), RealNetwork(), RealEntropy())
+
+
+def process_of(outside: Outside) -> ProcessInfo | None:
+    """An environment need not describe its process."""
+    return getattr(outside, "process", None)

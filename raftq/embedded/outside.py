@@ -6,6 +6,7 @@ from raftq.env.clock import RealClock
 from raftq.env.disk import RealDisk
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
+from raftq.env.process import RealProcessInfo
 
 
 def environment_of(disk: RealDisk) -> Environment:
@@ -17,4 +18,5 @@ def environment_of(disk: RealDisk) -> Environment:
         network=RealNetwork(),
         entropy=entropy,
         boot=boot_number(entropy),
+        process=RealProcessInfo(),
     )

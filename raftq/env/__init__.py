@@ -235,6 +235,16 @@ class NameCache(Protocol):
         ...
 
 
+class ProcessInfo(Protocol):
+    """What a process tells operators about itself. No decision depends on it."""
+
+    def host(self) -> str: ...
+
+    def pid(self) -> int: ...
+
+    def resident_bytes(self) -> int: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Environment:
     """The four interfaces and the boot id, from which a node is built."""
@@ -248,3 +258,4 @@ class Environment:
     """
     peer_network: Network | None = None
     """For connections between nodes, if they are secured differently from those of clients."""
+    process: ProcessInfo | None = None

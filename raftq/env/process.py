@@ -6,11 +6,37 @@ import os
 import sys
 import threading
 from collections.abc import Callable
+from importlib import import_module
+from socket import gethostname
 
 from raftq.env.threads import close_descriptor
 
 process_id = os.getpid
 thread_id = threading.get_ident
+
+
+class RealProcessInfo:
+    """This process. Nothing is cached, so a forked child describes itself."""
+
+    def host(self) -> str:
+        return gethostname()
+
+    def pid(self) -> int:
+        return os.getpid()
+
+    def resident_bytes(self) -> int:
+        return resident_bytes()
+
+
+def resident_bytes() -> int:
+    """This process's resident memory. Without /proc, as on macOS, its peak."""
+    try:
+        with open("/proc/self/statm", "rb") as pages:  # noqa: PTH123 - pathlib is slow to import.
+            return int(pages.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        resource = import_module("resource")  # Windows, which imports this module, has none.
+        peak: int = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak if sys.platform == "darwin" else peak * 1024
 
 
 def is_alive(pid: int) -> bool:
@@ -28,7 +54,6 @@ def pid_namespace() -> str:
     """Hex digits that are equal for processes that can see each other's ids."""
     from hashlib import sha256  # noqa: PLC0415 - slow to import.
     from pathlib import Path  # noqa: PLC0415
-    from socket import gethostname  # noqa: PLC0415
 
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")

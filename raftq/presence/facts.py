@@ -61,12 +61,13 @@ class Rates(NamedTuple):
 
 
 class Consumer(NamedTuple):
-    """An idle consumer: one with no receive request outstanding."""
+    """One connection that has received."""
 
     address: str
+    """Its host and process, if it has told them."""
     session: int
     asked_at: int
-    """The time of its last receive request, in microseconds of its node's wall clock."""
+    """The time of its last receive request, in microseconds of its node's wall clock; 0 while that waits."""
 
 
 class Consumers(NamedTuple):
@@ -76,7 +77,7 @@ class Consumers(NamedTuple):
     waiting: int
     """Those with a receive request outstanding."""
     idle: tuple[Consumer, ...]
-    """A sample of the others."""
+    """A sample of the others. Spare places go to waiting ones whose leader is another node, which cannot name them."""
 
 
 def key(kind: str, *names: object) -> str:

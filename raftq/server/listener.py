@@ -214,6 +214,14 @@ class ClientListener:
         found = (connection.receiver for connection in self.connections.values())
         return [receiver for receiver in found if receiver is not None]
 
+    def session_owners(self, group: int) -> dict[int, str]:
+        """The names of the clients that have attached sessions of the group."""
+        return {
+            session: connection.client_name()
+            for connection in self.connections.values()
+            for session in connection.sessions_in(group)
+        }
+
     def review(self) -> bool:
         """Apply changed permissions to the connections; returns whether there are any."""
         for connection in list(self.connections.values()):
@@ -311,6 +319,7 @@ class ClientConnection(BufferedProtocol):
         self.age = ClientAge()
         self._waits: WaitsForMemory | None = None
         """None if the client ends its own waits."""
+        self._process_name = ""
         self.receiver: ConsumerActivity | None = None
         self._timer: TimerHandle | None = None
         self._started_at: int | None = None
@@ -596,6 +605,8 @@ class ClientConnection(BufferedProtocol):
             self._send(self._wire.reply(FrameKind.CHALLENGE, frame.stream, challenge))
             return
         self._started_at = None
+        if hello.host and hello.pid is not None:
+            self._process_name = f"{hello.host} (pid {hello.pid})"
         self._marks_forwarded = handshake.FORWARDED_REPLIES in hello.features
         self._marks_nothing_skipped = handshake.SKIPPED in hello.features
         self._takes_removed = handshake.REMOVED in hello.features
@@ -719,12 +730,15 @@ class ClientConnection(BufferedProtocol):
 
     def _track_receive(self, stream: int, receive: Receive, *, is_waiting: bool) -> None:
         if self.receiver is None:
-            self.receiver = ConsumerActivity(self._peer())
+            self.receiver = ConsumerActivity(self.client_name())
         now = self._context.environment.clock.wall()
         self.receiver.requested(stream, receive, now, is_waiting=is_waiting)
         self.age.receives_from(receive.queue)
 
     # --- Sessions -----------------------------------------------------------------------------
+
+    def sessions_in(self, group: int) -> list[int]:
+        return list(self._sessions.get(group, ()))
 
     def _track_session(self, fields: dict[str, object], parts: tuple[Buffer, ...]) -> None:
         reply = cbor.decode(memoryview(b"".join(parts)), max_bytes=MAX_ANSWER_BYTES)
@@ -810,6 +824,10 @@ class ClientConnection(BufferedProtocol):
                 "client is not reading responses, closing its connection", client=self._peer()
             )
             self._transport.abort()
+
+    def client_name(self) -> str:
+        """The host and process that the client claims to be, or else its address."""
+        return self._process_name or self._peer()
 
     def _peer(self) -> str:
         """The client's address, for logs and status output."""

@@ -1,6 +1,6 @@
 """The handshakes of the client and peer ports, as CBOR maps.
 
-Client port   HELLO         {magic, versions, features, client, user?, act_as?, scram?}
+Client port   HELLO         {magic, versions, features, client, user?, act_as?, scram?, host?, pid?}
               CHALLENGE     {magic, scram?}: a secured node wants another HELLO with the next SCRAM message
               WELCOME       {version, features, cluster, node, limits, scram?}
 Peer port     PEER_HELLO    {magic, versions, features, cluster, node, incarnation, boot}
@@ -83,13 +83,14 @@ _GENERATION: Final = Struct("<QQ")
 _SCRAM_LENGTH_MAX: Final = 1_024
 _NAMES_MAX: Final = 32
 _NAME_LENGTH_MAX: Final = 128
+_HOST_LENGTH_MAX: Final = 64
 _CLUSTER_BYTES: Final = 16
 _DEPTH_MAX: Final = 2
 """Lower than elsewhere, because these maps come from unauthenticated peers."""
 
 
 class Hello(NamedTuple):
-    """A client introduces itself; `client` is free text for logs."""
+    """A client introduces itself; `client` is free text for logs. `host` and `pid` are only shown to operators."""
 
     versions: tuple[int, ...]
     features: tuple[str, ...]
@@ -97,6 +98,8 @@ class Hello(NamedTuple):
     user: str | None = None
     act_as: str | None = None
     scram: str | None = None
+    host: str | None = None
+    pid: int | None = None
 
 
 class Welcome(NamedTuple):
@@ -190,7 +193,16 @@ def encode_hello(hello: Hello) -> bytes:
         "features": list(hello.features),
         "client": hello.client,
     }
+    if hello.host is not None:
+        values["host"] = _printable_host(hello.host)
+    if hello.pid is not None:
+        values["pid"] = hello.pid
     return cbor.encode(values | _given(user=hello.user, act_as=hello.act_as, scram=hello.scram))
+
+
+def _printable_host(host: str) -> str:
+    """A host name ends up in terminals, where a control character would act."""
+    return "".join(each if each.isprintable() else "?" for each in host[:_HOST_LENGTH_MAX])
 
 
 def _given(**fields: str | None) -> dict[str, Any]:
@@ -199,6 +211,7 @@ def _given(**fields: str | None) -> dict[str, Any]:
 
 def decode_hello(body: memoryview | bytes) -> Hello:
     fields = _Fields(body, MAGIC)
+    host = fields.optional("host")
     return Hello(
         fields.versions(),
         fields.names("features"),
@@ -206,6 +219,8 @@ def decode_hello(body: memoryview | bytes) -> Hello:
         fields.optional("user"),
         fields.optional("act_as"),
         fields.optional("scram", _SCRAM_LENGTH_MAX),
+        host=host and _printable_host(host),
+        pid=fields.number("pid") if "pid" in fields.values else None,
     )
 
 

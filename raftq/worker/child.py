@@ -24,7 +24,7 @@ from raftq.client import tracing
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.message import BlockingMessage, BridgedSettler
 from raftq.client.message import BaseMessage, Message, Nack, Settler, Source
-from raftq.env.process import never_finalize
+from raftq.env.process import never_finalize, resident_bytes
 from raftq.env.service_output import buffer_output, drain_output, dropped_lines
 from raftq.env.signals import survive_hangup
 from raftq.env.stdio import prepare_streams
@@ -42,7 +42,6 @@ from raftq.worker.jobs import JobOptions, JobReport, allows_async_middleware, fl
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr, logs_json
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
-from raftq.worker.recycling import resident_bytes
 from raftq.worker.soft_limits import before_expiry
 from raftq.worker.watchdog import STOP_SIGNALS, descendants, kill_session
 from raftq.worker.worker import refusing_workers

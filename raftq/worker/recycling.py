@@ -1,9 +1,5 @@
 """When a handler process is replaced because of its number of jobs or its memory."""
 
-import os
-import sys
-from importlib import import_module
-from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from raftq.client.options import shown
@@ -11,7 +7,6 @@ from raftq.errors import InvalidArgument
 from raftq.parsing import Size, parse_size
 
 _MIB: Final = 2**20
-_STATM: Final = Path("/proc/self/statm")
 
 
 class ProcessLimits(NamedTuple):
@@ -47,13 +42,3 @@ class ProcessLimits(NamedTuple):
         if self.is_over_memory(memory):
             return f"it uses {memory // _MIB} MiB, more than max_memory"
         return None
-
-
-def resident_bytes() -> int:
-    """This process's resident memory. Without /proc, as on macOS, its peak."""
-    try:
-        return int(_STATM.read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        resource = import_module("resource")  # Windows, which imports this package, has none.
-        peak: int = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak if sys.platform == "darwin" else peak * 1024

@@ -88,6 +88,31 @@ tests:
           - {labels: '{alertname="RaftqQueueHasNoConsumers"}', value: 1}
           - {labels: '{alertname="RaftqDeadLetters"}', value: 1}
 
+  # Lasting failures alert through a change of leader. A brief burst and a busy queue's few errors do not.
+  - interval: 1m
+    input_series:
+      - series: 'raftq_queue_retrying{job="raftq",instance="n1",queue="many",subscription="default"}'
+        values: 40x5 stale
+      - series: 'raftq_queue_retrying{job="raftq",instance="n2",queue="many",subscription="default"}'
+        values: _x7 40x3 0x10
+      - series: 'raftq_queue_retrying_repeatedly{job="raftq",instance="n1",queue="rare",subscription="default"}'
+        values: 3x10 0x10
+      - series: 'raftq_queue_retrying{job="raftq",instance="n1",queue="burst",subscription="default"}'
+        values: 0x3 500 0x16
+      - series: 'raftq_queue_retrying{job="raftq",instance="n1",queue="busy",subscription="default"}'
+        values: 40x20
+      - series: 'raftq_queue_settled_total{job="raftq",instance="n1",queue="busy",subscription="default"}'
+        values: 0+600000x20
+    promql_expr_test:
+      - expr: count by (queue) (ALERTS{alertname="RaftqQueueFailing",alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{queue="many"}', value: 1}
+          - {labels: '{queue="rare"}', value: 1}
+      - expr: ALERTS{alertname="RaftqQueueFailing"}
+        eval_time: 14m
+        exp_samples: []
+
   # A paused queue with an old backlog and no consumer raises one alert, after an hour.
   - interval: 1m
     input_series:

@@ -22,6 +22,7 @@ FOR_EVERY_USER = {
     "revoke_token",
     "standby_queues",
     "status",
+    "node_memory",
     "whoami",
 }
 """They filter their response or check ownership."""

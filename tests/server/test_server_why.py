@@ -282,7 +282,7 @@ def test_consumers_stop_receiving_and_anybody_can_say_why(world):
     assert facts["ready"] + facts["in_flight"] == 75
     assert sum(holder["messages"] for holder in facts["holders"]) == facts["in_flight"] <= 10
     assert "at the prefetch limit" in text
-    assert "client:" in text, "it names the machine where the program runs"
+    assert "client (pid 1)" in text, "it names the machine where the program runs"
     world.loop.call_soon(hangs.set)
     world.until(task.done, 30)
     task.result()
@@ -409,7 +409,7 @@ def test_every_code_is_explained_to_operators():
     source = (root / "raftq" / "server" / "admin" / "reasons.py").read_text(encoding="utf-8")
     page = (root / "docs/operating/why-is-my-queue-not-moving.md").read_text(encoding="utf-8")
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
-    assert len(codes) == 19
+    assert len(codes) == 20
     slow = [code for code, _ in _SLOW.values()]
     assert {*codes, "paused", *limit_reasons._CAUSES, *slow} == set(
         re.findall(r"^\| `(\w+)`", page, re.MULTILINE)

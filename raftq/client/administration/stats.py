@@ -8,7 +8,7 @@ from raftq.client.ports import SECOND_US
 from raftq.wire import operations as ops
 
 
-@added_fields("held_by", "is_unused")
+@added_fields("held_by", "is_unused", "retrying", "is_failing")
 @dataclass(frozen=True, slots=True)
 class SubscriptionStats:
     """One subscription's messages by state. Rates are messages per second over about 5 seconds."""
@@ -32,6 +32,10 @@ class SubscriptionStats:
     """"paused", or the delivery limit that holds ready messages back, such as "max_in_flight"."""
     is_unused: bool = field(default=False, kw_only=True)
     """Whether it is the "default" of a log, has never received and has no consumer."""
+    retrying: int | None = field(default=None, kw_only=True)
+    """An estimate of the unacknowledged messages that have failed. Older nodes do not report it."""
+    is_failing: bool = field(default=False, kw_only=True)
+    """Whether so much is failing that `why` gives the reason "failing"."""
 
 
 @added_fields(
@@ -153,4 +157,6 @@ def _subscription_of(row: ops.SubscriptionSample) -> SubscriptionStats:
         row["consumers"],
         held_by=row.get("limit") or None,
         is_unused=row.get("is_unused", False),
+        retrying=row.get("retrying"),
+        is_failing=row.get("is_failing", False),
     )

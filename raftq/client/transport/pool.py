@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftq.client.ledger import LedgerWriter
-from raftq.client.ports import SECOND_US, Outside
+from raftq.client.ports import SECOND_US, Outside, process_of
 from raftq.client.transport.agreement import GRACE_SECONDS, check_agreement
 from raftq.client.transport.connection import Connection, open_connection
 from raftq.client.transport.credentials import Logins
@@ -374,10 +374,13 @@ class ConnectionPool(ABC):
         mismatches, is_new = self._mismatches.pop(address, 0), not self._is_agreed
 
         async def connect(user: str | None, secret: str | None) -> Connection:
+            hello = self._hello._replace(user=user)
+            if (process := process_of(self.outside)) is not None:
+                hello = hello._replace(host=process.host(), pid=process.pid())
             return await open_connection(
                 self._network,
                 address,
-                self._hello._replace(user=user),
+                hello,
                 lambda: self._lost(address),
                 lambda cluster: self._pin(address, cluster, is_new=is_new),
                 secret,

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Final
 
 from raftq.errors import Busy
 from raftq.host import Group
@@ -9,6 +10,7 @@ from raftq.host.history import history_since
 from raftq.ids import Partition, QueueId
 from raftq.queue.administration.queries import PartitionStats, describe_partition
 from raftq.queue.machine import QueueMachine
+from raftq.server.admin.consumer_list import consumers_in_group
 from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.subscription_status import subscription_statuses
 from raftq.server.dead_letters.forwarder import DeadLetterForwarder
@@ -17,10 +19,13 @@ from raftq.server.erasure import Erasure
 from raftq.server.handlers.receive import ReceiveHandler
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
+from raftq.server.stats.failures import failures_of
 from raftq.server.stats.hosted import check_available, frozen, hosted
 from raftq.server.stats.logs import log_status, removed_messages
 from raftq.server.stats.presence import NodeStats
 from raftq.wire import operations as ops
+
+_ERRORS_MAX: Final = 8
 
 
 @dataclass
@@ -67,7 +72,25 @@ class GroupDescription:
         for row in rows:
             row["not_forwarded"] = {k: v for k, v in row["not_forwarded"].items() if k == name}
         statuses = self._statuses(call.group, narrowed)
-        return {"partitions": rows, "outlooks": statuses, "subscriptions": sorted(names)}
+        group, queue = call.group.group, partitions[0].queue
+        states = hosted(call.machine, queue, [stats.partition for stats in partitions])
+        failures = failures_of(states, name)
+        owners = self.stats.session_owners(group)
+        receivers = [
+            each.name for each in self.stats.receivers() if each.receives_from((group, queue, name))
+        ]
+        return {
+            "partitions": rows,
+            "outlooks": statuses,
+            "subscriptions": sorted(names),
+            "consumers": consumers_in_group(states, name, owners, receivers),
+            "failures": {
+                "retrying": failures.retrying,
+                "repeating": failures.repeating,
+                "postponed": failures.postponed,
+                "errors": failures.errors.most_common(_ERRORS_MAX),
+            },
+        }
 
     def _statuses(
         self, group: Group, partitions: Iterable[PartitionStats]

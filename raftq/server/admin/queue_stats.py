@@ -16,6 +16,7 @@ from raftq.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.server.admin.queues import visible_after
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
+from raftq.server.stats.failures import is_failing
 from raftq.server.stats.hosted import numbers_in
 from raftq.server.stats.presence import NodeStats
 from raftq.server.stats.queues import ConsumerCounts, QueueSample, sample_queue
@@ -77,6 +78,10 @@ class QueueStatsOperation:
         for queue in page:
             sample = samples[queue.queue]
             consumers.fill(queue.queue, sample)
+            for part in sample.subscriptions.values():
+                part.is_failing = is_failing(
+                    retrying=part.retrying, repeating=part.repeating, settle_rate=part.settle_rate
+                )
             missing = max(len(queue.groups) - sample.partitions, 0)
             backup = call.context.metadata.restoring_from(queue)
             is_closed = backup or queue.state in {"creating", "deleting"}

@@ -10,6 +10,7 @@ table, and may be a few seconds old. Each reason has a stable code, advice, and 
     rejects publishes         disk_full
     dead letters are stuck    not_forwarded
     held by an option         paused, or the names of delivery limits (see limit_reasons.py)
+    many retries              failing, after any reason why ready messages are not delivered
     delivering                moving, and key_blocked if a key is hot
     ready but not delivered   key_blocked, handing_out, consumers_unknown, no_consumer, no_credit
     not ready                 in_flight, delayed, empty
@@ -26,11 +27,14 @@ from typing import Any, Final, NamedTuple
 
 from raftq.host.alarms import full_text
 from raftq.limits import MAX_FAILED_SPANS, SECOND
+from raftq.plurals import counted
 from raftq.presence.facts import Consumer
+from raftq.queue.administration.queries import HOLDERS_MAX
 from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue.state.throttle import PAUSED
 from raftq.server.admin.limit_reasons import limit_reasons
+from raftq.server.stats.failures import REPEATED_FAILURES, Failures, is_failing
 from raftq.server.stats.lease_clients import RECENT_MICROS
 from raftq.server.stats.rates import WINDOW_SECONDS
 from raftq.wire import operations as ops
@@ -130,6 +134,8 @@ class Situation(NamedTuple):
     slow: Sequence[ops.Slow] = ()
     """What is slow on and between the nodes of the queue's groups."""
     log: Log | None = None
+    consumers: Sequence[ops.NamedConsumer] = ()
+    failures: Failures | None = None
 
 
 def reasons(state: Situation) -> Iterator[Reason]:
@@ -206,12 +212,13 @@ class _Totals:
             Reason(*each) for each in limit_reasons(state.queue, state.config, status, self.ready)
         ]
         self.has_window = not state.config.needs_keys
-        self.holders = []
-        for group, session, messages, _ in status["holders"]:
-            holder = state.connected.idle.get((group, session))
-            address = holder.address if holder is not None else f"session {session}"
-            address = address if session else "an SQS or lease client"
-            self.holders.append({"consumer": address, "messages": messages})
+        self.holders = [each for each in state.consumers if each["messages"]][:HOLDERS_MAX]
+        self.failures = state.failures or Failures()
+        self.is_failing = is_failing(
+            retrying=self.failures.retrying,
+            repeating=self.failures.repeating,
+            settle_rate=self.rates["settled"],
+        )
 
     @property
     def has_hot_key(self) -> bool:
@@ -224,9 +231,11 @@ class _Totals:
         return bool(self.blocked) and sum(row[3] for row in self.blocked) >= self.ready
 
     @property
-    def is_failing(self) -> bool:
+    def settles_nothing(self) -> bool:
         """Whether several recent deliveries have ended, and none by being settled."""
         ended = self.rates["delivered"] * WINDOW_SECONDS - self.in_flight
+        # Deliveries also end when they are postponed, and those messages are delayed without a failure.
+        ended -= self.failures.postponed
         return not self.rates["settled"] and ended >= _FAILED_DELIVERIES_MIN
 
     @property
@@ -259,9 +268,11 @@ class _Totals:
 
 
 def _moving_or_not(state: Situation, total: _Totals) -> Iterator[Reason]:
+    failing = [_failing(state.queue, total.failures)] if total.is_failing else []
     yield from total.limits
     is_paused = any(each.code == PAUSED for each in total.limits)
     if not is_paused and (total.rates["delivered"] or total.rates["settled"]):
+        yield from failing
         yield _moving(total)
         if total.has_hot_key:
             yield _key_blocked(total)
@@ -273,7 +284,9 @@ def _moving_or_not(state: Situation, total: _Totals) -> Iterator[Reason]:
         undelivered = _undelivered(state, total)
         yield undelivered
         if undelivered.code == "no_credit":
+            yield from failing
             return  # Its text already lists the in-flight messages.
+    yield from failing
     if total.in_flight:
         yield Reason(
             "in_flight",
@@ -283,13 +296,44 @@ def _moving_or_not(state: Situation, total: _Totals) -> Iterator[Reason]:
             {"in_flight": total.in_flight, "until": total.next_expiry, "holders": total.holders},
         )
     if total.delayed:
-        yield Reason(
-            "delayed",
-            f"{_messages(total.delayed)} delayed; the first is ready at {total.when(total.next_due)}",
-            {"delayed": total.delayed, "until": total.next_due},
-        )
+        yield _delayed(total)
     if not total.ready + total.in_flight + total.delayed and not (state.leaderless or state.fenced):
         yield _empty(state, total)
+
+
+def _failing(queue: str, failures: Failures) -> Reason:
+    text = f"{_messages(failures.retrying)} being retried after a failure"
+    if failures.repeating:
+        text += f", and {counted(failures.repeating, 'has', 'have')} failed at least {REPEATED_FAILURES} times"
+    if failures.errors:
+        text += _commonest_error(failures)
+    else:
+        text += (
+            f". Check the consumers of {queue!r}, and that the visibility timeout is long enough"
+        )
+    commonest = failures.errors.most_common(_NAMED_MAX)
+    facts = {
+        "retrying": failures.retrying,
+        "repeating": failures.repeating,
+        "errors": [{"error": error, "messages": count} for error, count in commonest],
+    }
+    return Reason("failing", text, facts)
+
+
+def _commonest_error(failures: Failures) -> str:
+    """A further sentence, if there is an error. Quoting it escapes control characters."""
+    if not failures.errors:
+        return ""
+    [(error, _)] = failures.errors.most_common(1)
+    return f". The commonest error is {error!r}"
+
+
+def _delayed(total: _Totals) -> Reason:
+    text = f"{_messages(total.delayed)} delayed; the first is ready at {total.when(total.next_due)}"
+    if total.failures.retrying and not total.is_failing:
+        text += f". {_messages(total.failures.retrying)} being retried after a failure"
+        text += _commonest_error(total.failures)
+    return Reason("delayed", text, {"delayed": total.delayed, "until": total.next_due})
 
 
 def _deleted(state: Situation, other: str) -> Reason:
@@ -297,7 +341,7 @@ def _deleted(state: Situation, other: str) -> Reason:
     dead = sum(row["dead"] for row in state.counts)
     if other and dead:
         text += (
-            f", but {dead} dead letters must first be forwarded to {other!r}: `raftq queue "
+            f", but {counted(dead, 'dead letter')} must first be forwarded to {other!r}: `raftq queue "
             f"describe {state.queue}` shows what blocks them, `raftq dead purge "
             f"{state.queue}` discards them"
         )
@@ -317,7 +361,7 @@ def _too_many_failed(total: _Totals) -> Reason:
     return Reason(
         "too_many_failed",
         f"a partition refuses new messages, because it holds the limit of {MAX_FAILED_SPANS} failed "
-        f"ones. In all, {total.dead} are dead letters and {total.delayed} are delayed; redrive or "
+        f"ones. In all, {counted(total.dead, 'is a dead letter', 'are dead letters')} and {counted(total.delayed, 'is', 'are')} delayed; redrive or "
         "purge the dead letters, or wait for the retries",
         {"dead": total.dead, "delayed": total.delayed, "limit": MAX_FAILED_SPANS},
     )
@@ -379,12 +423,13 @@ def _damaged(damage: Damage) -> Reason:
 
 def _moving(total: _Totals) -> Reason:
     rates = total.rates
+    subject = "message is" if rates["delivered"] == 1 else "messages are"
     text = (
-        f"the queue is moving: per second, {rates['delivered']:g} messages are delivered, "
+        f"the queue is moving: per second, {rates['delivered']:g} {subject} delivered, "
         f"{rates['settled']:g} settled and {rates['published']:g} published; {total.ready} "
         f"{'is' if total.ready == 1 else 'are'} ready"
     )
-    if total.is_failing:
+    if total.settles_nothing:
         text += (
             ". Deliveries time out or are requeued, and none is settled: check the consumers for "
             "errors, and that the visibility timeout is long enough"
@@ -399,7 +444,8 @@ def _moving(total: _Totals) -> Reason:
             else "start more consumers"
         )
     facts = {"ready": total.ready, "in_flight": total.in_flight, "growing": total.is_growing}
-    return Reason("moving", text, {**rates, **facts, "failing": total.is_failing})
+    facts["failing"] = total.is_failing or total.settles_nothing
+    return Reason("moving", text, {**rates, **facts})
 
 
 def _key_blocked(total: _Totals) -> Reason:
@@ -497,11 +543,11 @@ def _listed(names: Iterable[str]) -> str:
 
 
 def _messages(count: int) -> str:
-    return "1 message is" if count == 1 else f"{count} messages are"
+    return counted(count, "message is", "messages are")
 
 
 def _consumers(count: int) -> str:
-    return "1 consumer is" if count == 1 else f"{count} consumers are"
+    return counted(count, "consumer is", "consumers are")
 
 
 def _clock(timestamp: int) -> str:

@@ -201,6 +201,14 @@ class StatusOperations:
             "state": _NODE_STATES[node.departure] if node else "joining",
         }
 
+    @serves(ops.NODE_MEMORY)
+    async def _node_memory(self, call: ServerCall, _fields: ops.Empty) -> ops.NodeMemory:
+        nodes = [self._context.config.name, *self._context.host.links.up()]
+        without_groups = ops.STATUS(after=ops.U32_MAX)
+        statuses = await call.cluster.responding(nodes, without_groups)
+        sizes = {name: status.get("resident_bytes") for name, status in statuses.items()}
+        return {"resident_bytes": {name: size for name, size in sizes.items() if size is not None}}
+
     @serves(ops.STATUS)
     async def _status(self, call: ServerCall, fields: ops.PageRequest) -> ops.Status:
         context, request = self._context, call.request
@@ -256,6 +264,8 @@ class StatusOperations:
             "busiest": [each for each in busiest if request.principal.sees(each["queue"])],
             "secured": machine is not None and machine.is_secured,
         }
+        if (process := context.environment.process) is not None:
+            status["resident_bytes"] = process.resident_bytes()
         if machine is not None and levels.PARTITION_MOVES.at(machine.level):
             status["partition_moves"] = _unfinished_moves(machine, request)
             status["rebalancing"] = machine.settings.rebalancing

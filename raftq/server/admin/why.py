@@ -5,7 +5,7 @@ reported as a reason instead of failing the request. The rest comes from the nod
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
@@ -14,6 +14,7 @@ from raftq.limits import MAX_CURSORS
 from raftq.metadata import Queue
 from raftq.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
 from raftq.queue.config import QueueConfig
+from raftq.server.admin.consumer_list import joined_consumers
 from raftq.server.admin.reasons import (
     Connected,
     Damage,
@@ -29,6 +30,7 @@ from raftq.server.context import NodeContext
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.fan_out import by_group
 from raftq.server.routing.server_call import ServerCall
+from raftq.server.stats.failures import Failures
 from raftq.server.stats.group_health import GroupHealth
 from raftq.server.stats.presence import FRESH_MICROS, NodeStats
 from raftq.wire import errors
@@ -49,6 +51,7 @@ class WhyOperation:
     async def _why(self, call: ServerCall, fields: ops.OfSubscription) -> ops.Findings:
         queue, name = call.queue(fields["name"]), fields["subscription"]
         backup = call.context.metadata.restoring_from(queue)
+        consumers: list[ops.NamedConsumer] = []
         if backup or queue.queue in call.context.metadata.standbys:
             call.lead(METADATA_GROUP)  # Another node may not know yet that the queue is in service.
             found = [restoring(queue.name, backup) if backup else standby(queue.name)]
@@ -57,10 +60,26 @@ class WhyOperation:
             parts = by_group(queue)
             replies = await call.cluster.each([ops.GROUP_DESCRIBE(**p, only=name) for p in parts])
             situation = collector.situation(name, list(zip(parts, replies, strict=True)))
+            consumers = list(situation.consumers)
             found = list(reasons(situation._replace(log=await _log(call, queue, replies))))
         return {
-            "reasons": [{"code": code, "text": text, "facts": facts} for code, text, facts in found]
+            "reasons": [
+                {"code": code, "text": text, "facts": facts} for code, text, facts in found
+            ],
+            "consumers": consumers,
         }
+
+
+def _failures(parts: Iterable[ops.GroupPart]) -> Failures:
+    """The sum over the groups whose leaders report failures."""
+    total = Failures()
+    for part in parts:
+        if (failures := part.get("failures")) is not None:
+            total.retrying += failures["retrying"]
+            total.repeating += failures["repeating"]
+            total.postponed += failures["postponed"]
+            total.errors.update(dict(failures["errors"]))
+    return total
 
 
 async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> Log | None:
@@ -139,6 +158,9 @@ class _Collector:
             )
         groups = [part["group"] for part, _ in answers]
         leaders = {row["group"]: row["leader"] for row in rows}
+        replies = {part["group"]: reply for part, reply in answers if isinstance(reply, dict)}
+        connected = self._connected(subscription, groups)
+        reported = {session: each.address for session, each in connected.idle.items()}
         return Situation(
             self.queue.name,
             subscription,
@@ -151,7 +173,7 @@ class _Collector:
             leaderless,
             list(self._damages(groups, leaders)),
             [name for name in self._rows if name in leaders.values() and self._is_full(name)],
-            self._connected(subscription, groups),
+            connected,
             self._deletion_target(),
             {
                 row["partition"]: problem
@@ -162,6 +184,8 @@ class _Collector:
             sorted(row["partition"] for row in rows if row.get("moving")),
             QueueConfig.from_map(self.queue.config),
             self._slow(groups),
+            consumers=joined_consumers(replies, subscription, reported),
+            failures=_failures(replies.values()),
         )
 
     def _slow(self, groups: list[GroupId]) -> list[ops.Slow]:

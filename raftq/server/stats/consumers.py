@@ -8,8 +8,8 @@ A connection that waits for messages without a session serves lease clients, suc
 behind a gateway. Each of its waiting receives counts for the workers behind it, and only while it waits.
 """
 
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
 
 from raftq.ids import GroupId, Micros, QueueId, SessionId
@@ -49,8 +49,8 @@ class _Activity:
 class ConsumerActivity:
     """The subscriptions that one connection receives from."""
 
-    def __init__(self, address: str) -> None:
-        self._address = address
+    def __init__(self, name: str) -> None:
+        self.name = name
         self._subscriptions: dict[SubscriptionKey, _Activity] = {}
         self._waiting: dict[int, SubscriptionKey] = {}
         self._lease_polls: dict[int, _LeasePoll] = {}
@@ -81,32 +81,42 @@ class ConsumerActivity:
         if activity is not None:
             activity.waiting -= 1
 
-    def consumers(self) -> Iterable[tuple[SubscriptionKey, Consumer | None]]:
-        """Each subscription with the idle consumer's details, or None if it has credit."""
+    def consumers(self) -> Iterable[tuple[SubscriptionKey, Consumer, bool]]:
+        """Each subscription with the consumer's details, and whether it has credit."""
         for subscription, activity in self._subscriptions.items():
-            if activity.waiting:
-                yield subscription, None
-            else:
-                yield subscription, Consumer(self._address, activity.session, activity.asked_at)
+            # The time of a waiting consumer would cause a new report with each poll.
+            asked_at = 0 if activity.waiting else activity.asked_at
+            consumer = Consumer(self.name, activity.session, asked_at)
+            yield subscription, consumer, bool(activity.waiting)
+
+    def receives_from(self, subscription: SubscriptionKey) -> bool:
+        is_polling = any(poll.subscription == subscription for poll in self.lease_polls())
+        return is_polling or subscription in self._subscriptions
 
     def lease_polls(self) -> Iterable[_LeasePoll]:
         return self._lease_polls.values()
 
 
-def facts_of(receivers: Iterable[ConsumerActivity]) -> dict[str, list[object]]:
-    """The consumer entries of this node's row in the node status table."""
-    subscriptions: dict[SubscriptionKey, list[Consumer | None]] = {}
-    workers = Counter[SubscriptionKey]()
+def facts_of(
+    receivers: Iterable[ConsumerActivity], led: Container[GroupId]
+) -> dict[str, list[object]]:
+    """The consumer entries of this node's row in the node status table. It leads the groups `led`."""
+    idle = defaultdict[SubscriptionKey, list[Consumer]](list)
+    forwarded = defaultdict[SubscriptionKey, list[Consumer]](list)
+    totals = Counter[SubscriptionKey]()
     for receiver in receivers:
-        for subscription, consumer in receiver.consumers():
-            subscriptions.setdefault(subscription, []).append(consumer)
+        for subscription, consumer, has_credit in receiver.consumers():
+            group, _, _ = subscription
+            totals[subscription] += 1
+            if not has_credit:
+                idle[subscription].append(consumer)
+            elif group not in led:
+                forwarded[subscription].append(consumer)
         for poll in receiver.lease_polls():
-            subscriptions.setdefault(poll.subscription, [])
-            workers[poll.subscription] += poll.workers
+            totals[poll.subscription] += poll.workers
     facts: dict[str, list[object]] = {}
-    for subscription, consumers in subscriptions.items():
-        idle = [list(consumer) for consumer in consumers if consumer is not None]
-        total = len(consumers) + workers[subscription]
-        waiting = total - len(idle)
-        facts[key(CONSUMERS, *subscription)] = [total, waiting, idle[:EXAMPLES_MAX]]
+    for subscription, total in totals.items():
+        waiting = total - len(idle[subscription])
+        examples = (idle[subscription] + forwarded[subscription])[:EXAMPLES_MAX]
+        facts[key(CONSUMERS, *subscription)] = [total, waiting, [list(each) for each in examples]]
     return facts

@@ -58,6 +58,8 @@ class ClientStats(Protocol):
 
     def receivers(self) -> list[consumers.ConsumerActivity]: ...
 
+    def session_owners(self, group: int) -> dict[int, str]: ...
+
 
 class NodeStats:
     """One node's counters and its copy of the node status table."""
@@ -115,6 +117,10 @@ class NodeStats:
         """This node's client connections that have requested messages."""
         return self._clients.receivers() if self._clients else []
 
+    def session_owners(self, group: GroupId) -> dict[int, str]:
+        """The names of this node's clients, by their sessions in the group."""
+        return self._clients.session_owners(group) if self._clients else {}
+
     def _tick(self) -> None:
         now = self._context.now()
         self._late = max(self._late, now - self._due)
@@ -171,10 +177,11 @@ class NodeStats:
         rates = {
             partition: each for partition, each in self.counts.by_partition().items() if any(each)
         }
+        led = {group.group for group in context.host.groups.values() if group.leading}
         load = Load(
             connections=len(self._clients.connections) if self._clients else 0,
             consumers=len(receivers),
-            leads=sum(group.leading for group in context.host.groups.values()),
+            leads=len(led),
             free_bytes=int(rounded(context.environment.disk.free_bytes())),
             is_full=int(any(group.log.is_full for group in context.host.groups.values())),
             late_us=int(rounded(self._late)) if self._late >= LATE_MICROS_MIN else 0,
@@ -189,7 +196,7 @@ class NodeStats:
             **self._own_slowness(),
             **{key(CUT, peer): via for peer, via in context.host.links.tunnelled().items()},
             **{key(TROUBLE, group): text[:TEXT_MAX] for group, text in troubles.items() if text},
-            **consumers.facts_of(receivers),
+            **consumers.facts_of(receivers, led),
             **self.elastic.facts(),
             **{
                 key(RATES, *partition): [rounded(value) for value in each]

@@ -68,6 +68,14 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
     ),
     "raftq_queue_in_flight": ("Delivered, not yet acknowledged.", lambda sample: sample.in_flight),
     "raftq_queue_delayed": ("Scheduled, or waiting for a retry.", lambda sample: sample.delayed),
+    "raftq_queue_retrying": (
+        "An estimate of the unacknowledged messages that have failed and are being retried.",
+        lambda sample: sample.retrying,
+    ),
+    "raftq_queue_retrying_repeatedly": (
+        "An estimate of the retried messages that have failed at least three times.",
+        lambda sample: sample.repeating,
+    ),
     "raftq_queue_dead": ("Dead letters.", lambda sample: sample.dead),
     "raftq_queue_failed_limit_ratio": (
         "Dead letters and pending retries of the fullest partition, as a share of the limit at which it refuses sends; aggregate with max.",

@@ -1,6 +1,7 @@
 """Per-queue statistics: the one source of the metrics page and of `queue_stats`."""
 
 from collections.abc import Container, Iterable, Mapping
+from typing import Final
 
 from msgspec import Struct
 
@@ -11,11 +12,15 @@ from raftq.presence.facts import CONSUMERS
 from raftq.queue.administration import backlog
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.server.context import machine_of
+from raftq.server.stats.failures import failures_of
 from raftq.server.stats.hosted import hosted
 from raftq.server.stats.lease_clients import LeaseActivity, busy_clients
 from raftq.server.stats.limits import holding_limit
 from raftq.server.stats.logs import log_status, removed_messages, unexamined
 from raftq.server.stats.rates import RateCounters
+
+_FAILURES_COST_MAX: Final = 100
+"""The cost of a full sample of failures."""
 
 
 class SubscriptionSample(Struct, gc=False):
@@ -40,6 +45,10 @@ class SubscriptionSample(Struct, gc=False):
     """What `holding_limit` says of some partition."""
     is_unused: bool = False
     """It is the "default" of a log, has never received, and has no consumer."""
+    retrying: int = 0
+    repeating: int = 0
+    is_failing: bool = False
+    """Set only in the sum over a whole queue."""
 
     def add(self, other: "SubscriptionSample") -> None:
         self.ready += other.ready
@@ -57,6 +66,8 @@ class SubscriptionSample(Struct, gc=False):
         self.deliverable += other.deliverable
         self.limit = self.limit or other.limit
         self.is_unused &= other.is_unused
+        self.retrying += other.retrying
+        self.repeating += other.repeating
 
 
 class QueueSample(Struct):
@@ -100,7 +111,11 @@ class QueueSample(Struct):
     @property
     def cost(self) -> int:
         """Proportional to the time that sampling took."""
-        return 1 + self.partitions * len(self.subscriptions)
+        failures = sum(
+            min((each.delayed + each.in_flight + each.retrying) // 4, _FAILURES_COST_MAX)
+            for each in self.subscriptions.values()
+        )
+        return 1 + self.partitions * len(self.subscriptions) + failures
 
 
 def sample_queue(
@@ -153,6 +168,10 @@ def sample_queue(
     for name, sample in total.subscriptions.items():
         sample.consumers = busy_clients(partitions, name, activity) if sample.in_flight else 0
         sample.is_polled = activity.is_recent(queue, name)
+        if sample.ready or sample.in_flight or sample.delayed:
+            failures = failures_of(partitions, name)
+            sample.retrying = failures.retrying
+            sample.repeating = failures.repeating
     return total
 
 

@@ -7,6 +7,8 @@ Rules
 2. One machine's random draws do not affect another's.
 """
 
+from dataclasses import dataclass
+
 from raftq.env import Environment
 from raftq.ids import Micros
 from raftq.sim.environment.clock import RATE_ONE, SimClock
@@ -66,6 +68,7 @@ class Hardware:
             network=self._fabric.network(self.name, self.process),
             entropy=SimEntropy(self._seed, "process", self.name, str(self.starts)),
             boot=self.boot,
+            process=SimProcessInfo(self.name, self.starts),
         )
         return self.process, environment
 
@@ -97,3 +100,20 @@ class Hardware:
         self.process = None
         process.kill()
         return process
+
+
+@dataclass(frozen=True)
+class SimProcessInfo:
+    """A machine's processes are numbered by its starts. Their memory is not simulated."""
+
+    machine: str
+    start: int
+
+    def host(self) -> str:
+        return self.machine
+
+    def pid(self) -> int:
+        return self.start
+
+    def resident_bytes(self) -> int:
+        return 0

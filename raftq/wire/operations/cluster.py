@@ -221,11 +221,16 @@ class Status(TypedDict):
     busiest: list[BusyPartition]
     secured: NotRequired[bool]
     next: NotRequired[int | None]
+    resident_bytes: NotRequired[int]
 
 
 STATUS = Operation("status", PageRequest, Status, "authenticated")
 """The cluster as the responding node sees it. Paged by group. `placement` lists every group, and
 `groups` only those with a replica on that node. `partition_moves` has up to 100 unfinished ones."""
+
+NodeMemory = TypedDict("NodeMemory", {"resident_bytes": dict[str, int]})
+NODE_MEMORY = Operation("node_memory", Empty, NodeMemory, "authenticated")
+"""The resident memory of each node that responds, and has it in its `status`."""
 
 Digest = TypedDict("Digest", {"applied_index": int, "digest": bytes, "chain": bytes})
 DIGEST = Operation("digest", GroupRequest, Digest, "audit", audit="denials")

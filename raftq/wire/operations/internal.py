@@ -75,11 +75,25 @@ class DescribeInGroup(InGroup, total=False):
     only: str
 
 
+ConsumerRow = Annotated[tuple[str, int, int], "name, session, messages"]
+
+
+class GroupFailures(TypedDict):
+    """See `SubscriptionSample`. `postponed` messages were delayed without a failure. `errors` has the commonest last errors."""
+
+    retrying: int
+    repeating: int
+    postponed: int
+    errors: list[Annotated[tuple[str, int], "error, messages"]]
+
+
 class GroupPart(TypedDict):
     partitions: list[PartitionStatus]
     outlooks: dict[str, SubscriptionStatus]
     subscriptions: NotRequired[list[str]]
     erasure: NotRequired[ErasureStatus]
+    consumers: NotRequired[list[ConsumerRow]]
+    failures: NotRequired[GroupFailures]
 
 
 GROUP_DESCRIBE = Operation(

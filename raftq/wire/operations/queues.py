@@ -217,6 +217,8 @@ class SubscriptionSample(Counts):
     made a request in the last 30 seconds. `failed_spans` and `deliverable` are as in
     `SubscriptionStatus`. `limit` is "paused", an option that holds ready messages back, or "".
     `is_unused` marks the subscription "default" of a log, while it has no consumer and has never received.
+    `retrying` estimates the unsettled messages that have failed, and `repeating` those that did three times.
+    `is_failing` says that they need attention.
     """
 
     oldest_age_us: int
@@ -228,6 +230,9 @@ class SubscriptionSample(Counts):
     deliverable: NotRequired[int]
     limit: NotRequired[str]
     is_unused: NotRequired[bool]
+    retrying: NotRequired[int]
+    repeating: NotRequired[int]
+    is_failing: NotRequired[bool]
 
 
 class QueueSample(TypedDict):
@@ -388,9 +393,13 @@ DESCRIBE_QUEUE = Operation(
 """Paged by partition. Only the first page has `outlooks`, and `subscription` selects one of them."""
 
 Finding = TypedDict("Finding", {"code": str, "text": str, "facts": dict[str, Any]})
-Findings = TypedDict("Findings", {"reasons": list[Finding]})
+NamedConsumer = TypedDict("NamedConsumer", {"consumer": str, "messages": int})
+Findings = TypedDict(
+    "Findings", {"reasons": list[Finding], "consumers": NotRequired[list[NamedConsumer]]}
+)
 WHY = Operation("why", OfSubscription, Findings, "receive", "all group leaders")
-"""Why messages are not delivered, most important reason first. The `facts` depend on the `code`."""
+"""Why messages are not delivered, most important reason first. The `facts` depend on the `code`.
+`consumers` names up to 100, each with the number of its messages in flight."""
 
 
 class GetKeys(OfSubscription):
@@ -552,7 +561,7 @@ class Cancel(QueueRequest):
 
 
 Cancelled = TypedDict("Cancelled", {"cancelled": int})
-CANCEL = Operation("cancel", Cancel, Cancelled, "send", "all group leaders")
+CANCEL = Operation("cancel", Cancel, Cancelled, "send", "all group leaders", audit="rate-limited")
 """Returns how many of these scheduled messages will not be delivered. With `ready`, it also cancels those
 that wait in every subscription; that needs feature level 6, and the receive permission too. With `id`, it
 fails with QueueNotFound if the queue was deleted and created again."""

@@ -1,0 +1,127 @@
+"""Counts the messages of a subscription that are being retried, and decides whether that needs attention.
+
+The figures come from the replicated state and not from rates. So they last through a long backoff and a
+change of leader, and end with the last retry. Only a bounded sample of spans is read.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, islice, pairwise
+from typing import Final
+
+from raftq.queue.consuming.settle import NACKED
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.structures.spans import Span
+from raftq.server.stats.rates import WINDOW_SECONDS
+
+# The alert RaftqQueueFailing in deploy/prometheus/alerts.yml has the same thresholds.
+RETRYING_MIN: Final = 10
+RETRYING_SHARE_MIN: Final = 0.05
+"""As a share of the messages that were settled within the window of the rates."""
+REPEATED_FAILURES: Final = 3
+REPEATING_MIN: Final = 3
+
+ERROR_LENGTH_MAX: Final = 200
+_SPANS_PER_GROUP: Final = 256
+_SPANS_PER_PARTITION_MIN: Final = 8
+_STRATA: Final = 4
+
+
+@dataclass
+class Failures:
+    """Messages that have failed, and are neither settled nor dead yet."""
+
+    retrying: int = 0
+    repeating: int = 0
+    """Those among them with at least `REPEATED_FAILURES` failures."""
+    errors: Counter[str] = field(default_factory=Counter)
+    """Those among them with an error, by the last one."""
+    postponed: int = 0
+    """Other messages, which a consumer has put off without a failure."""
+
+    def add(self, spans: Iterable[Span], scale: float = 1) -> None:
+        """Count the retries among the spans, each message `scale` times."""
+        retries = [span for span in spans if _is_retry(span)]
+        repeating = [span for span in retries if span.failures >= REPEATED_FAILURES]
+        self.retrying += round(scale * _messages(retries))
+        self.repeating += round(scale * _messages(repeating))
+        for span in retries:
+            if error := next((each.error for each in reversed(span.history) if each.error), ""):
+                self.errors[error[:ERROR_LENGTH_MAX]] += round(scale * _messages([span]))
+
+
+def is_failing(*, retrying: int, repeating: int, settle_rate: float) -> bool:
+    """Whether many messages are failing, or several fail again and again.
+
+    The share keeps a busy queue's passing errors from counting as many. A task that always fails
+    in such a queue is caught by its repeated failures.
+    """
+    many = max(RETRYING_MIN, RETRYING_SHARE_MIN * settle_rate * WINDOW_SECONDS)
+    return retrying >= many or repeating >= REPEATING_MIN
+
+
+def failures_of(partitions: Sequence[Partition], name: str) -> Failures:
+    """The failures of the subscription `name` in these partitions of one group."""
+    failures = Failures()
+    for partition in partitions:
+        subscription = partition.subscriptions.get(name)
+        if subscription is not None and subscription.unfinished:
+            most = max(_SPANS_PER_GROUP // len(partitions), _SPANS_PER_PARTITION_MIN)
+            before = failures.retrying
+            _add_delayed(failures, subscription, partition.next_offset, most)
+            failures.postponed += subscription.delayed.messages - (failures.retrying - before)
+            failures.add(_due_spans(partition, subscription, most // 2))
+    return failures
+
+
+def _add_delayed(failures: Failures, subscription: Subscription, end: int, most: int) -> None:
+    """Exact up to `most` spans. Beyond that, it samples several ranges of offsets."""
+    delayed = subscription.delayed
+    if len(delayed) <= most:
+        failures.add(span for _, span in delayed)
+        return
+    first, _ = next(delayed.ranges(0, end))
+    edges = [first + (end - first) * number // _STRATA for number in range(_STRATA + 1)]
+    complete: list[Span] = []
+    sampled: list[Span] = []
+    for start, stop in pairwise(edges):
+        inside = (span for _, span in delayed.overlapping(start, stop) if span.start >= start)
+        spans = list(islice(inside, most // _STRATA))
+        # A range that was read whole stands only for itself. Otherwise a few errors after a million
+        # postponed messages would be scaled up to thousands.
+        is_complete = next(inside, None) is None
+        (complete if is_complete else sampled).extend(spans)
+    failures.add(complete)
+    failures.add(sampled, (delayed.messages - _messages(complete)) / _messages(sampled))
+
+
+def _due_spans(partition: Partition, subscription: Subscription, most: int) -> Iterator[Span]:
+    """The oldest spans that are in flight or ready again after a failure."""
+    in_flight = islice(subscription.in_flight.spans(), most)
+    ready: Iterable[Span] = ()
+    if (start := subscription.ready_queue.oldest()) is not None:
+        stop = subscription.reach(start, partition.next_offset, partition.scheduled.waiting, most)
+        ready = islice(subscription.ready_queue.tried(start, stop), most)
+    for span in chain(in_flight, ready):
+        # One crash or timeout fails all that a consumer held, and says nothing about the messages.
+        if span.failures > 1 or _nacks(span):
+            yield span
+
+
+def _is_retry(span: Span) -> bool:
+    """Whether it has failed, and was not postponed since. A postponement is a nack that did not count."""
+    if not span.failures or not span.history:
+        return False
+    last = span.history[-1]
+    is_postponed = last.outcome == NACKED and not last.error and _nacks(span) > span.failures
+    return not is_postponed
+
+
+def _nacks(span: Span) -> int:
+    return sum(attempt.outcome == NACKED for attempt in span.history)
+
+
+def _messages(spans: Iterable[Span]) -> int:
+    return sum(span.stop - span.start for span in spans)
