@@ -98,6 +98,8 @@ class Definition(Declaration):
         """Raises: InvalidArgument."""
         if not self.timing:
             return None
+        if self.timing.keys() == {"catch_up"}:
+            raise InvalidArgument("catch_up needs a schedule: give cron or every too")
         call = Call(task=self.name, priority=self.priority, options=self.call_options)
         if problem := misfit_before_call(self, call, may_lack_arguments=False):
             raise InvalidArgument(f"a schedule passes no arguments, but {problem}")
@@ -139,9 +141,13 @@ class Registry:
         """Note that the queue gets calls of the task, so that it is created to suit them."""
         self._senders[queue_name, task.name] = task
 
+    def sender_of(self, queue_name: str, name: str) -> Definition:
+        """The task that has made a call: the declared one, or else a remote one."""
+        return self.get(name) or self._senders[queue_name, name]
+
     def named_queues(self) -> set[str]:
-        """The queues that a task is declared for, also a remote one, or is sent to."""
-        return {task.queue_name for task in self} | {name for name, _ in list(self._senders)}
+        """The queues that a task is declared for, also a remote one."""
+        return {task.queue_name for task in [*self, *self._senders.values()]}
 
     def check_declared(self, queue_name: object) -> None:
         """Raises: InvalidArgument, because a misspelled name would create a queue without a worker."""
@@ -168,8 +174,7 @@ class Registry:
 
     def keeps_result(self, call: Call) -> bool:
         task = self.get(call.task)
-        is_promised = bool((call.options or {}).get(_KEEP_RESULT))
-        return is_promised or (task is not None and task.keep_result)
+        return promises_result(call) or (task is not None and task.keep_result)
 
     def new_queue(self, settings: Settings, queue_name: str) -> dict[str, Any]:
         """The options to create a queue with, so that it can do what its tasks declare."""
@@ -187,6 +192,10 @@ class Registry:
         options = defaults | settings.new_queue(queue_name)
         labels = {**(options.get("labels") or {}), APPLICATION_LABEL: settings.queue_prefix}
         return options | {"labels": labels}
+
+
+def promises_result(call: Call) -> bool:
+    return bool((call.options or {}).get(_KEEP_RESULT))
 
 
 def task_name(function: Callable[..., Any], given: str | None) -> str:

@@ -15,6 +15,7 @@ from raftq.client.api import QueueClient
 from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
+from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
 from raftq.jobs.core.attempts import (
@@ -114,10 +115,11 @@ class JobHandler(SupervisedHandler):
         ]
         if with_results:
             await prepare_results(self._results, settings, with_results)
+        await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
         for name in work.queue_names:
             if names := sorted(task.name for task in self._tasks.on(name)):
                 log.info("the queue %r has the tasks %s", name, ", ".join(names))
-            else:
+            elif name not in settings.queues:  # `using` may send to such a queue.
                 log.warning(
                     "no task is declared for the queue %r; check its name, and import the tasks' modules",
                     name,

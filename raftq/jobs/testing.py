@@ -1,7 +1,8 @@
 """The testing mode: it records calls, and runs them on demand, without a cluster."""
 
+import math
 import time
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
@@ -10,14 +11,14 @@ from raftq.client.message import Nack
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
 from raftq.client.results import MessageStatus
-from raftq.errors import InvalidArgument, Timeout
+from raftq.errors import InvalidArgument, RaftqError, Timeout
 from raftq.ids import Offset
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.attempts import refuse_generator
 from raftq.jobs.core.calls import decode
 from raftq.jobs.core.queues import Outgoing, check_size
 from raftq.jobs.core.settings import Settings
-from raftq.jobs.definitions import Definition, Registry
+from raftq.jobs.definitions import Definition, Registry, promises_result
 from raftq.jobs.draining import DrainLoop, RecordedMessage, RecordedSource, call_on_this_loop
 from raftq.jobs.ids import JobId, not_found
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, decode_outcome, trace_of
@@ -25,6 +26,8 @@ from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
 
 Result = TypeVar("Result")
+
+_WAITING: Final = frozenset({"ready", "delayed"})
 
 _ROUNDS_MAX: Final = 2_000
 """More than a job's most attempts. Without a bound, a task that enqueues itself would hang a test."""
@@ -61,12 +64,20 @@ class _RecordedJob:
     """A `Tracker`."""
 
     def __init__(
-        self, job_id: JobId, outgoing: Outgoing, task: Definition, attempts_max: int
+        self,
+        job_id: JobId,
+        outgoing: Outgoing,
+        task: Definition,
+        attempts_max: int,
+        *,
+        is_remote: bool,
+        discards_expired: bool,
     ) -> None:
         self.id = str(job_id)
         self._job_id = job_id
         self.task_name = task.name
-        self.keeps_result = task.keep_result
+        self.keeps_result = task.keep_result or promises_result(outgoing.call)
+        self.is_remote = is_remote
         self.priority = outgoing.call.priority
         self.queue_name = outgoing.queue_name
         self.key = outgoing.key
@@ -78,17 +89,30 @@ class _RecordedJob:
         self._attempts_max = attempts_max
         self._failures = 0
         self._outcome: Outcome | None = None
+        self._expires_at = (outgoing.call.run_after or time.time()) + (outgoing.expires or math.inf)
+        self._expired_state = "discarded" if discards_expired else "dead"
+
+    def skip_wait(self) -> None:
+        """`drain` does not wait for a delay, but the time counts toward the job's expiry."""
+        self._expires_at -= max((self.now.until or 0) - time.time(), 0)
+        self._expire_if_due()
+
+    def _expire_if_due(self) -> None:
+        if self.now.state in _WAITING and time.time() >= self._expires_at:
+            self.now = MessageStatus(self._expired_state, "expired", self.now.error)
 
     async def status(self) -> MessageStatus:
+        self._expire_if_due()
         return self.now
 
     async def cancel(self) -> bool:
-        if self.now.state in {"ready", "delayed"}:
+        if self.now.state in _WAITING:
             self.now = MessageStatus("discarded", "cancelled")
         return self.now.reason == "cancelled"
 
     async def wait(self, seconds: float | None) -> Ending:
         del seconds  # Nothing would run the job meanwhile.
+        self._expire_if_due()
         if self.now.state in UNFINISHED:
             raise Timeout(
                 f"the job {self.id} has not run: in `jobs.testing()`, call `drain()` first"
@@ -145,7 +169,7 @@ class Recorded:
     """What `Jobs.testing` yields.
 
     Attributes:
-        calls: Each `enqueue` so far, in order, except those that a `dedup_id` has dropped.
+        calls: Each `enqueue` so far, in order, except those that `dedup_id` or `unique` has dropped.
     """
 
     def __init__(self) -> None:
@@ -199,6 +223,8 @@ class Recorded:
             for lane in due:
                 for job in lane:
                     if job.now.state in states:  # An earlier job may have cancelled it.
+                        job.skip_wait()
+                    if job.now.state in states:
                         yield job
                     if job.now.state in UNFINISHED:
                         break
@@ -211,7 +237,11 @@ class Recorded:
         """The unfinished jobs, grouped so that each must wait for those before it in its group."""
         by_key: dict[object, list[_RecordedJob]] = {}
         for job in list(self._jobs.values()):
-            if job.now.state in UNFINISHED and queue in {None, job.queue_name}:
+            if (
+                job.now.state in UNFINISHED
+                and queue in {None, job.queue_name}
+                and not job.is_remote
+            ):
                 by_key.setdefault((job.queue_name, job.key or job.id), []).append(job)
         return list(by_key.values())
 
@@ -225,8 +255,8 @@ class RecordingBackend:
         self._jobs = self.recorded._jobs  # noqa: SLF001 - the public class hides them from users.
         self._settings = settings
         self._tasks = tasks
-        self._originals: dict[str, _RecordedJob] = {}
-        """By dedup id."""
+        self._originals: dict[tuple[str, str], _RecordedJob] = {}
+        """By queue, and dedup id or unique value."""
 
     def run(self, work: Coroutine[Any, Any, Result]) -> Result:
         try:
@@ -241,18 +271,25 @@ class RecordingBackend:
 
     async def send(self, outgoing: Outgoing) -> _RecordedJob:
         call = decode(outgoing.body)
-        task = self._tasks.get(call.task)
-        assert task is not None
+        task = self._tasks.sender_of(outgoing.queue_name, call.task)
         assert call.id is not None
         options = self._tasks.new_queue(self._settings, outgoing.queue_name)
         check_size(outgoing.body, options.get("max_message_bytes"))
-        if call.dedup_id in self._originals:
-            return self._originals[call.dedup_id]
+        shared_id = call.dedup_id or outgoing.unique or call.id
+        original = self._originals.get((outgoing.queue_name, shared_id))
+        if original is not None and (call.dedup_id or original.now.state in _WAITING):
+            return original
         job_id = JobId(self._settings.queue(outgoing.queue_name), 0, len(self._jobs), call.id)
         limits = filter(None, (task.options.delivery_limit, options["delivery_limit"]))
-        job = self._jobs[str(job_id)] = _RecordedJob(job_id, outgoing, task, min(limits, default=0))
-        if call.dedup_id is not None:
-            self._originals[call.dedup_id] = job
+        job = self._jobs[str(job_id)] = _RecordedJob(
+            job_id,
+            outgoing,
+            task,
+            min(limits, default=0),
+            is_remote=self._tasks.get(call.task) is None,
+            discards_expired=options.get("on_expiry") == "discard",
+        )
+        self._originals[outgoing.queue_name, shared_id] = job
         self.recorded.calls.append(
             RecordedCall(
                 task=call.task,
@@ -267,6 +304,18 @@ class RecordingBackend:
             )
         )
         return job
+
+    async def send_many(self, calls: Sequence[Outgoing]) -> list[_RecordedJob | RaftqError]:
+        """As with a cluster, a queue gets no more calls after an error."""
+        errors: dict[str, RaftqError] = {}
+        results: list[_RecordedJob | RaftqError] = []
+        for call in calls:
+            try:
+                results.append(errors.get(call.queue_name) or await self.send(call))
+            except RaftqError as error:
+                errors[call.queue_name] = error
+                results.append(error)
+        return results
 
     async def find(self, job_id: str) -> _RecordedJob:
         job = self._jobs.get(str(JobId.parse(job_id)))

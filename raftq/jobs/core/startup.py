@@ -1,7 +1,7 @@
 """Creates a worker's queues, and warns where they cannot do what the application asks of them."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -11,6 +11,7 @@ from raftq.client.options import read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.client.results import QueueSummary
 from raftq.errors import RaftqError
+from raftq.jobs.core.advice import how_to_change
 from raftq.jobs.core.queues import (
     NOT_ORDERED_BY_KEY,
     TaskQueues,
@@ -19,7 +20,7 @@ from raftq.jobs.core.queues import (
     uses_keys,
 )
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, Settings
+from raftq.jobs.core.settings import DEDUP_SECONDS_MIN, FEDERATED_QUEUE_OPTIONS, Settings
 from raftq.jobs.core.task_options import Declaration
 from raftq.jobs.core.time_limits import warn_of_time_limits
 from raftq.queue_options import OPTIONS
@@ -39,8 +40,12 @@ class TaskSchedule(NamedTuple):
     priority: int
     schedule: Schedule
 
-    def set_level_and_key(self, queue: QueueSummary, *, may_get_own_key: bool) -> None:
+    def set_level_and_key(
+        self, queue: QueueSummary, *, queues: TaskQueues, may_get_own_key: bool
+    ) -> None:
         """A tick's level and key depend on the queue, which may be created again with other options."""
+        if self.schedule.key is not None:
+            queues.require_keys(queue, self.task_name)
         self.schedule.priority = level_in(queue, self.priority)
         self.schedule.has_key_per_tick = may_get_own_key and is_ordered_by_key(queue)
 
@@ -91,7 +96,7 @@ async def prepare_queues(
             warn_of_time_limits(work.tasks_on(name), time_limits[queue.name], can_stop=can_stop)
     for each in work.schedules:
         each.schedule.adapt_to = partial(
-            each.set_level_and_key, may_get_own_key=may_get_own_key(each.queue_name)
+            each.set_level_and_key, queues=queues, may_get_own_key=may_get_own_key(each.queue_name)
         )
     return time_limits
 
@@ -126,20 +131,26 @@ async def _through_outage(request: Callable[[], Awaitable[Result]]) -> Result:
 
 def _differences(queue: QueueSummary, given: dict[str, Any]) -> Iterator[str]:
     local = {name: value for name, value in given.items() if name not in FEDERATED_QUEUE_OPTIONS}
-    found = list(differences(queue, read_queue_options(local)))
+    options: dict[str, Any] = read_queue_options(local)
+    if (
+        "labels" in options
+    ):  # An update replaces all labels, and must keep those of raftq and others.
+        options["labels"] = {**queue.options.get("labels", {}), **(options["labels"] or {})}
+    changes = {
+        name: value for name, value in options.items() if any(differences(queue, {name: value}))
+    }
+    found = list(differences(queue, changes))
     for option in FEDERATED_QUEUE_OPTIONS:
         wanted = given.get(option)
         if wanted and sorted(present := getattr(queue, option)) != sorted(wanted):
             found.append(f"{option} is {present!r}, not {wanted!r}")
+            changes[option] = wanted
     if found:
-        yield (
-            f"differs from the settings: {'; '.join(found)}. They apply only to a new queue; "
-            f"change this one with `raftq queue update {queue.name}`"
-        )
+        yield f"differs from the settings: {'; '.join(found)}. {how_to_change(queue, changes)}"
 
 
 def _task_problems(
-    queue: QueueSummary, tasks: Iterable[Declaration], *, has_keys: bool
+    queue: QueueSummary, tasks: Sequence[Declaration], *, has_keys: bool
 ) -> Iterator[str]:
     if has_keys and not uses_keys(queue):
         yield NOT_ORDERED_BY_KEY
@@ -147,6 +158,9 @@ def _task_problems(
     for task in tasks:
         wanted = task.options.delivery_limit or 0
         if 0 < limit < wanted:
-            yield f"has a delivery_limit of {limit}, so {task.name} cannot have its {wanted}"
+            highest = max(each.options.delivery_limit or 0 for each in tasks)
+            advice = how_to_change(queue, {"delivery_limit": highest})
+            yield f"has a delivery_limit of {limit}, so {task.name} cannot have its {wanted}. {advice}"
         if task.options.dedup_id and not queue.config.get("dedup_window_us"):
-            yield f"has no dedup_window, so it refuses {task.name}, which has a dedup_id"
+            advice = how_to_change(queue, {"dedup_window": DEDUP_SECONDS_MIN})
+            yield f"has no dedup_window, so it refuses {task.name}, which has a dedup_id. {advice}"
