@@ -1,0 +1,124 @@
+"""Evaluates annotations one at a time, when a typed value needs one.
+
+`typing.get_type_hints` would fail for a whole function if one name exists only for type checkers.
+"""
+
+import ast
+import builtins
+import inspect
+import linecache
+import sys
+import typing
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any, Final, ForwardRef, TypeVar, get_args, get_origin
+
+_QUALIFIERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
+
+
+@dataclass(frozen=True, slots=True)
+class Hint:
+    """An annotation, with the function or class that has it, and the values of its type variables."""
+
+    annotation: Any
+    owner: Any = None
+    variables: Mapping[Any, "Hint"] = field(default_factory=dict)
+
+    @property
+    def origin(self) -> Any:
+        """The annotation without its arguments: `list` for `list[int]`."""
+        return get_origin(self.annotation) or self.annotation
+
+    def arguments(self) -> list["Hint"]:
+        return [self._with(argument) for argument in get_args(self.annotation)]
+
+    def resolved(self) -> "Hint":
+        """The type behind text, aliases and qualifiers. What cannot be evaluated is `Any`."""
+        annotation, origin = self.annotation, self.origin
+        if isinstance(annotation, str):
+            try:
+                inner = self._with(_evaluate(annotation, self.owner))
+            except Exception:
+                inner = ANY
+        elif isinstance(annotation, ForwardRef):
+            inner = self._with(annotation.__forward_arg__)
+        elif isinstance(annotation, TypeVar):
+            inner = self.variables.get(annotation) or self._with(annotation.__bound__ or Any)
+        elif isinstance(annotation, typing.NewType):
+            inner = self._with(annotation.__supertype__)
+        elif type(origin).__name__ == "TypeAliasType":
+            inner = Hint(origin.__value__, origin, self._own_variables())
+        elif get_origin(annotation) in _QUALIFIERS:
+            inner = self.arguments()[0]
+        else:
+            return self
+        return inner.resolved()
+
+    def fields(self) -> dict[str, "Hint"]:
+        """The annotations in a class and its bases."""
+        cls, variables = self.origin, self._own_variables()
+        generic_bases = {get_origin(base): base for base in vars(cls).get("__orig_bases__", ())}
+        found: dict[str, Hint] = {}
+        for base in reversed(cls.__bases__):
+            found |= Hint(generic_bases.get(base, base), cls, variables).fields()
+        for name, annotation in _own_annotations(cls).items():
+            found[name] = Hint(annotation, cls, variables)
+        return found
+
+    def _with(self, annotation: Any) -> "Hint":
+        return Hint(annotation, self.owner, self.variables)
+
+    def _own_variables(self) -> dict[Any, "Hint"]:
+        parameters = getattr(self.origin, "__parameters__", ())
+        return dict(zip(parameters, self.arguments(), strict=False))
+
+
+ANY: Final = Hint(Any)
+
+
+@lru_cache(1024)
+def _own_annotations(cls: type) -> dict[str, Any]:
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format, get_annotations  # noqa: PLC0415
+
+        return get_annotations(cls, format=Format.FORWARDREF)
+    return inspect.get_annotations(cls)
+
+
+@lru_cache(4096)
+def _evaluate(text: str, owner: Any) -> Any:
+    """The text comes from the application's source, and never from a message."""
+    module = getattr(owner, "__globals__", None) or vars(sys.modules[owner.__module__])
+    names = vars(builtins) | module | _local_names(owner)
+    code = compile(text, "<annotation>", "eval")
+    for name, statement in _imports_for_type_checkers(module.get("__file__", "")):
+        if name in code.co_names and name not in module:
+            exec(statement, names)
+    return eval(code, names)
+
+
+def _local_names(owner: Any) -> dict[str, Any]:
+    names = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
+    if isinstance(owner, type):
+        names[owner.__name__] = owner
+        names |= {name: each for name, each in vars(owner).items() if isinstance(each, type)}
+    return names
+
+
+@lru_cache(256)
+def _imports_for_type_checkers(path: str) -> list[tuple[str, str]]:
+    """Each name that a module imports under `if TYPE_CHECKING:`, with a statement for it alone."""
+    found: list[tuple[str, str]] = []
+    for block in ast.parse("".join(linecache.getlines(path))).body:
+        if isinstance(block, ast.If) and ast.unparse(block.test).endswith("TYPE_CHECKING"):
+            found += _single_imports(block.body)
+    return found
+
+
+def _single_imports(statements: list[ast.stmt]) -> Iterator[tuple[str, str]]:
+    for statement in statements:
+        if isinstance(statement, ast.Import | ast.ImportFrom):
+            for alias in list(statement.names):
+                statement.names = [alias]
+                yield alias.asname or alias.name.partition(".")[0], ast.unparse(statement)

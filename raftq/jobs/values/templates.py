@@ -1,0 +1,43 @@
+"""Formats the template of a key or an id for a call that has typed values."""
+
+from collections.abc import Mapping, Sequence
+from string import Formatter
+from typing import Any
+
+from raftq.jobs.values.kinds import TYPED, fields_of, is_record, kind_of
+from raftq.jobs.values.writing import write
+
+
+class _Formatter(Formatter):
+    def convert_field(self, value: Any, conversion: str | None) -> Any:
+        has_parts = isinstance(value, dict | list | tuple | set | frozenset) or is_record(type(value))
+        has_own_text = type(value).__format__ is not object.__format__
+        if has_parts and not has_own_text and kind_of(value) == TYPED:
+            return _contents(value)
+        return super().convert_field(value, conversion)
+
+
+def format_typed(template: str, numbered: Sequence[Any], named: Mapping[str, Any]) -> str:
+    """As `str.format`, but records and collections are shown by their contents.
+
+    A `repr` can leave out fields, which would drop another call as a duplicate. It can also have an
+    address, or the order of a set, which differ between processes.
+    """
+    return _Formatter().vformat(template, numbered, named)
+
+
+def _contents(value: Any) -> str:
+    if is_record(type(value)):
+        return type(value).__name__ + _contents(fields_of(value))
+    if isinstance(value, dict):
+        parts = sorted(f"{_contents(key)}:{_contents(item)}" for key, item in value.items())
+    elif isinstance(value, set | frozenset):
+        parts = sorted(map(_contents, value))
+    elif isinstance(value, list | tuple):
+        parts = list(map(_contents, value))
+    else:
+        try:
+            return repr(write(value))
+        except TypeError:  # Only its model can write it, as with a URL.
+            return repr(str(value))
+    return f"({','.join(parts)})"
