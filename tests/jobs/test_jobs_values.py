@@ -1,0 +1,320 @@
+"""Typed arguments and results come back as they were, or are refused."""
+
+import enum
+import functools
+import os
+import random
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import jobs_typed_app
+import msgspec
+import pydantic
+import pytest
+from jobs_world import cluster, create, prefix, working  # noqa: F401
+
+from raftq.jobs import InvalidCall, JobFailed, Jobs
+
+ID = UUID(int=7)
+DAY = date(2030, 1, 2)
+BERLIN = ZoneInfo("Europe/Berlin")
+AMBIGUOUS = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=BERLIN)
+Item = TypeVar("Item")
+Color = enum.StrEnum("Color", "RED BLUE")
+Level = enum.IntEnum("Level", "LOW HIGH")
+Rights = enum.Flag("Rights", "READ WRITE")
+Shape = enum.Enum("Shape", {"DOT": 1, "LINE": (1, 2), "RATE": Decimal("0.5"), "NONE": None})
+Point = NamedTuple("Point", [("x", int), ("color", Color)])
+Row = TypedDict("Row", {"id": UUID, "note": str})
+Cat = msgspec.defstruct("Cat", [("born_on", date)], tag="c", rename="camel")
+Dog = msgspec.defstruct("Dog", [("born_on", date)], tag="d", rename="camel")
+
+
+@dataclass
+class Box(Generic[Item]):
+    item: Item
+
+
+@dataclass
+class Parcel(Box[UUID]):
+    weight: int = field(default=0, repr=False)
+    label: str = field(default="", init=False)
+
+
+class User(pydantic.BaseModel):
+    user_id: UUID = pydantic.Field(alias="userId")
+    name: str = pydantic.Field("", serialization_alias="Name")
+    seen: datetime | None = None
+    site: pydantic.HttpUrl | None = None
+    password: pydantic.SecretStr | None = None
+    hidden: int = pydantic.Field(0, exclude=True)
+    friends: list["User"] = []
+
+
+class Admin(User):
+    pass
+
+
+def echo_task(jobs, annotation, seen, **options):
+    @jobs.task(name="echo", keep_result=True, **options)
+    def echo(value: annotation) -> annotation:
+        seen.append(value)
+        return value
+
+    return echo
+
+
+def echoed(annotation, value):
+    """What the task gets, and what its sender gets back."""
+    jobs, seen = Jobs(), []
+    with jobs.testing() as recorded:
+        job = echo_task(jobs, annotation, seen).enqueue(value)
+        recorded.drain()
+    assert repr(recorded.calls[0].args) == repr(seen)
+    return seen[0], job.result()
+
+
+def returned(annotation, value):
+    jobs = Jobs()
+
+    @jobs.task(keep_result=True)
+    def produce() -> annotation:
+        return value
+
+    with jobs.testing() as recorded:
+        job = produce.enqueue()
+        recorded.drain()
+    return job.result()
+
+
+def draw_scalar(rng):
+    number = rng.randrange(2**31)
+    value = rng.choice([
+        UUID(int=rng.getrandbits(128)),
+        Decimal(number).scaleb(rng.randint(-30, 30)),
+        DAY + timedelta(days=number % 9999),
+        datetime.fromtimestamp(number + rng.random(), rng.choice([UTC, BERLIN])),
+        time(number % 24, microsecond=number % 999),
+        timedelta(seconds=rng.uniform(-1e7, 1e7)),
+        rng.randbytes(3),
+        rng.choice([*Color, *Level, *Rights, Shape.LINE]),
+        rng.choice([number**3, rng.random(), True, str(ID), "\ud800"]),
+    ])  # fmt: skip
+    return type(value), value
+
+
+def draw(rng, depth):
+    """An annotation, and a value of it."""
+    if not depth:
+        return draw_scalar(rng)
+    annotation, value = draw(rng, depth - 1)
+    other_annotation, other = draw_scalar(rng)
+    fields = [("first", annotation), ("second", other_annotation)]
+    record = rng.choice([make_dataclass, msgspec.defstruct, NamedTuple])("Record", fields)
+    return rng.choice([
+        (list[annotation | None], [value, None]),
+        (tuple[annotation, frozenset[other_annotation]], (value, frozenset([other]))),
+        (Box[dict[other_annotation, annotation]], Box({other: value})),
+        (dict[str, annotation], {"key": value}),
+        (record, record(value, other)),
+    ])  # fmt: skip
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_random_values_come_back(seed):
+    rng = random.Random(seed)
+    for _ in range(60):
+        annotation, value = draw(rng, rng.randrange(5))
+        assert repr(echoed(annotation, value)) == repr((value, value))
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (datetime, AMBIGUOUS),
+        (Decimal, Decimal("NaN")),
+        (str | UUID, ID),
+        (str | UUID, str(ID)),
+        (list[datetime | date | int], [DAY, datetime(2030, 1, 2, tzinfo=UTC), 3]),
+        (list[Shape], list(Shape)),
+        (Rights, Rights.READ | Rights.WRITE),
+        (Literal[Color.RED], Color.RED),
+        (Annotated[NewType("Id", UUID), {}], ID),
+        (Mapping[str, Sequence["Decimal"]], {"sums": [Decimal("1.50"), 0]}),
+        (Row, {"id": ID, "note": str(ID)}),
+        (Cat | Dog, Dog(DAY)),
+        (Box[UUID] | Parcel, Parcel(ID, 3)),
+        (Box[User], Box(User(userId=ID, name="a", site="https://example.com"))),
+        (pydantic.RootModel[list[UUID]], pydantic.RootModel[list[UUID]]([ID])),
+    ],
+)
+def test_a_value_comes_back(annotation, value):
+    assert repr(echoed(annotation, value)) == repr((value, value))
+
+
+def test_a_model_remembers_which_fields_were_set():
+    user = User(userId=ID, seen=None, friends=[User(userId=ID)])
+    received, _ = echoed(User, user)
+    assert received.model_dump(exclude_unset=True) == user.model_dump(exclude_unset=True)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (UUID, str(ID), str(ID)),
+        (Color, "red", "red"),
+        (Box[int], {"item": 1}, {"item": 1}),
+        (tuple[int, float], (1, 2), [1, 2]),
+        (str, Color.RED, "red"),
+        (Level, Color.RED, "red"),
+        ("Missing", Point(1, Color.RED), [1, "red"]),
+        (list[Color], [Color.RED, "blue"], ["red", "blue"]),
+    ],
+)
+def test_what_json_holds_is_accepted_under_any_annotation(annotation, value, expected):
+    assert repr(echoed(annotation, value)) == repr((expected, expected))
+
+
+LOSSES = [
+    (User, User(userId=ID, password="hunter2"), "field password"),
+    (User, User(userId=ID, hidden=1), "field hidden"),
+    (User, Admin(userId=ID), "as User, not Admin"),
+    (Box[UUID], Parcel(ID), "unknown field"),
+    (date, AMBIGUOUS, "expected date"),
+    (float, Decimal(1), "expected float"),
+    (Any, User(userId=ID, password="hunter2"), "as dict"),
+    (Any, b"x", "not bytes"),
+    (dict[Any, UUID], {1: ID, "1": UUID(int=8)}, "equal"),
+]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "problem"),
+    [
+        *LOSSES,
+        (object, ID, "as str, not UUID"),
+        ("Missing", ID, "as str, not UUID"),
+        (Box[Any], Box(ID), "field item"),
+        (User, User(userId=ID, seen=AMBIGUOUS), "time zone"),
+        (datetime, AMBIGUOUS.replace(tzinfo=None), "fold"),
+        (datetime, datetime(2030, 3, 31, 2, 30, tzinfo=BERLIN), "time zone"),
+        (pydantic.SecretStr, pydantic.SecretStr("hunter2"), "SecretStr"),
+    ],
+)
+def test_an_argument_that_would_change_is_refused(annotation, value, problem):
+    with pytest.raises(InvalidCall, match=f"argument 1 of echo.*{problem}") as refused:
+        echoed(annotation, value)
+    assert "hunter2" not in str(refused.value)
+
+
+@pytest.mark.parametrize(("annotation", "value"), [loss[:2] for loss in LOSSES])
+def test_a_result_that_would_change_is_reported(annotation, value, caplog):
+    with pytest.raises(JobFailed) as failed:
+        returned(annotation, value)
+    assert failed.value.reason == "unstorable_result"
+    assert "cannot be stored" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (Any, Decimal("1.50"), "1.50"),
+        (dict, {1: Box(AMBIGUOUS)}, {"1": {"item": "2030-10-27T02:30:00+01:00"}}),
+        (Any, [Shape.LINE, Cat(DAY)], [[1, 2], {"born_on": "2030-01-02", "type": "c"}]),
+        (Box[Any], Box(ID), Box(str(ID))),
+        (dict[int, tuple[int]], {1: (2,)}, {"1": [2]}),
+        (dict[int, Any], {1: Color.RED}, {"1": "red"}),
+    ],
+)
+def test_a_result_keeps_its_json_form_where_no_class_is_named(annotation, value, expected):
+    assert returned(annotation, value) == expected
+
+
+def test_each_argument_finds_its_parameter_under_a_decorator():
+    jobs, seen = Jobs(), []
+
+    def with_session(function):
+        @functools.wraps(function)
+        def wrapper(*args, **kwargs):
+            return function("session", *args, **kwargs)
+
+        return wrapper
+
+    @jobs.task(key="{order}/{due:%Y}")
+    @with_session
+    def note(session: str, order: UUID, /, *sums: Decimal, due: date = DAY, **colors: Color):
+        seen.extend([order, sums, due, colors])
+
+    with jobs.testing() as recorded:
+        note.enqueue(ID, Decimal(1), "2", order=Color.RED)
+        recorded.drain()
+    assert repr(seen) == repr([ID, (Decimal(1), "2"), DAY, {"order": Color.RED}])
+    assert recorded.calls[0].key == f"{ID}/2030".encode()
+
+
+@pytest.mark.parametrize("option", ["dedup_id", "unique"])
+def test_a_template_tells_records_apart_by_all_their_fields(option):
+    jobs = Jobs()
+    echo = echo_task(jobs, Parcel, [], key=lambda value: value.item, **{option: "{value}"})
+    with jobs.testing() as recorded:
+        first, second, third = (echo.enqueue(Parcel(ID, weight)).id for weight in (1, 2, 1))
+    assert first == third != second
+    assert recorded.calls[0].key == str(ID).encode()
+
+
+@pytest.mark.parametrize(
+    ("older", "value"),
+    [(str, ID), (Any, DAY), (Box[UUID], Parcel(ID)), (enum.StrEnum("Color", "RED"), Color.BLUE)],
+)
+def test_a_value_waits_for_a_worker_that_can_read_it(create, older, value):
+    old, new, seen = create(), create(), []
+    echo_task(old, older, seen, delivery_limit=1)
+    job = echo_task(new, type(value), seen).enqueue(value)
+    old.worker(burst=True).run()
+    assert "UnknownTask: argument 1 of echo does not fit" in job.status().error
+    with working(new):
+        assert repr([job.result(timeout=60)]) == repr(seen) == repr([value])
+
+
+def test_a_remote_task_is_read_by_the_workers_annotation(create):
+    sender, worker, seen = create(), create(), []
+    echo_task(worker, list[Parcel | Color], seen)
+    remote = sender.remote("echo", keep_result=True)
+    with pytest.raises(InvalidCall, match="password"):
+        remote.enqueue([User(userId=ID, password="hunter2")])
+    with sender.batch() as batch:
+        batch.add(remote, [Parcel(ID)])
+        batch.add(remote, [Color.RED])
+    worker.worker(burst=True, concurrency=1).run()
+    assert repr(seen) == repr([[Parcel(ID)], [Color.RED]])
+    assert batch.jobs[0].result() == [{"item": str(ID), "weight": 0, "label": ""}]
+    assert worker.get(batch.jobs[0].id).result() == [Parcel(ID)]
+    echo_task(sender, date, seen)
+    with pytest.raises(JobFailed) as failed:
+        batch.jobs[0].result()
+    assert failed.value.reason == "unreadable_result"
+
+
+def test_values_cross_processes(cluster):
+    app = jobs_typed_app
+    invoice = app.Invoice(ID, Decimal("1.50"))
+    app.jobs.configure(cluster.url)
+    try:
+        job_id = app.double.enqueue(invoice, DAY, "folder").id
+        command = "-m raftq worker --app jobs_typed_app:jobs --processes 1 --burst"
+        environment = os.environ | {"RAFTQ_URL": cluster.url}
+        folder = Path(__file__).parent
+        subprocess.run([sys.executable, *command.split()], cwd=folder, env=environment, check=True, timeout=90)
+        job = app.jobs.get(job_id)
+        assert job.task == "jobs_typed_app.double"
+        assert job.result(timeout=0) == app.Invoice(ID, Decimal(3), date(2030, 1, 1), [invoice])
+    finally:
+        app.jobs.close()
