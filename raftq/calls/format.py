@@ -6,7 +6,6 @@ Queued messages and stored results depend on this format and on both hashes, so 
 import hashlib
 import json
 import math
-from contextlib import suppress
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -15,6 +14,10 @@ from raftq.client.message import BaseMessage
 
 PRIORITY_MAX: Final = 100
 _Moment = Annotated[float, msgspec.Meta(ge=0, le=2**37)]
+
+_TYPED_SUFFIX: Final = " (typed arguments)"
+"""Follows the task's name in the message of a call with `typed_arguments`. A worker of release 0.6.0 would
+pass text for them. It knows no task of this name, so it leaves the call to a newer worker."""
 
 
 class MalformedTask(ValueError):
@@ -37,6 +40,10 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     dedup_id: Annotated[str, msgspec.Meta(max_length=64)] | None = None
     options: dict[str, Any] | None = None
     """For a process that has not imported the task's module."""
+    typed_arguments: list[int | str] | None = None
+    """The positions and keywords of the arguments that a worker must convert by their annotations."""
+    hinted_arguments: list[int | str] | None = None
+    """Those that it should convert, but that can do without: named tuples, and enums of text or numbers."""
 
     def shared_id(self, offset: int) -> str | None:
         """Where the duplicates of the message at this offset find its result."""
@@ -49,16 +56,28 @@ _DECODER: Final = msgspec.json.Decoder(Call)
 def encode(call: Call) -> bytes:
     """Unlike msgspec, `json` keeps NaN, lone surrogates and integers of any size."""
     fields = msgspec.structs.asdict(call)
-    for name in ("dedup_id", "options"):
+    for name in ("dedup_id", "options", "typed_arguments", "hinted_arguments"):
         if fields[name] is None:
             del fields[name]
+    if call.typed_arguments:
+        fields["task"] += _TYPED_SUFFIX
     return json.dumps(fields, separators=(",", ":")).encode()
 
 
 def decode(body: bytes) -> Call:
+    """The call in a message, with its arguments as plain JSON. Raises: MalformedTask."""
+    call = _parse(body)
+    if call.typed_arguments:
+        return msgspec.structs.replace(call, task=call.task.removesuffix(_TYPED_SUFFIX))
+    return call
+
+
+def _parse(body: bytes) -> Call:
     """Only `json` reads all that `encode` writes, but msgspec is eight times as fast. Raises: MalformedTask."""
-    with suppress(ValueError, RecursionError):
+    try:
         return _DECODER.decode(body)
+    except (ValueError, RecursionError):
+        pass
     try:
         return msgspec.convert(json.loads(body), Call)
     except (ValueError, RecursionError) as error:

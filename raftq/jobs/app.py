@@ -206,7 +206,7 @@ class Jobs:
         """Declare a plain or async function as a task: `@jobs.task`, or `@jobs.task(queue="mail")`.
 
         Args:
-            function: The decorated function. Its arguments must be plain JSON.
+            function: The decorated function. Its annotations name the types of values that are not plain JSON.
             name: By default `module.function`. A task in the main module needs one.
             queue: The name of its queue, without the prefix.
             priority: -100 to 100. Higher ones run first; with ten levels, 1 to 20 share one.
@@ -295,6 +295,7 @@ class Jobs:
                 queue_name=queue,
                 options=TaskOptions.read({"key": key, "dedup_id": dedup_id}),
                 is_async=False,
+                is_remote=True,
                 priority=priority,
                 reject_on=(),
                 keep_result=bool(keep_result),

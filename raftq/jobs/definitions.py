@@ -12,11 +12,16 @@ from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.binding import result_hint
 from raftq.jobs.core.calls import PRIORITY_MAX, Call, encode
 from raftq.jobs.core.queues import APPLICATION_LABEL
 from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
 from raftq.jobs.core.startup import TaskSchedule
 from raftq.jobs.core.task_options import Declaration
+from raftq.jobs.core.typed_calls import read_arguments, write_arguments
+from raftq.jobs.values.hints import Hint
+from raftq.jobs.values.kinds import TYPED, kind_of
+from raftq.jobs.values.templates import format_typed
 from raftq.parsing import Duration
 from raftq.worker import Schedule
 from raftq.worker.loading import signature_of
@@ -40,6 +45,7 @@ class Definition(Declaration):
     timing: dict[str, Any]
     unique: Any = None
     expires: float | None = None
+    is_remote: bool = False
 
     def check(self, settings: Settings) -> None:
         """Raises: InvalidArgument, InvalidQueueName."""
@@ -93,6 +99,24 @@ class Definition(Declaration):
         except ValueError:  # Some built-in functions have none.
             return False
         return signature.return_annotation not in (signature.empty, None, NoneType, "None")
+
+    @cached_property
+    def returns(self) -> Hint:
+        return result_hint(self.function)
+
+    def written(self, call: Call) -> Call:
+        """The call as its message holds it. Raises: InvalidCall unless a worker could make it."""
+        if problem := misfit_before_call(self, call, may_lack_arguments=False):
+            raise InvalidCall(problem)
+        return write_arguments(call, None if self.is_remote else self.function)
+
+    def _format(
+        self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]
+    ) -> str:
+        """Only a typed argument changes the format, so the keys of plain calls are the same in every release."""
+        if kind_of(arguments) == TYPED:
+            return format_typed(template, numbered, named)
+        return template.format(*numbered, **named)
 
     def schedule(self, settings: Settings) -> TaskSchedule | None:
         """Raises: InvalidArgument."""
@@ -171,6 +195,12 @@ class Registry:
                 f", or if it is {similar[0]!r}, import its module under the same name everywhere"
             )
         return f"{name[:_NAME_LENGTH_MAX]!r} is not declared in this worker; {advice}"
+
+    def read(self, call: Call) -> Call:
+        """The call of a known task, with the values that its sender passed. Raises: InvalidCall."""
+        if not call.typed_arguments and not call.hinted_arguments:
+            return call
+        return read_arguments(call, self._tasks[call.task].function)
 
     def keeps_result(self, call: Call) -> bool:
         task = self.get(call.task)
@@ -262,36 +292,6 @@ def exception_classes(given: object) -> tuple[type[BaseException], ...]:
         if not (isinstance(each, type) and issubclass(each, BaseException)):
             raise InvalidArgument(f"reject_on has classes of exceptions, not {shown(each)}")
     return classes
-
-
-def check_call(task: Definition, call: Call) -> None:
-    """Raises: InvalidCall unless a worker could make the call, with arguments equal to these."""
-    if problem := misfit_before_call(task, call, may_lack_arguments=False):
-        raise InvalidCall(problem)
-    named = [*enumerate(call.args, 1), *call.kwargs.items()]
-    for name, value in named:
-        try:
-            _check_json(value)
-        except (TypeError, RecursionError) as error:
-            problem = str(error) if isinstance(error, TypeError) else "it is nested too deeply"
-            raise InvalidCall(
-                f"argument {name!r} of {task.name} is not plain JSON: {problem}. Pass text, numbers, "
-                "lists and dicts, such as an object's id"
-            ) from None
-
-
-def _check_json(value: object) -> None:
-    """`json` would turn a number that is a key into text without an error. Raises: TypeError."""
-    if isinstance(value, dict):
-        for key, item in value.items():
-            if not isinstance(key, str):
-                raise TypeError(f"it has a key of the type {type(key).__name__}")
-            _check_json(item)
-    elif isinstance(value, list | tuple):
-        for item in value:
-            _check_json(item)
-    elif not isinstance(value, str | int | float | None):
-        raise TypeError(f"it has a value of the type {type(value).__name__}")
 
 
 def _is_declared_again(known: Callable[..., Any], new: Callable[..., Any]) -> bool:

@@ -15,6 +15,7 @@ from raftq.client.api import QueueClient
 from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
 from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
+from raftq.errors import InvalidCall
 from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
@@ -34,6 +35,7 @@ from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_threa
 from raftq.jobs.definitions import Definition, Registry
 from raftq.jobs.ids import JobId
 from raftq.jobs.outcomes import Outcome, trace_of
+from raftq.jobs.values.hints import ANY
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import (
     JobEnding,
@@ -195,6 +197,11 @@ class JobHandler(SupervisedHandler):
         # The sender has bound the arguments, so even a missing one shows another version of the task.
         if misfit := misfit_before_call(task, call, may_lack_arguments=False):
             self._wait_for_newer_worker(call, message, misfit)
+        try:
+            call = self._tasks.read(call)
+        except InvalidCall as error:
+            self._wait_for_newer_worker(call, message, str(error))
+            raise
         value = _call_task(task, call)
         if inspect.isawaitable(value):
             return _await_value(attempt, value)
@@ -235,9 +242,10 @@ class JobHandler(SupervisedHandler):
         outcome = _outcome(attempt.call, settlement.message)
         if settlement.is_rejected:
             outcome = outcome.failed("rejected", "the application has rejected its message", "")
+            report.details = outcome.encode()
         else:
-            outcome.value = attempt.value
-        report.details = outcome.encode()
+            returns = ANY if attempt.task is None else attempt.task.returns
+            report.details = outcome.encode_with(attempt.value, returns)
 
 
 def _call_task(task: Definition, call: Call) -> object:

@@ -11,6 +11,7 @@ from raftq.jobs.context import warn_if_waiting_in_task
 from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.definitions import Registry
 from raftq.jobs.outcomes import Ending, result_of
+from raftq.jobs.values.hints import ANY
 from raftq.parsing import Duration
 
 Result = TypeVar("Result")
@@ -80,13 +81,14 @@ class Job(Generic[Result_co]):
     def result(self, timeout: Duration | None = None) -> Result_co:
         """Wait for the job to end, through its retries and through outages, and return its value.
 
-        The value has passed through JSON. Without `keep_result`, it is None.
+        The value has passed through JSON, and the task's annotation brings back its type.
+        Without `keep_result`, it is None.
 
         Args:
             timeout: The most seconds to wait. None has no limit, and 0 looks once.
 
         Raises:
-            JobFailed: The job is dead or was discarded, or JSON cannot hold its value.
+            JobFailed: The job is dead or was discarded, or its value cannot be stored or read.
             JobNotFound: raftq no longer has the outcome, or the task is annotated to return a value
                 and lacks `keep_result`.
             Timeout: The job has not ended in time. It goes on.
@@ -126,6 +128,7 @@ class Job(Generic[Result_co]):
             ending,
             keeps_result=self._tracker.keeps_result,
             declares_value=task is not None and task.declares_value,
+            returns=ANY if task is None else task.returns,
         )
         return value
 

@@ -23,9 +23,14 @@ from raftq.client.administration.message_status import UNFINISHED as UNFINISHED 
 from raftq.client.results import MessageStatus
 from raftq.errors import JobFailed, JobNotFound, RaftqError
 from raftq.jobs.ids import not_found
-from raftq.worker.logs import describe, escape
+from raftq.jobs.values.hints import ANY, Hint
+from raftq.jobs.values.reading import read
+from raftq.jobs.values.results import may_name_class, write_result
+from raftq.worker.logs import describe, escape, log
 
 _UNSTORABLE: Final = "unstorable_result"
+_UNREADABLE: Final = "unreadable_result"
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 _TEXT_LENGTH_MAX: Final = 16_000
 
 
@@ -41,17 +46,35 @@ class Outcome(msgspec.Struct, kw_only=True):
     state: str = "acked"
     """The state that the worker then gives the message: "acked" or "dead"."""
     value: Any = None
+    is_typed: bool = False
+    """The reader converts `value` by the task's annotation."""
     reason: str = ""
     """As in `JobFailed`. It is empty if the record has the return value."""
     error: str = ""
     traceback: str = ""
 
     def encode(self) -> bytes:
-        """A value that JSON cannot hold becomes an error. Unlike msgspec, `json` keeps NaN and huge integers."""
+        """Unlike msgspec, `json` keeps NaN and huge integers."""
+        return _ENCODER.encode(msgspec.structs.asdict(self)).encode()
+
+    def encode_with(self, value: object, returns: Hint) -> bytes:
+        """The record of a task that has returned `value`. One that cannot be stored becomes an error."""
+        if not may_name_class(returns):
+            with suppress(Exception):  # A plain result is not searched for typed values.
+                return msgspec.structs.replace(self, value=value).encode()
         try:
-            return json.dumps(msgspec.structs.asdict(self), separators=(",", ":")).encode()
+            data, is_typed = write_result(value, returns)
+            return msgspec.structs.replace(self, value=data, is_typed=is_typed).encode()
         except Exception as error:
             return self._without_value(error).encode()
+
+    def read_value(self, returns: Hint) -> Any:
+        """Raises: JobFailed if another version of the task has returned it."""
+        try:
+            return read(self.value, returns) if self.is_typed else self.value
+        except Exception as error:
+            what = "has succeeded, but its return value does not fit this version of the task"
+            raise _job_failed(self.id, what, _UNREADABLE, describe(error), "") from error
 
     def failed(self, reason: str, error: str, trace: str) -> "Outcome":
         return msgspec.structs.replace(
@@ -63,6 +86,12 @@ class Outcome(msgspec.Struct, kw_only=True):
         )
 
     def _without_value(self, error: BaseException) -> "Outcome":
+        log.warning(
+            "the result of the job %s of %s cannot be stored: %s",
+            self.id,
+            escape(self.task),
+            escape(describe(error)),
+        )
         return msgspec.structs.replace(self, value=None, reason=_UNSTORABLE, error=describe(error))
 
     def encode_short(self, error: RaftqError) -> bytes:
@@ -118,7 +147,9 @@ def _replaces(later: Outcome, earlier: Outcome) -> bool:
     return later.queue_id != earlier.queue_id or later.delivery_count >= earlier.delivery_count
 
 
-def result_of(job_id: str, ending: Ending, *, keeps_result: bool, declares_value: bool) -> Any:
+def result_of(
+    job_id: str, ending: Ending, *, keeps_result: bool, declares_value: bool, returns: Hint = ANY
+) -> Any:
     """Apply rules 1 and 2. Raises: JobFailed, JobNotFound."""
     status, outcome = ending
     if status.state == "unknown":
@@ -133,7 +164,7 @@ def result_of(job_id: str, ending: Ending, *, keeps_result: bool, declares_value
             what = "has failed, and was acknowledged by middleware"
         raise _job_failed(job_id, what, outcome.reason, outcome.error, outcome.traceback)
     if outcome is not None:
-        return outcome.value
+        return outcome.read_value(returns)
     if keeps_result:
         raise JobNotFound(
             f"the job {job_id} was acknowledged, but raftq does not have its result: that is older "

@@ -5,6 +5,9 @@ import time
 from collections.abc import Callable
 from functools import update_wrapper
 from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar
+from uuid import UUID
+
+from msgspec.structs import replace
 
 from raftq.client.options import Moment, duration_us, moment_us
 from raftq.client.ports import SECOND_US
@@ -13,7 +16,7 @@ from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.calls import Call, encode
 from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.core.task_options import key_bytes
-from raftq.jobs.definitions import Definition, Registry, check_call, check_priority
+from raftq.jobs.definitions import Definition, Registry, check_priority
 from raftq.jobs.job import Backend, Job
 from raftq.parsing import Duration
 
@@ -68,7 +71,7 @@ class Task(Generic[Arguments, Result]):
             **kwargs: Its keyword arguments.
 
         Raises:
-            InvalidCall: The arguments do not fit the signature, or are not plain JSON.
+            InvalidCall: The arguments do not fit the signature, or would not arrive as they are.
             MessageTooLarge: They exceed the queue's `max_message_bytes`.
             RaftqError: The cluster is unavailable. `outcome` says whether the job may be stored.
         """
@@ -93,7 +96,7 @@ class Task(Generic[Arguments, Result]):
         delay: Duration | None = None,
         deliver_at: Moment | None = None,
         priority: int | None = None,
-        key: str | bytes | int | None = None,
+        key: str | bytes | int | UUID | None = None,
         queue: str | None = None,
     ) -> Self:
         """Return a copy of the task whose jobs have other options: `task.using(delay="5m").enqueue()`.
@@ -134,12 +137,10 @@ class Task(Generic[Arguments, Result]):
 
     def _outgoing(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outgoing:
         task, overrides = self._definition, self._overrides
-        check_call(task, Call(task=task.name, args=list(args), kwargs=kwargs))
+        written = task.written(Call(task=task.name, args=list(args), kwargs=kwargs))
         delay = overrides.delay or None
-        call = Call(
-            task=task.name,
-            args=list(args),
-            kwargs=kwargs,
+        call = replace(
+            written,
             id=secrets.token_hex(16),
             priority=int(task.priority if overrides.priority is None else overrides.priority),
             run_after=overrides.deliver_at if delay is None else time.time() + delay,

@@ -39,7 +39,7 @@ class RecordedCall:
 
     Attributes:
         task: The name of the task.
-        args: The positional arguments, as a worker would get them.
+        args: The positional arguments, as a worker would get them; plain JSON for a remote task.
         kwargs: Likewise, the keyword arguments.
         id: The id of the job.
         queue: The name of its queue, without the prefix.
@@ -70,14 +70,15 @@ class _RecordedJob:
         task: Definition,
         attempts_max: int,
         *,
-        is_remote: bool,
+        tasks: Registry,
         discards_expired: bool,
     ) -> None:
         self.id = str(job_id)
         self._job_id = job_id
         self.task_name = task.name
         self.keeps_result = task.keep_result or promises_result(outgoing.call)
-        self.is_remote = is_remote
+        self.is_remote = task.is_remote
+        self._tasks = tasks
         self.priority = outgoing.call.priority
         self.queue_name = outgoing.queue_name
         self.key = outgoing.key
@@ -150,15 +151,14 @@ class _RecordedJob:
             self.now = MessageStatus("delayed", "", nack["reason"], deliveries, until)
 
     def call(self) -> object:
-        call = decode(self._body)  # Each attempt gets arguments of its own.
+        call = self._tasks.read(decode(self._body))  # Each attempt gets arguments of its own.
         return self._task.function(*call.args, **call.kwargs)
 
     def succeed(self, value: object) -> None:
         refuse_generator(value)
         if self.keeps_result:
-            outcome = self._new_outcome()
-            outcome.value = value
-            self._outcome = decode_outcome(outcome.encode())
+            record = self._new_outcome().encode_with(value, self._task.returns)
+            self._outcome = decode_outcome(record)
         self.now = MessageStatus("acked")
 
     def _new_outcome(self) -> Outcome:
@@ -272,6 +272,8 @@ class RecordingBackend:
     async def send(self, outgoing: Outgoing) -> _RecordedJob:
         call = decode(outgoing.body)
         task = self._tasks.sender_of(outgoing.queue_name, call.task)
+        if not task.is_remote:
+            call = self._tasks.read(call)
         assert call.id is not None
         options = self._tasks.new_queue(self._settings, outgoing.queue_name)
         check_size(outgoing.body, options.get("max_message_bytes"))
@@ -286,7 +288,7 @@ class RecordingBackend:
             outgoing,
             task,
             min(limits, default=0),
-            is_remote=self._tasks.get(call.task) is None,
+            tasks=self._tasks,
             discards_expired=options.get("on_expiry") == "discard",
         )
         self._originals[outgoing.queue_name, shared_id] = job

@@ -6,8 +6,7 @@ from uuid import UUID
 
 from compat_processes import SIXTH, run_script
 from compat_typed_tasks import Color, Point, application
-
-from tests.support.waiting import until
+from support.waiting import until
 
 
 def test_a_released_worker_runs_only_the_calls_that_it_knew(tree_of, raftq_cluster):

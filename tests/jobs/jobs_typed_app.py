@@ -9,7 +9,7 @@ from raftq.jobs import Jobs
 
 if TYPE_CHECKING:
     import decimal
-    from datetime import date as Day
+    from datetime import date
     from uuid import UUID
 
     from _typeshed import StrPath
@@ -21,10 +21,10 @@ jobs = Jobs(queue_prefix="typed.")
 class Invoice:
     order: UUID
     total: decimal.Decimal
-    date: Day | None = None
+    date: date | None = None
     parts: list[Invoice] = field(default_factory=list)
 
 
 @jobs.task(keep_result=True)
-async def double(invoice: Invoice, due: Day, folder: StrPath = "") -> Invoice:
+async def double(invoice: Invoice, due: date, folder: StrPath = "") -> Invoice:
     return Invoice(invoice.order, 2 * invoice.total, due.replace(day=1), [invoice])

@@ -16,12 +16,15 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import jobs_typed_app
+import jobs_world as world
 import msgspec
 import pydantic
 import pytest
-from jobs_world import cluster, create, prefix, working  # noqa: F401
+from jobs_world import working
 
 from raftq.jobs import InvalidCall, JobFailed, Jobs
+
+cluster, create, prefix = world.cluster, world.create, world.prefix
 
 ID = UUID(int=7)
 DAY = date(2030, 1, 2)
@@ -32,8 +35,18 @@ Color = enum.StrEnum("Color", "RED BLUE")
 Level = enum.IntEnum("Level", "LOW HIGH")
 Rights = enum.Flag("Rights", "READ WRITE")
 Shape = enum.Enum("Shape", {"DOT": 1, "LINE": (1, 2), "RATE": Decimal("0.5"), "NONE": None})
-Point = NamedTuple("Point", [("x", int), ("color", Color)])
-Row = TypedDict("Row", {"id": UUID, "note": str})
+
+
+class Point(NamedTuple):
+    x: int
+    color: Color
+
+
+class Row(TypedDict):
+    id: UUID
+    note: str
+
+
 Cat = msgspec.defstruct("Cat", [("born_on", date)], tag="c", rename="camel")
 Dog = msgspec.defstruct("Dog", [("born_on", date)], tag="d", rename="camel")
 
@@ -312,7 +325,9 @@ def test_values_cross_processes(cluster):
         command = "-m raftq worker --app jobs_typed_app:jobs --processes 1 --burst"
         environment = os.environ | {"RAFTQ_URL": cluster.url}
         folder = Path(__file__).parent
-        subprocess.run([sys.executable, *command.split()], cwd=folder, env=environment, check=True, timeout=90)
+        subprocess.run(
+            [sys.executable, *command.split()], cwd=folder, env=environment, check=True, timeout=90
+        )
         job = app.jobs.get(job_id)
         assert job.task == "jobs_typed_app.double"
         assert job.result(timeout=0) == app.Invoice(ID, Decimal(3), date(2030, 1, 1), [invoice])

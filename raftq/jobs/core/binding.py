@@ -3,13 +3,15 @@
 It never guesses: a dedup id that is made from the wrong argument drops other people's jobs.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
-from inspect import Parameter
+from functools import lru_cache, partial
+from inspect import Parameter, unwrap
 from typing import Any
 
 from raftq.jobs.core.decorators import SUPPLIED, Arguments, innermost_calls
+from raftq.jobs.values.hints import ANY, Hint
 from raftq.worker.loading import signature_of
 
 
@@ -48,6 +50,62 @@ def named_values(
 
 
 @lru_cache(4096)
+def argument_hints(
+    function: Callable[..., Any], positional_count: int, keywords: tuple[str, ...]
+) -> dict[int | str, list[Hint]]:
+    """By position or keyword, the annotations of the parameters that each argument of such a call may reach."""
+    found: dict[int | str, dict[str, Hint]] = {
+        place: {} for place in (*range(positional_count), *keywords)
+    }
+    with suppress(TypeError, ValueError):  # The call does not fit, or there is no signature.
+        for inner, call in innermost_calls(function, _call_of_shape(positional_count, keywords)):
+            for place, parameter in _parameters_reached(inner, call):
+                found[place][parameter.name] = _hint(parameter.annotation, inner)
+    return {place: list(hints.values()) or [ANY] for place, hints in found.items()}
+
+
+def result_hint(function: Callable[..., Any]) -> Hint:
+    """The annotation of what a function returns."""
+    try:
+        return _hint(signature_of(function, follow_wrapped=True).return_annotation, function)
+    except ValueError:  # Some built-in functions have no signature.
+        return ANY
+
+
+def _hint(annotation: Any, function: Callable[..., Any]) -> Hint:
+    owner = unwrap(function)
+    if isinstance(owner, partial):
+        return _hint(annotation, owner.func)
+    return ANY if annotation is Parameter.empty else Hint(annotation, owner)
+
+
+def _parameters_reached(
+    inner: Callable[..., Any], call: Arguments
+) -> Iterator[tuple[int | str, Parameter]]:
+    signature = signature_of(inner, follow_wrapped=True)
+    passed = {name: value for name, value in call.kwargs.items() if value is not SUPPLIED}
+    try:
+        bound = signature.bind_partial(*call.args, **passed)
+    except TypeError:
+        return
+    for name, value in bound.arguments.items():
+        parameter = signature.parameters[name]
+        sources = [value]
+        if parameter.kind is Parameter.VAR_POSITIONAL:
+            sources = list(value)
+        elif parameter.kind is Parameter.VAR_KEYWORD:
+            sources = list(value.values())
+        yield from ((source.place, parameter) for source in sources if isinstance(source, _Given))
+
+
+def _call_of_shape(positional_count: int, keywords: tuple[str, ...]) -> Arguments:
+    return Arguments(
+        tuple(_Given(position) for position in range(positional_count)),
+        {keyword: _Given(keyword) for keyword in keywords},
+    )
+
+
+@lru_cache(4096)
 def _sources(
     function: Callable[..., Any],
     names: tuple[str, ...],
@@ -56,10 +114,7 @@ def _sources(
     takes_context: bool,
 ) -> dict[str, Any]:
     """Where the values come from in every call of this shape. Raises: TypeError."""
-    call = Arguments(
-        tuple(_Given(position) for position in range(positional_count)),
-        {keyword: _Given(keyword) for keyword in keywords},
-    )
+    call = _call_of_shape(positional_count, keywords)
     outermost = call.after(SUPPLIED) if takes_context else call
     readings = []
     misfits = []

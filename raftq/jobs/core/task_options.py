@@ -9,6 +9,7 @@ from functools import lru_cache
 from inspect import Parameter, Signature
 from string import Formatter
 from typing import Any, Final, Self
+from uuid import UUID
 
 from raftq.client.options import check_names, duration_us, shown, text_bytes
 from raftq.client.ports import SECOND_US
@@ -122,22 +123,29 @@ class Declaration:
                 )
                 last = max((int(field) for field in fields if field.isdecimal()), default=-1)
                 numbered = [values.get(str(position)) for position in range(last + 1)]
-                value = template.format(*numbered, **values)
+                value = self._format(template, numbered, values, [*args, *kwargs.values()])
             elif isinstance(template, str):
                 value = template.format()
         except (LookupError, AttributeError, TypeError, ValueError) as error:
             raise InvalidArgument(f"{name} does not fit the arguments: {error!r}") from error
         return key_bytes(value, name)
 
+    def _format(
+        self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]
+    ) -> str:
+        """Fill in a template for a call with these arguments."""
+        del arguments
+        return template.format(*numbered, **named)
+
     def _signature(self) -> Signature:
         return _signature_of_calls(self.function, self.takes_context)
 
 
 def key_bytes(value: object, name: str) -> bytes | None:
-    """Text, bytes or a whole number as a key; None if it is empty. Raises: InvalidArgument."""
+    """Text, bytes, a whole number or a UUID as a key; None if it is empty. Raises: InvalidArgument."""
     if value is None or isinstance(value, bytes):
         return value or None
-    return text_bytes(str(value) if isinstance(value, int) else value, name) or None
+    return text_bytes(str(value) if isinstance(value, int | UUID) else value, name) or None
 
 
 @lru_cache(1024)

@@ -60,8 +60,6 @@ def read_arguments(call: Call, *functions: Callable[..., Any]) -> Call:
     Raises:
         InvalidCall: The call was meant for another version of the task.
     """
-    if not call.typed_arguments and not call.hinted_arguments:
-        return call
     typed = call.typed_arguments or []
     values = _by_place(call)
     for place in [*typed, *(call.hinted_arguments or [])]:

@@ -77,7 +77,7 @@ def _has_same_type(sent: Any, received: Any, *, is_in_record: bool) -> bool:
 
 
 def _public_type(value: object) -> type:
-    """asyncpg returns a UUID as a subclass of its own, which adds nothing."""
+    """Asyncpg returns a UUID as a subclass of its own, which adds nothing."""
     cls = type(value)
     if cls.__module__.startswith("asyncpg."):
         return next((base for base in WRITTEN_AS_TEXT if isinstance(value, base)), cls)

@@ -17,7 +17,7 @@ from typing import Any, Final, ForwardRef, TypeVar, get_args, get_origin
 _QUALIFIERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Hint:
     """An annotation, with the function or class that has it, and the values of its type variables."""
 
@@ -94,8 +94,8 @@ def _evaluate(text: str, owner: Any) -> Any:
     code = compile(text, "<annotation>", "eval")
     for name, statement in _imports_for_type_checkers(module.get("__file__", "")):
         if name in code.co_names and name not in module:
-            exec(statement, names)
-    return eval(code, names)
+            exec(statement, names)  # noqa: S102
+    return eval(code, names)  # noqa: S307
 
 
 def _local_names(owner: Any) -> dict[str, Any]:

@@ -121,7 +121,9 @@ def _from_text(data: Any, cls: type) -> Any:
     try:
         if issubclass(cls, datetime):
             return _datetime(data, cls)
-        return cls.fromisoformat(data) if issubclass(cls, date | time) else msgspec.convert(data, cls)
+        return (
+            cls.fromisoformat(data) if issubclass(cls, date | time) else msgspec.convert(data, cls)
+        )
     except ValueError:
         raise ValueError(f"expected {cls.__name__}, but the JSON has other text") from None
 

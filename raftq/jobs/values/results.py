@@ -2,6 +2,7 @@
 
 import re
 from contextlib import suppress
+from functools import lru_cache
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
@@ -26,6 +27,7 @@ class WrittenResult(NamedTuple):
     is_typed: bool
 
 
+@lru_cache(1024)
 def may_name_class(hint: Hint) -> bool:
     """Whether a result is worth searching for enums. It evaluates nothing, so it imports nothing."""
     return not _PLAIN_WORDS.issuperset(re.findall(r"\w+", str(hint.annotation)))

@@ -10,7 +10,9 @@ from raftq.jobs.values.writing import write
 
 class _Formatter(Formatter):
     def convert_field(self, value: Any, conversion: str | None) -> Any:
-        has_parts = isinstance(value, dict | list | tuple | set | frozenset) or is_record(type(value))
+        has_parts = isinstance(value, dict | list | tuple | set | frozenset) or is_record(
+            type(value)
+        )
         has_own_text = type(value).__format__ is not object.__format__
         if has_parts and not has_own_text and kind_of(value) == TYPED:
             return _contents(value)
