@@ -1,4 +1,4 @@
-"""The application that `bench.jobs_worker` runs. It does the same work as `bench.celery_tasks`."""
+"""The application that `bench.jobs_celery` runs. It does the same work as `bench.celery_tasks`."""
 
 import os
 from pathlib import Path

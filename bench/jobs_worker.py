@@ -1,84 +1,57 @@
-"""Jobs per second of `raftq.jobs`, against Celery on RabbitMQ, without results and with them.
+"""`raftq.jobs` against Dramatiq and Taskiq on Redis. It prints one JSON line for each measurement.
 
     python -m bench.jobs_worker
 
-It measures as `bench.django_worker` does. Celery runs with its defaults, and with the prefetch
-multiplier that suits it best here. Either way it has a classic queue on one node, early acks and no
-confirms, and its results go to one Redis that does not sync. raftq syncs every job, result and ack on
-a majority. It needs `redis-server` on the PATH, and `pip install redis`.
+It needs Linux and `redis-server`. The peers are faster after `pip install hiredis`.
+docs/benchmarks.md describes the method.
 """
 
 import argparse
-import asyncio
+import json
 import os
-import sys
-import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
-from importlib import import_module
-from pathlib import Path
+import platform
+from importlib.metadata import version
+from importlib.util import find_spec
 
-from bench import celery_tasks
-from bench.celery_tasks import Started
-from bench.task_rounds import compare, measure_worker, read_options
-from raftq.bench.brokers.driver import program
-from raftq.bench.brokers.links import HOST
+from bench.redis_server import redis_server
+from bench.task_systems.on_dramatiq import OnDramatiq
+from bench.task_systems.on_raftq import OnRaftq
+from bench.task_systems.on_taskiq import OnTaskiq
+from bench.task_systems.rounds import run_rounds
+from bench.task_systems.shared_cases import System
+from raftq.bench.brokers.driver import find_program
 from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import Children, free_ports
-from raftq.bench.brokers.rabbitmq import NewRabbitMQ
 from raftq.bench.clusters import blocking_cluster
-from raftq.bench.results import Row
-
-_MULTIPLIERS = {"celery-defaults": 4, "celery-prefetch-250": 250}
-
-
-def enqueue(url: str, done: Path, count: int) -> None:
-    os.environ.update(BENCH_BROKER=url, BENCH_DONE=str(done))
-    task = import_module("bench.jobs_app").count
-    for _ in range(count):
-        task.enqueue()
-
-
-def measure_jobs(broker: Started, options: argparse.Namespace) -> Row:
-    command = [sys.executable, "-m", "raftq", "worker", "--app", "bench.jobs_app:jobs"]
-    return measure_worker(
-        broker, [*command, f"--processes={options.concurrency}"], enqueue, options
-    )
-
-
-@contextmanager
-def redis_server() -> Iterator[str]:
-    """Yields its URL. It listens long before the first result."""
-    [port] = asyncio.run(free_ports(1))
-    with tempfile.TemporaryDirectory(prefix="redis-bench-") as directory:
-        children = Children(Path(directory))
-        command = [program("redis-server"), "--bind", HOST, "--port", str(port), "--dir", directory]
-        children.start("redis", command, {})
-        try:
-            yield f"redis://{HOST}:{port}"
-        finally:
-            children.kill_all()
 
 
 def main() -> None:
-    options = read_options("Jobs per second; one JSON line per run.")
-    celery_tasks.require_rabbitmq()
-    os.environ["BENCH_DEFAULTS"] = "1"
-    with (
-        redis_server() as redis,
-        blocking_cluster(Raftq()) as ours,
-        blocking_cluster(NewRabbitMQ()) as theirs,
-    ):
-        workers: dict[str, Callable[[argparse.Namespace], Row]] = {
-            "jobs": partial(measure_jobs, (ours.url, ours.process_ids()))
+    parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
+    parser.add_argument("--tasks", type=int, default=3_000, help="jobs in each backlog")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--no-tuning", action="store_true", help="try only the first setting")
+    options = parser.parse_args()
+    if min(options.tasks, options.rounds) < 1:
+        parser.error("--tasks and --rounds must be at least 1")
+    if find_program("redis-server") is None:
+        parser.error("redis-server is not on the PATH; install it with apt or from conda-forge")
+    about = {
+        "python": platform.python_version(),
+        "machine": f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores",
+        "libraries": [
+            f"{name} {version(name)}"
+            for name in ("dramatiq", "taskiq", "hiredis")
+            if find_spec(name)
+        ],
+    }
+    with redis_server() as redis, blocking_cluster(Raftq()) as ours:
+        systems = {
+            "raftq": System(OnRaftq, ours.url, ours.process_ids()),
+            "Dramatiq": System(OnDramatiq, redis.url, [redis.process_id]),
+            "Taskiq": System(OnTaskiq, redis.url, [redis.process_id]),
         }
-        rabbitmq = theirs.url, theirs.process_ids()
-        for name, multiplier in _MULTIPLIERS.items():
-            workers[name] = partial(celery_tasks.measure, rabbitmq, "prefork", multiplier)
-        for results in ("", redis):
-            os.environ["BENCH_RESULTS"] = results
-            compare(workers, options, {"results": bool(results)})
+        tunes = not options.no_tuning
+        for row in run_rounds(systems, tasks=options.tasks, rounds=options.rounds, tunes=tunes):
+            print(json.dumps(row | about), flush=True)
 
 
 if __name__ == "__main__":

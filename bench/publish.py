@@ -13,15 +13,16 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from statistics import mode
+from statistics import median, mode
 from typing import Final, NamedTuple
 
+from bench.task_systems.figures import BESIDE_PEERS, OWN_RATIOS, SYSTEMS, TaskFigure
 from raftq.bench.applications.turns import FIGURE, OURS, summarise_variants
 from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FLOODS, JOBS
 from raftq.bench.features import BASELINE
 from raftq.bench.plots import draw
 from raftq.bench.results import Row
-from raftq.bench.summary import TOTALS, CaseSummary, Ratio, summarise
+from raftq.bench.summary import TOTALS, CaseSummary, Ratio, paired, summarise
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 PAGES: Final = ("README.md", "docs/benchmarks.md")
@@ -350,6 +351,38 @@ def _applications(rows: Sequence[Row]) -> str:
     return _table([*heading, "ratio of CPU"], table)
 
 
+def _beside_task_peers(rows: Sequence[Row], shown: TaskFigure) -> list[str]:
+    """Each system's median, and raftq's ratio to the peer with the better one."""
+    ours, *peers = by_system = [shown.by_round(rows, system) for system in SYSTEMS]
+    better = max if shown.field == "per_second" else min
+    peer = better(peers, key=lambda rounds: median(rounds.values()))
+    medians = [figure(median(rounds.values())) for rounds in by_system]
+    return [*medians, _with_range(paired(ours, peer))]
+
+
+def task_tables(rows: Sequence[Row]) -> str:
+    """The tables of a run of `bench.jobs_worker`."""
+    if not rows:
+        return _table([], [])
+    compared = [
+        [label, *_beside_task_peers(rows, shown)]
+        for label, shown in BESIDE_PEERS.items()
+        if shown.by_round(rows)
+    ]
+    ratios = [
+        [label, _with_range(paired(value.by_round(rows), base.by_round(rows)))]
+        for label, (value, base) in OWN_RATIOS.items()
+    ]
+    last = rows[-1]
+    versions = ", ".join([f"Python {last['python']}", *last["libraries"]])
+    parts = [
+        _table(["figure", *SYSTEMS, "raftq divided by the better peer"], compared),
+        _table(["raftq alone", "ratio"], ratios),
+        f"Medians of {last['round'] + 1} rounds on {last['machine']} ({versions}).\n",
+    ]
+    return "\n".join(parts)
+
+
 def _read_rows(name: str) -> list[Row]:
     lines = (ROOT / "bench" / "results" / f"{name}.jsonl").read_text("utf-8").splitlines()
     return [json.loads(line) for line in lines]
@@ -370,6 +403,7 @@ def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
         "stress": lambda: _beside_rabbitmq(run, _STRESS),
         "features": lambda: _features(run),
         "redis": lambda: _relative(redis),
+        "tasks": lambda: task_tables(_read_rows("tasks")),
         "queues": lambda: _many_queues(_read_rows("queues")),
         "applications": lambda: _applications(_read_rows("applications")),
     }

@@ -1,0 +1,38 @@
+"""One local Redis that keeps nothing on disk."""
+
+import asyncio
+import socket
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from raftq.bench.brokers.driver import program
+from raftq.bench.brokers.links import HOST
+from raftq.bench.brokers.processes import Children, free_ports
+
+
+class RedisServer(NamedTuple):
+    url: str
+    process_id: int
+
+
+@contextmanager
+def redis_server() -> Iterator[RedisServer]:
+    """Yields the server once it listens."""
+    [port] = asyncio.run(free_ports(1))
+
+    async def is_listening() -> bool:
+        socket.create_connection((HOST, port)).close()
+        return True
+
+    with tempfile.TemporaryDirectory(prefix="redis-bench-") as directory:
+        children = Children(Path(directory))
+        command = [program("redis-server"), "--bind", HOST, "--port", str(port), "--save", ""]
+        children.start("redis", command, {})
+        try:
+            asyncio.run(children.until(is_listening))
+            yield RedisServer(f"redis://{HOST}:{port}", children.process_id("redis"))
+        finally:
+            children.kill_all()

@@ -1,0 +1,1 @@
+"""One application on each task queue, and what `bench.jobs_worker` measures of it."""
