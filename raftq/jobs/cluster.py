@@ -77,10 +77,13 @@ class ClusterJob:
         call_id: str | None,
         task_name: str,
         keeps_result: bool,
+        is_remote: bool,
     ) -> None:
         self.id = str(job_id)
         self.task_name = task_name
         self.keeps_result = keeps_result
+        self._may_have_result = keeps_result or is_remote
+        """Only the workers of a remote task know whether it declares `keep_result`."""
         self._client = client
         self._results = results
         self._waiting = waiting
@@ -125,7 +128,7 @@ class ClusterJob:
         return await self._waiting.messages.status(self._job_id.queue, self._receipt)
 
     async def _ending_through_outages(self, status: MessageStatus) -> Ending:
-        if status.state == "discarded" or not self.keeps_result:
+        if status.state == "discarded" or not self._may_have_result:
             return Ending(status, None)
         pauses = _RETRY_SECONDS.pauses()
         while True:
@@ -156,9 +159,14 @@ class ClusterJob:
         return status
 
     async def _outcome(self, status: MessageStatus) -> Outcome | None:
-        if not self.keeps_result:
+        if not self._may_have_result:
             return None
-        records = await self._results.read(self._job_id.token)
+        try:
+            records = await self._results.read(self._job_id.token)
+        except AccessDenied:
+            if self.keeps_result:
+                raise
+            return None  # A sender that only waits for the end needs no right to the log.
         if self._call_id is None and self._receipt is not None and self._receipt.duplicate:
             own = latest_outcome(records, self.id, None, queue_id=self._receipt.queue_id)
             if own is None and status.state == "unknown" and await self._is_queue_gone():
@@ -238,7 +246,7 @@ class ClusterJobs:
             return await self._find(job_id)
         except AccessDenied as error:
             # A guessed id can name another application's queue. A reader without tasks cannot tell.
-            own = {self._settings.queue(task.queue_name) for task in self._tasks}
+            own = {self._settings.queue(name) for name in self._tasks.named_queues()}
             if own and job_id.queue not in own:
                 raise not_found(job_id) from error
             raise
@@ -281,6 +289,7 @@ class ClusterJobs:
             receipt,
             call_id=call_id,
             task_name=task_name,
+            is_remote=self._tasks.get(task_name) is None,
             keeps_result=keeps_result,
         )
 

@@ -220,6 +220,10 @@ class Registry:
             defaults["ordering"] = "key"
         settings.check_key_name(queue_name)
         options = defaults | settings.new_queue(queue_name)
+        if "dedup_window" not in settings.given_for(queue_name):
+            schedules = filter(None, (task.schedule(settings) for task in tasks))
+            windows = [each.schedule.min_dedup_window for each in schedules]
+            options["dedup_window"] = max([options["dedup_window"], *windows])
         labels = {**(options.get("labels") or {}), APPLICATION_LABEL: settings.queue_prefix}
         return options | {"labels": labels}
 

@@ -1,0 +1,93 @@
+"""A later version of an application meets the queues of an earlier one."""
+
+import re
+import shlex
+
+import jobs_world as world
+import pytest
+from typer.testing import CliRunner
+
+from raftq.cli.main import app as command_line
+from raftq.errors import InvalidArgument
+
+cluster, client, prefix = world.cluster, world.client, world.prefix
+create, jobs = world.create, world.jobs
+
+
+def declare(jobs, name="task", **options):
+    return jobs.task(name=name, **options)(lambda account="": None)
+
+
+def start_worker(jobs, caplog, *queues):
+    caplog.clear()
+    jobs.worker(queues or None, burst=True).run()
+    return "\n".join(each.getMessage() for each in caplog.records if each.levelname == "WARNING")
+
+
+def test_a_declared_key_is_refused_until_the_queue_can_honor_it(create, client, prefix, caplog):
+    plain = declare(create())
+    plain.enqueue()
+    jobs = create()
+    charge = declare(jobs, "charge", key="{account}")
+    with pytest.raises(InvalidArgument, match=r"charge declares a key.*a new queue"):
+        charge.enqueue("acme")
+    with pytest.raises(InvalidArgument, match="declares a key"), jobs.batch() as batch:
+        batch.add(charge, "acme")
+    declare(jobs, "sweep", key="sweep", every="1h")
+    with pytest.raises(InvalidArgument, match="sweep declares a key"):
+        jobs.worker(burst=True).run()
+    plain.using(key="acme").enqueue()
+    assert "not ordered by key" in caplog.text
+    client.delete_queue(f"{prefix}default", force=True)
+    charge.enqueue("acme")
+    assert client.get_queue(f"{prefix}default").options["ordering"] == "key"
+
+
+def test_a_queue_without_the_label_only_warns_of_a_key(jobs, client, prefix, caplog):
+    client.create_queue(f"{prefix}default", priorities=10, dedup_window="1d")
+    assert declare(jobs, key="{account}").enqueue("acme").status().state == "ready"
+    assert "not ordered by key" in caplog.text
+
+
+def test_a_worker_warns_of_just_the_abandoned_queues_with_jobs(create, client, prefix, caplog):
+    for name in "unlabeled", "foreign":
+        client.create_queue(prefix + name, priorities=10, dedup_window="1d", partitions=2)
+    old = create()
+    sent = {
+        name: declare(old, name, queue=name).using(delay="1h").enqueue()
+        for name in ("labeled", "unlabeled", "foreign", "empty", "kept", "remote")
+    }
+    sent["empty"].cancel()
+    client.create_queue(f"{prefix}other.default", labels={"raftq-jobs": f"{prefix}other."})
+    client.send(f"{prefix}other.default", b'{"task":"kept"}')
+    new = create()
+    declare(new, "unlabeled")
+    declare(new, "kept", queue="kept")
+    new.remote("remote", queue="remote")
+    warned = re.findall(r"`--queue (\S+)`", start_worker(new, caplog, "default"))
+    assert sorted(warned) == ["labeled", "unlabeled"]
+    assert "no task names" not in start_worker(new, caplog, *warned)
+
+
+def test_the_advised_commands_remove_every_difference_that_can_go(
+    create, cluster, client, prefix, caplog
+):
+    before = {"protected": True, "message_ttl": "1h", "compression": "lz4", "max_messages": 50}
+    declare(create(queue_options=before), keep_result=True).enqueue()
+    after = dict.fromkeys(before) | {
+        "protected": False, "backoff": "250ms", "visibility_timeout": 100, "delivery_burst": 5,
+        "delivery_rate": "600/m", "max_message_bytes": "2 MiB", "labels": {"team": "Ada's shop"},
+        "dead_letter_queue": f"{prefix}dead", "on_expiry": "discard",
+        "partitions": 4, "fair": True, "ordering": "key",
+    }  # fmt: skip
+    jobs = create(queue_options=after, results_ttl="30d")
+    declare(jobs, keep_result=True, delivery_limit=50)
+    declare(jobs, "other", delivery_limit=40)
+    for command in re.findall(r"`raftq (.*?)`", start_worker(jobs, caplog)):
+        done = CliRunner().invoke(
+            command_line, shlex.split(command), env={"RAFTQ_URL": cluster.url}
+        )
+        assert done.exit_code == 0, (command, done.output, done.exception)
+    [left] = start_worker(jobs, caplog).splitlines()
+    assert left.endswith("'key'. Only a new queue can have the wanted partitions, fair, ordering")
+    assert client.get_queue(f"{prefix}default").options["labels"]["raftq-jobs"] == prefix
