@@ -217,10 +217,10 @@ def test_dead_letters(client, objects, run):
     assert "died_at: 2023-11-14T22:13:52.000Z" in shown
     at = shown.index("history:")
     handed = "2023-11-14T22:13:20.000Z delivered, 2023-11-14T22:13:50.500Z expired"
-    assert shown[at + 1] == f"  {handed} (delivery 40, session 9)"
+    assert shown[at + 1] == f"  {handed} (session 9)"
     handed = "2023-11-14T22:13:51.000Z delivered, 2023-11-14T22:13:52.000Z nacked: boom"
-    assert shown[at + 2] == f"  {handed} (delivery 41, session 9)"
-    assert "1 by delivery_limit" in run("dead", "list", "orders").stdout
+    assert shown[at + 2] == f"  {handed} (session 9)"
+    assert "delivery_limit: 1" in run("dead", "list", "orders").stdout
 
 
 @pytest.mark.parametrize(

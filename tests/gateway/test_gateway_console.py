@@ -284,7 +284,7 @@ def test_users_created_on_an_open_cluster_leave_it_open(tmp_path):
         path = visitor.do("/ui/users", user="first", password="first password").partition("?")[0]
         visitor.do(f"{path}/grant", send="on", queues="*")
         assert "send all queues" in visitor.read(path)
-        assert "Open cluster" in visitor.read("/ui")
+        assert "No login required" in visitor.read("/ui")
 
 
 def test_addresses_follow_the_public_url(site, name):

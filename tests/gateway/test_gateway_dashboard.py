@@ -55,7 +55,7 @@ def test_an_open_cluster_needs_no_login_but_checks_forms(tmp_path):
     with closing(Site(tmp_path)) as site, raftq.Client(site.url) as client:
         visitor = Visitor(site.gateway())
         assert "No queues yet" in visitor.get("/ui/").text
-        assert "1 of 1 nodes up" in visitor.get("/ui/cluster").text
+        assert "1 of 1 node up" in visitor.get("/ui/cluster").text
         path = f"/ui/queues/{dead_queue(client)}"
         assert visitor.post(f"{path}/redrive", all=1).status == 403
         assert [visitor.get(path + tab).status for tab in TABS] == [200] * 4

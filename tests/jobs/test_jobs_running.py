@@ -613,4 +613,4 @@ def test_a_list_of_dead_letters_tells_a_last_attempt_from_a_rejection(
     jobs.task(name="failing", delivery_limit=1)(lambda: 1 / 0).enqueue()
     jobs.worker(burst=True).run()
     listed = CliRunner().invoke(command_line, ["dead", "list", queue, "--url", cluster.url])
-    assert "2 by rejected\n1 of the rejected had reached" in listed.output
+    assert "rejected: 2\n1 of the rejected had reached" in listed.output

@@ -11,11 +11,12 @@ from urllib.parse import unquote
 
 from raftq.cli.framework.options import DEFAULT_URL, ServerOptions
 from raftq.cli.framework.output import is_terminal, print_note
+from raftq.cli.framework.similar_queues import suggestion
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import KEYS_VARIABLE, read_keys
 from raftq.client.transport.url import parse_url
 from raftq.env import loop
-from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, TlsError
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, TlsError
 
 LOGINS_VARIABLE: Final = "RAFTQ_CLUSTER_LOGINS"
 
@@ -65,7 +66,12 @@ def with_client(servers: ServerOptions, work: Callable[[AsyncClient], Awaitable[
 
     async def main() -> Result:
         async with connected(servers, open_client) as client:
-            return await work(client)
+            try:
+                return await work(client)
+            except QueueNotFound as error:
+                if text := await suggestion(client, error):
+                    raise QueueNotFound(text, outcome=error.outcome) from error
+                raise
 
     with advised():
         return loop.run(main())

@@ -86,7 +86,7 @@ def list_dead_letters(
         [[row.get(field, "") for field in fields] for row in rows],
     )
     reasons = Counter(letter.reason for letter in letters)
-    print_text(", ".join(f"{count} by {name}" for name, count in sorted(reasons.items())))
+    print_text(", ".join(f"{name}: {count}" for name, count in sorted(reasons.items())))
     exhausted = sum(
         reached_task_limit(each.body, each.reason, each.delivery_count) for each in letters
     )
@@ -182,7 +182,7 @@ def redrive(
             }
         )
         return
-    reasons = ", ".join(f"{count} of {why}" for why, count in sorted(done.by_reason.items()))
+    reasons = ", ".join(f"{why}: {count}" for why, count in sorted(done.by_reason.items()))
     verb = "would redrive" if dry_run else "redrove"
     print_text(f"{verb} {done.count} dead letters of {name}" + (f" ({reasons})" if reasons else ""))
 
@@ -226,8 +226,7 @@ def _attempt_text(attempt: dict[str, Any]) -> str:
     error = f": {attempt['error']}" if attempt["error"] else ""
     return (
         f"{iso(attempt['handed_out_at'])} delivered, {iso(attempt['ended_at'])} "
-        f"{attempt['outcome']}{error} (delivery {attempt['delivery']}, session "
-        f"{attempt['session']})"
+        f"{attempt['outcome']}{error} (session {attempt['session']})"
     )
 
 

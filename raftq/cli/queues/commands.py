@@ -118,6 +118,7 @@ def list_queues(
     The depth counts the unacknowledged messages of the subscription that is furthest behind. If a
     partition is unavailable, it is a lower bound (`depth_is_partial`) or unknown (null). A log also
     shows the messages that it retains, and its lag: those that some cursor has not passed.
+    The table leaves out a log's subscription "default" until something receives from it.
 
     ```
     raftq queue list --json | jq -r .name

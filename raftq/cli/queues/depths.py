@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftq.client.administration.stats import QueueStats, queue_stats_of
+from raftq.client.administration.stats import QueueStats, queue_stats_of, without_unused_backlog
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueSummary
 from raftq.errors import RaftqError
@@ -25,9 +25,11 @@ class Depth(NamedTuple):
     retained_messages: int | None = None
     """This and `cursor_lag` are known only for a log."""
     cursor_lag: int | None = None
+    awaited: int | None = None
+    """The depth without the unused "default" of a log, if that differs. The table shows this."""
 
     def __str__(self) -> str:
-        return self.text(self.messages) or "unknown"
+        return self.text(self.messages if self.awaited is None else self.awaited) or "unknown"
 
     def text(self, figure: int | None) -> str:
         """One of the figures, marked if it is a lower bound. Empty for None."""
@@ -71,4 +73,6 @@ def _depth_of(stats: QueueStats) -> Depth:
     is_partial = bool(stats.unavailable_partitions or stats.restoring_from)
     if is_partial and not stats.depth:
         return Depth()
-    return Depth(stats.depth, is_partial, stats.retained_messages, stats.cursor_lag)
+    depth = Depth(stats.depth, is_partial, stats.retained_messages, stats.cursor_lag)
+    awaited = without_unused_backlog(stats).depth
+    return depth if awaited == stats.depth else depth._replace(awaited=awaited)

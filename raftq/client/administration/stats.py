@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 
 from raftq.client.compat.moved import added_fields
 from raftq.client.ports import SECOND_US
+from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.wire import operations as ops
 
 
@@ -106,6 +107,18 @@ def with_dead_letter_links(
         )
         for each in queues
     ]
+
+
+def without_unused_backlog(queue: QueueStats) -> QueueStats:
+    """A log's figures without the backlog of a "default" that nobody consumes.
+
+    The messages of a dead-letter queue still count, because they wait for an operator.
+    """
+    found = queue.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    if found is None or not found.is_unused or queue.dead_letter_sources:
+        return queue
+    emptied = replace(found, depth=0, ready=0, delayed=0, oldest_age=0)
+    return replace(queue, subscriptions={**queue.subscriptions, DEFAULT_SUBSCRIPTION: emptied})
 
 
 def with_dead_letter_depth(queue: QueueStats, known: Mapping[str, QueueStats]) -> QueueStats:

@@ -1,16 +1,17 @@
-"""Chooses the subscription on which a queue's overview opens."""
+"""Finds the subscriptions that need attention, for the front page and a queue's overview."""
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
-from raftq.client.administration.stats import QueueStats, SubscriptionStats
+from raftq.client.administration.stats import QueueStats, SubscriptionStats, without_unused_backlog
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.gateway.ui.logs import without_unused_backlog
 
 
 class _Urgency(NamedTuple):
     """Compared field by field, so an earlier one outweighs all later ones."""
 
     lacks_consumer: bool
+    is_failing: bool
     has_dead_letters: bool
     is_stalled: bool
     depth: int
@@ -22,6 +23,7 @@ def _urgency(name: str, subscription: SubscriptionStats) -> _Urgency:
     is_stalled = bool(subscription.ready) and not subscription.settle_rate
     return _Urgency(
         lacks_consumer=is_stalled and not subscription.consumers,
+        is_failing=subscription.is_failing,
         has_dead_letters=bool(subscription.dead),
         is_stalled=is_stalled,
         depth=subscription.depth,
@@ -38,3 +40,22 @@ def most_urgent(queue: QueueStats) -> str:
         key=lambda name: _urgency(name, subscriptions[name]),
         default=DEFAULT_SUBSCRIPTION,
     )
+
+
+class Failing(NamedTuple):
+    """A subscription in which much is failing."""
+
+    queue: str
+    subscription: str
+    retrying: int
+
+
+def failing(queues: Iterable[QueueStats]) -> list[Failing]:
+    """The failing subscriptions, those with the most retries first."""
+    found = [
+        Failing(queue.name, name, subscription.retrying or 0)
+        for queue in queues
+        for name, subscription in queue.subscriptions.items()
+        if subscription.is_failing and not queue.is_standby
+    ]
+    return sorted(found, key=lambda each: -each.retrying)

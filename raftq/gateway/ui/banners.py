@@ -9,7 +9,7 @@ from raftq.queue_options import OPTIONS
 _TONES: Final = {
     **dict.fromkeys(("moving", "empty", "handing_out", "log"), "good"),
     **dict.fromkeys(("delayed", "in_flight"), ""),
-    **dict.fromkeys(("no_leader", "disk_full"), "bad"),
+    **dict.fromkeys(("no_leader", "disk_full", "failing"), "bad"),
 }
 _LIMITS: Final = (
     "max_in_flight",
@@ -49,6 +49,8 @@ def banner(reason: Reason) -> Banner:
 
 
 def _actions(reason: Reason) -> tuple[str, ...]:
+    if reason.code == "failing":
+        return ("retries",)
     if reason.code == "paused":
         return ("resume",)
     if reason.code in {"no_leader", "partition_moving", "replica_damaged", "disk_full"}:

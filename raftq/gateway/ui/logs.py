@@ -1,23 +1,12 @@
 """How the dashboard shows a log: by its size and its cursors, not as a backlog that nobody consumes."""
 
 from collections.abc import Mapping
-from dataclasses import replace
 
-from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
-from raftq.client.results import DEFAULT_SUBSCRIPTION, PartitionDescription, QueueDescription
+from raftq.client.results import PartitionDescription, QueueDescription
 from raftq.client.transport.paging import fetch_pages
 from raftq.wire import operations as ops
 from raftq.wire.cursors import cursor_lag, is_marker
-
-
-def without_unused_backlog(queue: QueueStats) -> QueueStats:
-    """The messages of a dead-letter queue still count, because they wait for an operator."""
-    found = queue.subscriptions.get(DEFAULT_SUBSCRIPTION)
-    if found is None or not found.is_unused or queue.dead_letter_sources:
-        return queue
-    emptied = replace(found, depth=0, ready=0, delayed=0, oldest_age=0)
-    return replace(queue, subscriptions={**queue.subscriptions, DEFAULT_SUBSCRIPTION: emptied})
 
 
 async def lags_among_removed(

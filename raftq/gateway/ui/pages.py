@@ -7,25 +7,27 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final
 
-from raftq.client.administration.stats import QueueStats, SubscriptionStats
+from raftq.client.administration.stats import QueueStats, SubscriptionStats, without_unused_backlog
 from raftq.client.results import DEFAULT_SUBSCRIPTION, KeyBacklog, Reason
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.gateway.ui import many_queues, queue_settings
-from raftq.gateway.ui.attention import most_urgent
+from raftq.gateway.ui.attention import failing, most_urgent
 from raftq.gateway.ui.banners import banner
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.health import lacks_leader, problems
-from raftq.gateway.ui.logs import cursor_rows, lags_among_removed, without_unused_backlog
+from raftq.gateway.ui.logs import cursor_rows, lags_among_removed
 from raftq.gateway.ui.sampler import Sampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.queue_options import KEY_OPTIONS
 from raftq.security.permissions import NOBODY
+from raftq.wire import operations as ops
 from raftq.wire.operations import Status
 
 QUEUES_PER_PAGE: Final = 50
 MESSAGES_PER_PAGE: Final = 20
 _STATS_SECONDS: Final = 6.0
+_MEMORY_SECONDS: Final = 2.0
 _BY_KEY: Final = frozenset((*KEY_OPTIONS, "semantics"))
 """A queue counts messages by key only with one of these options."""
 _SUMMED: Final = ("depth", "ready", "in_flight", "delayed", "dead", "deliver_rate", "settle_rate")
@@ -48,6 +50,7 @@ def _totals(queues: Sequence[QueueStats], parts: Sequence[SubscriptionStats]) ->
     }
     targets |= {queue.name: queue.depth for queue in queues if queue.dead_letter_sources}
     return totals | {
+        "retrying": sum(part.retrying or 0 for part in parts),
         "own_dead": totals["dead"],
         "dead": totals["dead"] + sum(depth or 0 for depth in targets.values()),
         "has_hidden_dead": None in targets.values(),
@@ -148,6 +151,7 @@ async def queues(sampler: Sampler, visit: Visit, params: Params) -> Context:
     context: Context = {
         "status": status,
         "problems": list(problems(status)),
+        "failing": failing(found),
         "search": search,
         "order": order,
         "has_many": has_many,
@@ -163,6 +167,16 @@ async def queues(sampler: Sampler, visit: Visit, params: Params) -> Context:
     return context
 
 
+async def _node_memory(visit: Visit) -> dict[str, int]:
+    """Resident bytes by node. The page must also open on an older cluster, and on one in trouble."""
+    try:
+        async with asyncio.timeout(_MEMORY_SECONDS):
+            reply = await visit.client._call(ops.NODE_MEMORY())  # noqa: SLF001 - no public call.
+    except (RaftqError, TimeoutError):
+        return {}
+    return reply["resident_bytes"]
+
+
 async def cluster(visit: Visit, _params: Params) -> Context:
     status = await visit.client.status()
     up = {node["name"] for node in status["nodes"] if node["up"]}
@@ -176,6 +190,7 @@ async def cluster(visit: Visit, _params: Params) -> Context:
         "status": status,
         "problems": list(problems(status)),
         "up": up,
+        "memory": await _node_memory(visit),
         "groups": [groups[number] for number in sorted(groups)],
     }
 
@@ -209,6 +224,14 @@ async def queue_context(
     }
 
 
+def _consumers(findings: ops.Findings) -> list[ops.NamedConsumer]:
+    """An older node names only those that a reason mentions."""
+    if "consumers" in findings:
+        return findings["consumers"]
+    facts = (each["facts"] for each in findings["reasons"])
+    return next((each["holders"] for each in facts if "holders" in each), [])
+
+
 async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     context = await queue_context(visit, params, most_urgent)
     client, name, subscription = visit.client, params["name"], context["subscription"]
@@ -217,7 +240,11 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     if is_only_read:
         context["totals"] = _totals([shown], [shown.subscriptions[subscription]])
     may_receive = visit.user.may("receive", name)
-    reasons: list[Reason] = await client.why(name, subscription=subscription) if may_receive else []
+    findings = ops.Findings(reasons=[])
+    if may_receive:
+        request = ops.WHY(name=name, subscription=subscription)
+        findings = await client._call(request)  # noqa: SLF001 - `why` leaves out the consumers.
+    reasons = [Reason(each["code"], each["text"], each["facts"]) for each in findings["reasons"]]
     description, cursors = None, []
     keys: list[KeyBacklog] = []
     if not context["queue"].unavailable_partitions:
@@ -233,7 +260,7 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
         shown_anyway.add("no_consumer")
     return context | {
         "banners": [banner(each) for each in reasons if each.code not in shown_anyway],
-        "holders": next((each.facts["holders"] for each in reasons if "holders" in each.facts), []),
+        "holders": _consumers(findings),
         "description": description,
         "settings": description and queue_settings.describe(description),
         "cursors": cursors,

@@ -2,7 +2,7 @@
 
 import re
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -11,6 +11,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from raftq.client.task_names import reached_task_limit, task_name
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
+from raftq.plurals import counted
 from raftq.redaction import redact
 from raftq.security.permissions import User
 
@@ -94,6 +95,7 @@ def _templates(prefix: str) -> Environment:
         preview=preview,
         task_name=task_name,
         reached_task_limit=reached_task_limit,
+        counted=partial(counted, grouped=True),
         number=_number,
         duration=_duration,
         utc=_utc,

@@ -18,8 +18,7 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from raftq.client.administration.stats import QueueStats
-from raftq.gateway.ui.logs import without_unused_backlog
+from raftq.client.administration.stats import QueueStats, without_unused_backlog
 
 FINE_SECONDS: Final = 5
 COARSE_SECONDS: Final = 30

@@ -1,0 +1,33 @@
+"""Suggests the queues that someone may have meant by a name that does not exist."""
+
+import re
+from difflib import get_close_matches
+from typing import Final
+
+from raftq.client.client import AsyncClient
+from raftq.errors import QueueNotFound, RaftqError
+from raftq.wire import operations as ops
+
+_MISSING: Final = re.compile(r"queue '([^']+)' does not exist; create it")
+_SUGGESTED_MAX: Final = 3
+_SIMILARITY_MIN: Final = 0.8
+
+
+async def suggestion(client: AsyncClient, error: QueueNotFound) -> str | None:
+    """A better text for the error, if the first page of the user's queues has similar names."""
+    missing = _MISSING.match(str(error))
+    if missing is None:
+        return None
+    request = ops.QUEUE_NAMES(prefix="", after="", limit=ops.NAMES_MAX)
+    try:
+        reply = await client._call(request)  # noqa: SLF001 - the public list has no bound.
+    except RaftqError:
+        return None
+    wanted = missing[1]
+    names = [name for name in reply["names"] if name != wanted]
+    prefixed = [name for name in names if name.endswith(wanted)]
+    similar = prefixed or get_close_matches(wanted, names, cutoff=_SIMILARITY_MIN)
+    if not similar:
+        return None
+    choices = " or ".join(map(repr, similar[:_SUGGESTED_MAX]))
+    return f"queue {wanted!r} does not exist; did you mean {choices}? See `raftq queue list`"
