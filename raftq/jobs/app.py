@@ -30,7 +30,8 @@ from raftq.jobs.definitions import (
 )
 from raftq.jobs.handler import JobHandler, Reduction, WorkerPlan
 from raftq.jobs.job import Backend, Job
-from raftq.jobs.task import AsyncTask, Task
+from raftq.jobs.on_failure import check_signatures
+from raftq.jobs.task import AsyncTask, Task, read_on_failure
 from raftq.jobs.testing import Recorded, RecordingBackend
 from raftq.parsing import Duration
 from raftq.worker import Worker
@@ -171,6 +172,7 @@ class Jobs:
         delivery_limit: int | None = None,
         backoff: Duration | None = None,
         reject_on: Errors = (),
+        on_failure: Task[..., Any] | None = None,
         soft_time_limit: Duration | None = None,
         max_handling_time: Duration | None = None,
         keep_result: bool = False,
@@ -195,6 +197,7 @@ class Jobs:
         delivery_limit: int | None = None,
         backoff: Duration | None = None,
         reject_on: Errors = (),
+        on_failure: Task[..., Any] | None = None,
         soft_time_limit: Duration | None = None,
         max_handling_time: Duration | None = None,
         keep_result: bool = False,
@@ -219,6 +222,7 @@ class Jobs:
             delivery_limit: The number of attempts, up to the queue's. A new queue allows 30.
             backoff: Seconds before the first retry, in place of the queue's 10. It doubles up to 5 minutes.
             reject_on: These exceptions make the job dead at once.
+            on_failure: A task that is enqueued with the same arguments when a worker makes the job dead.
             soft_time_limit: After this many seconds an async task is cancelled, and a plain one gets
                 a `TimeoutError`, for which it needs the worker's main thread.
             max_handling_time: After this many seconds the attempt fails. Only a worker with
@@ -245,6 +249,7 @@ class Jobs:
                 definition = Definition(
                     name=full_name, function=function, queue_name=queue, options=TaskOptions.read(options),
                     is_async=is_async(function), priority=priority, reject_on=exception_classes(reject_on),
+                    on_failure=read_on_failure(on_failure, self._tasks),
                     keep_result=bool(keep_result), unique=unique, expires=expiry_seconds(expires),
                     timing={option: value for option, value in timing.items() if value is not None},
                 )  # fmt: skip
@@ -254,6 +259,7 @@ class Jobs:
 
     def _add(self, definition: Definition) -> Task[..., Any]:
         definition.check(self._settings)
+        check_signatures(definition)
         self._tasks.add(definition)
         kind = AsyncTask if definition.is_async else Task
         return kind(definition, self._tasks, self._backend)

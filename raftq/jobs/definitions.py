@@ -14,7 +14,7 @@ from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.binding import result_hint
 from raftq.jobs.core.calls import PRIORITY_MAX, Call, encode
-from raftq.jobs.core.queues import APPLICATION_LABEL
+from raftq.jobs.core.queues import APPLICATION_LABEL, Outgoing
 from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
 from raftq.jobs.core.startup import TaskSchedule
 from raftq.jobs.core.task_options import Declaration
@@ -35,6 +35,15 @@ _KEEP_RESULT: Final = "keep_result"
 _MAIN_MODULES: Final = ("__main__", "__mp_main__")
 
 
+@dataclass(frozen=True, kw_only=True)
+class OnFailure:
+    """The task that follows another's death. `outgoing` makes its call, with the options of `using`."""
+
+    task: "Definition"
+    queue_name: str
+    outgoing: Callable[[tuple[Any, ...], dict[str, Any]], Outgoing]
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Definition(Declaration):
     """A task of `Jobs`, which documents the fields. `timing` has the arguments of its `Schedule`, if any."""
@@ -45,6 +54,7 @@ class Definition(Declaration):
     timing: dict[str, Any]
     unique: Any = None
     expires: float | None = None
+    on_failure: OnFailure | None = None
     is_remote: bool = False
 
     def check(self, settings: Settings) -> None:

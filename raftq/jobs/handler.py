@@ -17,6 +17,7 @@ from raftq.client.client import BaseClient
 from raftq.client.message import BaseMessage
 from raftq.errors import InvalidCall
 from raftq.jobs.abandoned import warn_of_abandoned_queues
+from raftq.jobs.cluster import ClusterJobs
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.arguments import misfit_before_call, misfit_behind
 from raftq.jobs.core.attempts import (
@@ -34,6 +35,7 @@ from raftq.jobs.core.task_options import TaskOptions, sent_options
 from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread
 from raftq.jobs.definitions import Definition, Registry
 from raftq.jobs.ids import JobId
+from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import Outcome, trace_of
 from raftq.jobs.values.hints import ANY
 from raftq.worker.hooks import Hooks
@@ -86,6 +88,7 @@ class JobHandler(SupervisedHandler):
         self._plan = plan
         self._attempts: dict[BaseMessage, _Attempt] = {}
         self._results: ResultLog | None = None
+        self._on_failure: FailureSender | None = None
 
     def __reduce__(self) -> Reduction:
         assert self._plan.reduction is not None, "only a worker with processes pickles its handler"
@@ -108,6 +111,11 @@ class JobHandler(SupervisedHandler):
             may_get_own_key=lambda _: True,
             max_handling_time=facts.max_handling_time,
             can_stop=lambda task: facts.has_processes or task.is_async,
+        )
+        sender = ClusterJobs(client, settings, self._tasks)
+        self._on_failure = FailureSender(client, queues, sender.send)
+        await self._on_failure.prepare(
+            task for task in self._tasks if task.queue_name in work.queue_names
         )
         self._results = ResultLog(client, queues)
         with_results = [
@@ -133,6 +141,24 @@ class JobHandler(SupervisedHandler):
     def _options_of(self, call: Call) -> TaskOptions:
         task = self._tasks.get(call.task)
         return TaskOptions.read(sent_options(call)) if task is None else task.options
+
+    def job_id(self, message: BaseMessage) -> str:
+        try:
+            return str(JobId.of(decode(message.body), message))
+        except MalformedTask:
+            return ""
+
+    def job_dying(self, message: BaseMessage) -> Awaitable[None] | None:
+        try:
+            call = decode(message.body)
+        except MalformedTask:
+            return None
+        task = self._tasks.get(call.task)
+        if task is None or task.on_failure is None:
+            return None
+        assert self._on_failure is not None
+        outgoing = failure_call(task.on_failure, call, self._tasks)
+        return self._on_failure.send_until_stored(outgoing, self.job_id(message), message)
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
         has_value = ending.failure is None and ending.details is not None

@@ -9,14 +9,14 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from raftq.client.options import Moment, duration_us, moment_us
+from raftq.client.options import Moment, duration_us, moment_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.calls import Call, encode
 from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.core.task_options import key_bytes
-from raftq.jobs.definitions import Definition, Registry, check_priority
+from raftq.jobs.definitions import Definition, OnFailure, Registry, check_priority
 from raftq.jobs.job import Backend, Job
 from raftq.parsing import Duration
 
@@ -138,6 +138,13 @@ class Task(Generic[Arguments, Result]):
     def _outgoing(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outgoing:
         task, overrides = self._definition, self._overrides
         written = task.written(Call(task=task.name, args=list(args), kwargs=kwargs))
+        if task.on_failure is not None:
+            try:
+                task.on_failure.outgoing(args, kwargs)
+            except (InvalidArgument, InvalidCall) as error:
+                raise InvalidCall(
+                    f"the on_failure of {task.name} must take the same arguments: {error}"
+                ) from None
         delay = overrides.delay or None
         call = replace(
             written,
@@ -177,3 +184,16 @@ class AsyncTask(Task[Arguments, Result]):
     ) -> Result:
         result: Result = await self._definition.function(*args, **kwargs)
         return result
+
+
+def read_on_failure(given: object, tasks: Registry) -> OnFailure | None:
+    """Raises: InvalidArgument."""
+    if given is None:
+        return None
+    if not isinstance(given, Task) or given._tasks is not tasks:  # noqa: SLF001
+        raise InvalidArgument(
+            f"on_failure is a task of the same `Jobs`, not {shown(given)}; declare it with "
+            "@jobs.task or jobs.remote"
+        )
+    task, overrides, outgoing = given._definition, given._overrides, given._outgoing  # noqa: SLF001
+    return OnFailure(task=task, queue_name=overrides.queue or task.queue_name, outgoing=outgoing)

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
@@ -21,6 +21,7 @@ from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Definition, Registry, promises_result
 from raftq.jobs.draining import DrainLoop, RecordedMessage, RecordedSource, call_on_this_loop
 from raftq.jobs.ids import JobId, not_found
+from raftq.jobs.on_failure import failure_call
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, decode_outcome, trace_of
 from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
@@ -71,6 +72,7 @@ class _RecordedJob:
         attempts_max: int,
         *,
         tasks: Registry,
+        enqueue: Callable[[Outgoing], None],
         discards_expired: bool,
     ) -> None:
         self.id = str(job_id)
@@ -88,6 +90,7 @@ class _RecordedJob:
         self._body = outgoing.body
         self._task = task
         self._attempts_max = attempts_max
+        self._enqueue = enqueue
         self._failures = 0
         self._outcome: Outcome | None = None
         self._expires_at = (outgoing.call.run_after or time.time()) + (outgoing.expires or math.inf)
@@ -146,6 +149,8 @@ class _RecordedJob:
         if nack["reject"] or 0 < self._attempts_max <= self._failures:
             self.now = MessageStatus("dead", "rejected", nack["reason"], deliveries)
             self._outcome = self._new_outcome().failed("rejected", nack["reason"], trace)
+            if self._task.on_failure is not None:
+                self._enqueue(failure_call(self._task.on_failure, decode(self._body), self._tasks))
         else:
             until = time.time() + duration_us(nack["delay"], "delay") / SECOND_US
             self.now = MessageStatus("delayed", "", nack["reason"], deliveries, until)
@@ -269,6 +274,9 @@ class RecordingBackend:
     async def run_async(self, work: Coroutine[Any, Any, Result]) -> Result:
         return await work
 
+    def _send_now(self, outgoing: Outgoing) -> None:
+        self.run(self.send(outgoing))
+
     async def send(self, outgoing: Outgoing) -> _RecordedJob:
         call = decode(outgoing.body)
         task = self._tasks.sender_of(outgoing.queue_name, call.task)
@@ -289,6 +297,7 @@ class RecordingBackend:
             task,
             min(limits, default=0),
             tasks=self._tasks,
+            enqueue=self._send_now,
             discards_expired=options.get("on_expiry") == "discard",
         )
         self._originals[outgoing.queue_name, shared_id] = job

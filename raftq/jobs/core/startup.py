@@ -82,7 +82,7 @@ async def prepare_queues(
     for name in dict.fromkeys([*work.queue_names, *(each.queue_name for each in work.schedules)]):
         is_consumed = name in work.queue_names
         # A deletion can take long, and a queue that only gets ticks must not hold up the others.
-        queue = await _through_outage(partial(queues.summary, name, awaits_deletion=is_consumed))
+        queue = await through_outage(partial(queues.summary, name, awaits_deletion=is_consumed))
         declared = [task for task in work.tasks if task.queue_name == name]
         problems = [
             *_differences(queue, queues.settings.given_for(name)),
@@ -105,8 +105,8 @@ async def prepare_results(
     results: ResultLog, settings: Settings, queue_names: Sequence[str]
 ) -> None:
     """Raises: RaftqError if the worker could not store the results of these queues."""
-    queue = await _through_outage(partial(results.provide, queue_names))
-    await _through_outage(results.check_access)
+    queue = await through_outage(partial(results.provide, queue_names))
+    await through_outage(results.check_access)
     wanted = {
         "retain_seconds": settings.results_ttl,
         "forget_keys": True,
@@ -116,7 +116,7 @@ async def prepare_results(
         log.warning("the log of results, %r, %s", queue.name, problem)
 
 
-async def _through_outage(request: Callable[[], Awaitable[Result]]) -> Result:
+async def through_outage(request: Callable[[], Awaitable[Result]]) -> Result:
     """Like a worker, wait for the cluster without limit."""
     pauses = _RETRY_SECONDS.pauses()
     while True:

@@ -1,0 +1,193 @@
+"""Enqueues a task's `on_failure` when a worker makes its job dead.
+
+Rules:
+1. The call is stored before the job is settled, so a crash repeats the job and loses no call.
+2. A worker repeats the send until it succeeds, whatever the error. So what can never succeed is
+   refused earlier: when the task is declared, when its call is enqueued, or when a worker starts.
+3. The call's own id is its dedup id. A repeated send makes no second job, and a job that is
+   redriven and dies again does.
+4. The arguments of a job in an encrypted queue never go to a queue that is not encrypted.
+"""
+
+import asyncio
+import math
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from inspect import Parameter
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftq.backoff import Backoff
+from raftq.calls.format import Call, encode
+from raftq.client.client import BaseClient
+from raftq.client.message import BaseMessage
+from raftq.client.results import QueueSummary
+from raftq.errors import InvalidArgument, RaftqError
+from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.queues import Outgoing, TaskQueues
+from raftq.jobs.core.startup import through_outage
+from raftq.jobs.definitions import Definition, OnFailure, Registry
+from raftq.limits import DEFAULT_MESSAGE_BYTES
+from raftq.worker.loading import signature_of
+from raftq.worker.logs import describe, escape, log
+from raftq.worker.recurring import check_may_send
+
+_RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
+_LOG_EVERY_SECONDS: Final = 60.0
+
+
+def check_signatures(task: Definition) -> None:
+    """Raises: InvalidArgument if `on_failure` takes none of the task's usual calls."""
+    if task.on_failure is None:
+        return
+    calls = [Call(task=task.name)] if task.timing else _usual_calls(task)
+    other = task.on_failure.task
+    problems = [misfit_before_call(other, call, may_lack_arguments=False) for call in calls]
+    if problems and all(problems):
+        raise InvalidArgument(f"on_failure gets the same arguments, but {problems[0]}")
+
+
+def _usual_calls(task: Definition) -> list[Call]:
+    """Calls with and without the optional arguments, by position and by name. None if it takes any."""
+    try:
+        parameters = signature_of(task.function, follow_wrapped=False).parameters.values()
+    except ValueError:  # Some built-in functions have no signature.
+        return []
+    if any(each.kind in {each.VAR_POSITIONAL, each.VAR_KEYWORD} for each in parameters):
+        return []
+    required = [each for each in parameters if each.default is each.empty]
+    calls = []
+    for given in required, list(parameters):
+        for first_named in Parameter.KEYWORD_ONLY, Parameter.POSITIONAL_OR_KEYWORD:
+            args = [None for each in given if each.kind < first_named]
+            kwargs = {each.name: None for each in given if each.kind >= first_named}
+            calls.append(Call(task=task.name, args=args, kwargs=kwargs))
+    return calls
+
+
+def failure_call(on_failure: OnFailure, call: Call, tasks: Registry) -> Outgoing:
+    """The call of `on_failure` for a dead call.
+
+    One from another version of the application may not fit. It is passed on as it is, without a
+    key, so that it waits for a worker that it fits, or becomes a dead job that can be seen.
+    """
+    other = on_failure.task
+    try:
+        typed = tasks.read(call)
+        return on_failure.outgoing(tuple(typed.args), typed.kwargs)
+    except Exception as error:  # A key's function is the application's code.
+        log.warning(
+            "the arguments of a dead job do not fit %s, and are passed on as they are: %s",
+            other.name,
+            escape(describe(error)),
+        )
+    copy = replace(
+        call,
+        task=other.name,
+        id=secrets.token_hex(16),
+        priority=other.priority,
+        run_after=None,
+        dedup_id=None,
+        options=other.call_options,
+    )
+    return Outgoing(
+        queue_name=on_failure.queue_name,
+        call=copy,
+        body=encode(copy),
+        key=None,
+        may_get_own_key=True,
+        dedup_id=None,
+        acks="quorum",
+    )
+
+
+class FailureSender:
+    """Sends the calls of `on_failure` through a worker's client."""
+
+    def __init__(
+        self,
+        client: BaseClient[Any],
+        queues: TaskQueues,
+        send: Callable[[Outgoing], Awaitable[object]],
+    ) -> None:
+        self._client = client
+        self._queues = queues
+        self._send = send
+
+    async def prepare(self, tasks: Iterable[Definition]) -> None:
+        """Create the queues. Raises: RaftqError if the worker could not send a call."""
+        for task in tasks:
+            await through_outage(partial(self._check, task))
+
+    async def _check(self, task: Definition) -> None:
+        if task.on_failure is None:
+            return
+        other = task.on_failure.task
+        source = await self._queues.summary(task.queue_name)
+        target = await self._queues.summary(task.on_failure.queue_name)
+        if problem := _exposure(source, target) or _lack_of_room(source, target):
+            raise InvalidArgument(f"{task.name} cannot have {other.name} as on_failure: {problem}")
+        if other.options.key:
+            self._queues.require_keys(target, other.name)
+        await check_may_send(self._client, target.name)
+
+    async def send_until_stored(
+        self, outgoing: Outgoing, job_id: str, message: BaseMessage
+    ) -> None:
+        """Apply rule 2. The id and the message are those of the dead job."""
+        job_id = escape(job_id)
+        logged_at = -math.inf
+        for pause in _RETRY_SECONDS.pauses():
+            try:
+                await self._send_once(outgoing, message)
+            except RaftqError as error:
+                self._queues.forget(outgoing.queue_name)  # An operator may replace it.
+                if time.monotonic() - logged_at >= _LOG_EVERY_SECONDS:
+                    logged_at = time.monotonic()
+                    log.error(
+                        "the job %s stays in flight until its on_failure, %s, is enqueued: %s",
+                        job_id,
+                        outgoing.call.task,
+                        escape(describe(error)),
+                    )
+                await asyncio.sleep(pause)
+            else:
+                log.info("enqueued %s as the on_failure of the job %s", outgoing.call.task, job_id)
+                return
+
+    async def _send_once(self, outgoing: Outgoing, message: BaseMessage) -> None:
+        source = await self._queues.summary(self._queues.settings.queue_name(message.queue))
+        target = await self._queues.summary(outgoing.queue_name)
+        if problem := _exposure(source, target):
+            raise InvalidArgument(problem)
+        if outgoing.dedup_id is None and target.config.get("dedup_window_us"):
+            outgoing = outgoing._replace(dedup_id=outgoing.call.id)
+        await self._send(outgoing)
+
+
+def _exposure(source: QueueSummary, target: QueueSummary) -> str | None:
+    if source.config.get("encrypted") and not target.config.get("encrypted"):
+        return (
+            f"the queue {source.name!r} is encrypted, and {target.name!r} is not; "
+            "give on_failure an encrypted queue"
+        )
+    return None
+
+
+def _lack_of_room(source: QueueSummary, target: QueueSummary) -> str | None:
+    needed = source.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES)
+    if target.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES) < needed:
+        return (
+            f"the queue {target.name!r} takes smaller messages than {source.name!r}; run "
+            f"`raftq queue update {target.name} --max-message-bytes {needed}`"
+        )
+    is_limited = target.config.get("max_messages") or target.config.get("max_bytes")
+    if source.id == target.id and is_limited:
+        return (
+            f"the queue {target.name!r} has a limited backlog, which failed jobs could fill while "
+            "they wait for room in it; give on_failure another queue"
+        )
+    return None
