@@ -15,6 +15,7 @@ from raftq.env.clock import mocked_offset
 from raftq.errors import InvalidArgument
 from raftq.limits import DELAY_MICROS_MAX, TIMESTAMP_MICROS_MAX, VISIBILITY_MICROS_MAX
 from raftq.parsing import Duration, Size, normalize_choice, parse_choice, parse_duration, parse_size
+from raftq.plurals import counted
 from raftq.queue_options import OPTIONS, options_of
 from raftq.rates import Rate, parse_rate
 from raftq.wire import operations as ops
@@ -423,5 +424,7 @@ def each(value: object, count: int, name: str) -> list[Any] | None:
     if not isinstance(value, list | tuple):
         return None
     if len(value) != count:
-        raise InvalidArgument(f"{name} has {len(value)} items for {count} messages")
+        raise InvalidArgument(
+            f"{name} has {counted(len(value), 'item')} for {counted(count, 'message')}"
+        )
     return list(value)

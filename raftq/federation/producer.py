@@ -21,6 +21,7 @@ from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.receiving import race
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
+from raftq.plurals import counted
 
 _MESSAGE_OVERHEAD: Final = 512
 _LIMIT_SECONDS: Final = 1.0
@@ -228,7 +229,9 @@ class FederatedProducer:
         await self._drain()
         failures, self._failures = self._failures, []
         if failures:
-            raise ExceptionGroup(f"{len(failures)} batches for {self.queue!r} failed", failures)
+            raise ExceptionGroup(
+                f"{counted(len(failures), 'batch', 'batches')} for {self.queue!r} failed", failures
+            )
 
     def stop(self, error: RaftqError) -> None:
         """Internal: fail all pending sends with `error`."""

@@ -30,6 +30,7 @@ from raftq.host.identity import Identity, Member, advanced, decode_relocation
 from raftq.host.roster import adoption
 from raftq.ids import ClusterId, NodeIncarnation
 from raftq.observability.logs import logger
+from raftq.plurals import counted
 from raftq.wire import cbor
 
 _log = logger("raftq.host")
@@ -95,7 +96,7 @@ class Bootstrap:
         warning = (
             f"the --cluster list ({configured}) differs from the members stored on node "
             f"{self.identity.name!r} ({stored}) and is ignored: the cluster has "
-            f"{len(self.identity.members)} node(s). Editing --cluster does not add, remove or move "
+            f"{counted(len(self.identity.members), 'node')}. Editing --cluster does not add, remove or move "
             "nodes (see --join and `raftq cluster relocate`); correct it or leave it out"
         )
         return [warning]

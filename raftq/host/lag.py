@@ -6,6 +6,7 @@ from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.view import ReplicaView
 from raftq.ids import Index, Micros
 from raftq.limits import SECOND
+from raftq.plurals import counted
 
 LAG_MICROS_MAX: Final = 2 * SECOND
 
@@ -56,7 +57,7 @@ class FollowerLag:
         if self.leader_commit is None or group.log.term(applied) != group.raft.term:
             return f"applied index {applied}, waiting for the leader's commit index"
         if missing := sum(hole.last - hole.first + 1 for hole in group.log.holes):
-            return f"{missing} entries are still to be fetched from other replicas"
+            return f"{counted(missing, 'entry is', 'entries are')} still to be fetched from other replicas"
         if not group.log.kept.is_complete:
             return "old messages are still to be fetched from other replicas"
         return None

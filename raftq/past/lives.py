@@ -33,6 +33,7 @@ from raftq.past.record import (
 )
 from raftq.past.replay import Replay
 from raftq.past.tracker import MessageTracker
+from raftq.plurals import counted
 from raftq.queue.machine import QueueMachine
 from raftq.raft.entry import Entry
 
@@ -152,10 +153,12 @@ def partition_of(info: QueueInfo, partition: int | None) -> Partition:
     """
     count = len(info.groups)
     if partition is None and count > 1:
-        raise InvalidArgument(f"{info.name!r} has {count} partitions; choose one: 0 to {count - 1}")
+        raise InvalidArgument(
+            f"{info.name!r} has {counted(count, 'partition')}; choose one: 0 to {count - 1}"
+        )
     number = 0 if partition is None else partition
     if not 0 <= number < count:
         raise InvalidArgument(
-            f"{info.name!r} has {count} partitions; there is no partition {partition}"
+            f"{info.name!r} has {counted(count, 'partition')}; there is no partition {partition}"
         )
     return Partition(number)

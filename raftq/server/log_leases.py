@@ -29,6 +29,7 @@ from raftq.host.snapshots.keeper import KeptSplit
 from raftq.ids import GroupId, Index
 from raftq.limits import SECOND
 from raftq.observability.logs import logger
+from raftq.plurals import counted
 from raftq.security.permissions import User
 from raftq.storage import small_file
 from raftq.storage.sizes import Sizes
@@ -195,7 +196,7 @@ class LogLeases:
         may_use_reserve = is_administrator or not own
         limit = LEASES_MAX if may_use_reserve else LEASES_MAX - LEASES_RESERVED
         if len(others) >= limit:
-            return f"the node has {len(others)} leases already"
+            return f"the node has {counted(len(others), 'lease')} already"
         return None
 
     def _most_idle_query(self, user_id: int) -> LogLeaseKey | None:

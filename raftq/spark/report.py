@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.past.coverage import Coverage, Verdict
 from raftq.past.record import utc
+from raftq.plurals import counted
 from raftq.spark.timeline import Timeline
 from raftq.version import VERSION
 
@@ -176,18 +177,18 @@ class AuditReport:
             extent = " (partial)" if self.coverage.missing else " as far as history is held"
         if self.archive is not None:
             source = (
-                f" in {self.groups} groups of a log archive; read {self.archive.audited:,} of "
-                f"{self.archive.intervals:,} intervals"
+                f" in {counted(self.groups, 'group')} of a log archive; read {self.archive.audited:,} of "
+                f"{counted(self.archive.intervals, 'interval', grouped=True)}"
             )
         elif self.backup is not None:
             source = f" in backup {self.backup}"
         else:
             source = (
-                f", {self.copies:,} with all copies, on {len(self.nodes)} nodes in "
-                f"{self.groups} groups"
+                f", {self.copies:,} with all copies, on {counted(len(self.nodes), 'node')} in "
+                f"{counted(self.groups, 'group')}"
             )
         return (
-            f"{self.verdict}{extent}: {self.messages:,} messages{source}, in {self.seconds:.1f} s "
+            f"{self.verdict}{extent}: {counted(self.messages, 'message', grouped=True)}{source}, in {self.seconds:.1f} s "
             f"(engine: {self.engine})"
         )
 

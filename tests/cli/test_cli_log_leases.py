@@ -36,8 +36,8 @@ def test_the_list_has_a_row_for_each_node_and_shows_the_holder_as_text(script, r
     result = run("cluster", "log-leases")
     assert result.exit_code == 0
     assert [" ".join(line.split()) for line in result.stdout.splitlines()[1:]] == [
-        rf"2-7 tool [red]\x1b[2J {node} 1,500 entries of 2 group(s); "
-        "the files of 1 group(s), 3.0 MiB compacted 5 s 60 s"
+        rf"2-7 tool [red]\x1b[2J {node} 1,500 entries of 2 groups; "
+        "the files of 1 group, 3.0 MiB compacted 5 s 60 s"
         for node in ("n1", "n2")
     ]
 

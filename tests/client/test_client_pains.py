@@ -74,7 +74,7 @@ def test_a_slow_handler_costs_its_own_message_and_never_the_connection():
                 [nack] = [each for each in cluster.settles if each.action == requests.NACK]
                 assert (nack.count, nack.reason) == (True, "handled for more than 5 s")
                 await slow.ack()
-                with pytest.raises(StaleReceipt, match="1 messages"):
+                with pytest.raises(StaleReceipt, match="1 message "):
                     await consumer.flush()
             assert cluster.n1.heard.count(K.HELLO) == 1
 

@@ -327,7 +327,7 @@ def test_one_key_may_stand_for_all():
         ([5], {}, "encode it first"),
         ([b"a"], {"keys": "k"}, "keys must be a list"),
         ([b"a"], {"keys": 7}, "keys must be a list"),
-        ([b"a"], {"keys": [b"k", b"l"]}, "2 items for 1 messages"),
+        ([b"a"], {"keys": [b"k", b"l"]}, "2 items for 1 message"),
         ([b"a"], {"headers": 7}, "headers must map"),
     ],
 )

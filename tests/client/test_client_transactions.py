@@ -160,7 +160,7 @@ def test_one_that_has_become_stale_aborts_all_and_is_named():
                 await tx.send("out", b"A")
                 await tx.ack(messages)
 
-            with pytest.raises(TransactionAborted, match="'in' have stale receipts") as aborted:
+            with pytest.raises(TransactionAborted, match="'in' has a stale receipt") as aborted:
                 await transact(client, too_late)
             assert aborted.value.failed == (messages[0].receipt,)
             assert aborted.value.outcome == "not_applied"

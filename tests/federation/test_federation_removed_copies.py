@@ -65,7 +65,7 @@ def test_a_lagging_mirror_leaves_out_a_deleted_key_and_keeps_what_it_had_copied(
         await fill(client, 1, 1, 1)
         await world.remove([7])
         await client.trim("log", before=7, force=True)
-        with pytest.raises(OffsetOutOfRange, match="removed 1 messages"):
+        with pytest.raises(OffsetOutOfRange, match="removed 1 message "):
             await mirrored(client)
 
     world.play(scenario)

@@ -130,7 +130,7 @@ def test_a_message_in_flight_is_reported_and_can_be_purged_later(world, caplog):
 
     world.play(scenario)
     [warning] = warnings(caplog)
-    assert "1 messages that are in flight" in warning
+    assert "1 message that is in flight" in warning
     assert "secret" not in warning
 
 

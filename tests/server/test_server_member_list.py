@@ -17,7 +17,7 @@ def test_extending_the_list_of_a_single_node_is_reported_everywhere(first, caplo
         bootstrap.check_members({first: f"{first}:{PEER_PORT}"})
         assert bootstrap.warnings() == []
         bootstrap.check_members({name: f"{name}:{PEER_PORT}" for name in NAMES})
-        assert "the cluster has 1 node(s)" in caplog.text
+        assert "the cluster has 1 node." in caplog.text
         world.run(5)
         for name in set(NAMES) - {first}:
             problem = world.connect(name).control(do="status")["problem"]

@@ -33,6 +33,7 @@ from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
 from raftq.limits import MIB, SECOND
 from raftq.past.cluster import Cluster
+from raftq.plurals import counted
 
 _LAST_ROUND_SECONDS: Final = 5
 _SHUTDOWN_SECONDS: Final = 10
@@ -122,9 +123,9 @@ def archive(
 
 def _show_result(store: Store, stats: ArchiveStats, *, as_json: bool) -> None:
     until = iso(stats.until / SECOND) if stats.until else None
-    text = f"archived {stats.entries:,} entries ({stats.bytes / MIB:.1f} MiB) of {stats.groups} groups to {store}"
+    text = f"archived {counted(stats.entries, 'entry', 'entries', grouped=True)} ({stats.bytes / MIB:.1f} MiB) of {counted(stats.groups, 'group')} to {store}"
     text += f", up to {until}" if until else ""
-    text += f"; pruned {stats.pruned:,} intervals" if stats.pruned else ""
+    text += f"; pruned {counted(stats.pruned, 'interval', grouped=True)}" if stats.pruned else ""
     counts = {
         name: getattr(stats, name) for name in ("groups", "entries", "bytes", "gaps", "pruned")
     }

@@ -38,6 +38,7 @@ from raftq.env.signals import exit_on_sigterm
 from raftq.env.stores import open_store
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.limits import MIB, SECOND
+from raftq.plurals import counted
 
 app = App(help="Back up a running cluster, and restore queues into one.")
 
@@ -248,7 +249,7 @@ def prune(
         result = pruning.prune(repository, keep, real_outside(), dry_run=dry_run)
     text = (
         f"{'would delete' if dry_run else 'deleted'} {len(result.deleted)} of "
-        f"{len(result.deleted) + len(result.kept)} backups, and {result.objects} unused files"
+        f"{counted(len(result.deleted) + len(result.kept), 'backup')}, and {counted(result.objects, 'unused file')}"
     )
     for name in result.kept[:-keep]:
         reason = "it has the last complete copy of a queue, or a restore from it has not finished"

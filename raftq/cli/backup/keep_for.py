@@ -12,6 +12,7 @@ from raftq.env.clock import RealClock
 from raftq.errors import InvalidArgument
 from raftq.limits import MIB, SECOND
 from raftq.parsing import exact_duration, parse_duration
+from raftq.plurals import counted
 
 
 def parse_keep_for(text: str, *, as_json: bool) -> float:
@@ -32,7 +33,7 @@ def _preview(store: Store, keep_seconds: float) -> Preview:
 
 def _describe(store: Store, found: Preview) -> str:
     text = (
-        f"--keep-for would delete {found.intervals:,} of {found.all_intervals:,} intervals "
+        f"--keep-for would delete {found.intervals:,} of {counted(found.all_intervals, 'interval', grouped=True)} "
         f"({found.bytes / MIB:.1f} of {found.all_bytes / MIB:.1f} MiB) from {store}"
     )
     return text + (f", with entries up to {iso(found.until / SECOND)}" if found.until else "")

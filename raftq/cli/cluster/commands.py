@@ -21,6 +21,7 @@ from raftq.cli.queues.moves import show_moves
 from raftq.client.client import AsyncClient
 from raftq.errors import ConnectionFailed, NoQuorum, Timeout
 from raftq.ids import METADATA_GROUP
+from raftq.plurals import counted
 from raftq.wire import operations as ops
 
 app = App(
@@ -121,7 +122,7 @@ def waiting_replacements(found: ops.Status) -> list[str]:
 def _show_status(found: ops.Status) -> None:
     print_text(
         f"cluster {found['cluster'] or '(not formed)'}, raftq {found['version']}, "
-        f"{found['queues']} queues, as {found['node']} sees it"
+        f"{counted(found['queues'], 'queue')}, as {found['node']} sees it"
     )
     print_text(_feature_level_line(found))
     if found.get("problem"):
@@ -204,7 +205,7 @@ def replace(
         print_json({"node": node, "groups": groups})
         return
     print_text(
-        f"node {node} is being replaced, in {len(groups)} groups; `raftq cluster status` "
+        f"node {node} is being replaced, in {counted(len(groups), 'group')}; `raftq cluster status` "
         "shows the progress"
     )
 

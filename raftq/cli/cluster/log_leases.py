@@ -9,6 +9,7 @@ from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptio
 from raftq.cli.framework.output import print_json, print_text, print_warning
 from raftq.cli.framework.tables import print_table
 from raftq.limits import MIB, SECOND
+from raftq.plurals import counted
 from raftq.wire import operations as ops
 
 
@@ -99,8 +100,10 @@ def _show(leases: list[ops.LogLeaseInfo]) -> None:
 def _kept_text(share: ops.LogLeaseShare) -> str:
     parts = []
     if share["entry_groups"]:
-        parts.append(f"{share['entries']:,} entries of {share['entry_groups']} group(s)")
+        parts.append(
+            f"{counted(share['entries'], 'entry', 'entries', grouped=True)} of {counted(share['entry_groups'], 'group')}"
+        )
     if share["file_groups"]:
         compacted = f"{share['file_bytes'] / MIB:.1f} MiB compacted"
-        parts.append(f"the files of {share['file_groups']} group(s), {compacted}")
+        parts.append(f"the files of {counted(share['file_groups'], 'group')}, {compacted}")
     return "; ".join(parts) if parts else "nothing"

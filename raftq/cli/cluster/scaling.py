@@ -13,6 +13,7 @@ from raftq.cli.framework.tables import print_table
 from raftq.client.administration.cluster import ClusterAdmin, Transferred
 from raftq.client.client import AsyncClient
 from raftq.limits import MIB
+from raftq.plurals import counted
 from raftq.wire import operations as ops
 
 NodeArgument = Annotated[str, typer.Argument(metavar="NAME", help="The node's name.")]
@@ -235,7 +236,9 @@ class _Change:
         if self._as_json:
             print_json({**result, "dry_run": self._dry_run, "waited": self._wait})
         elif self._dry_run:
-            print_text(f"dry run: {len(result['steps'])} step(s) planned, nothing was changed")
+            print_text(
+                f"dry run: {counted(len(result['steps']), 'step')} planned, nothing was changed"
+            )
         elif self._wait or not (result["steps"] or node):
             is_limited = result.get("notes") or (result.get("problems") and not self._wait)
             print_text(f"{done}, except as noted above" if is_limited else done)
@@ -279,7 +282,7 @@ async def _follow(admin: ClusterAdmin, node: str | None) -> None:
         nonlocal total, shown
         steps = progress["steps"]
         total = max(total, len(steps))
-        if (text := f"{len(steps)} step(s) left") != shown:
+        if (text := f"{counted(len(steps), 'step')} left") != shown:
             shown = text
             bar.step(text, total - len(steps), total)
         notes = {f"group {s['group']} waits: {s['blocked']}" for s in steps if s["blocked"]}

@@ -14,6 +14,7 @@ from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import BackupOption
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument, NotInstalled
+from raftq.plurals import counted
 
 if TYPE_CHECKING:
     from raftq.spark.report import AuditReport
@@ -203,7 +204,9 @@ def _exit_unless_passed(report: "AuditReport") -> None:
         for_copy = _INCOMPLETE_COPY if report.backup else _INCOMPLETE_ARCHIVE
         print_error("AuditIncomplete", for_copy if report.backup or report.archive else INCOMPLETE)
     elif report.verdict == "failed":
-        print_error("AuditFailed", f"{report.violations} violations were found")
+        print_error(
+            "AuditFailed", f"{counted(report.violations, 'violation was', 'violations were')} found"
+        )
     if report.verdict != "passed":
         raise typer.Exit(FAILED)
 
@@ -243,7 +246,7 @@ def _show(report: "AuditReport") -> None:
         print_text("")
         print_table(ACTIVITY_COLUMNS, map(activity_cells, newest))
         if more := len(report.activity) - len(newest):
-            print_text(f"and {more} more rows: see --json or --html")
+            print_text(f"and {counted(more, 'more row')}: see --json or --html")
         print_text("")
     timeline = [*report.archive.lines(), *report.archive.identity_lines()] if report.archive else []
     for line in (*timeline, *report.finding_lines(), *report.proven_lines(), report.summary_line()):

@@ -9,6 +9,7 @@ from raftq.cli.framework.options import DEFAULT_TIMEOUT, DEFAULT_URL, JsonOption
 from raftq.cli.framework.output import print_json, print_note, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
+from raftq.plurals import counted
 
 
 def export(
@@ -75,7 +76,11 @@ def export(
             for row in report.queues
         ],
     )
-    print_text(f"exported {report.messages:,} messages to {report.directory}")
+    print_text(
+        f"exported {counted(report.messages, 'message', grouped=True)} to {report.directory}"
+    )
     if report.skipped:
         where = "no longer in the source" if since is None else "before --since, or missing"
-        print_note(f"{report.skipped:,} messages were {where}")
+        print_note(
+            f"{counted(report.skipped, 'message was', 'messages were', grouped=True)} {where}"
+        )

@@ -21,6 +21,7 @@ from raftq.ids import METADATA_GROUP
 from raftq.past.moves import ACTIONS, steps_in
 from raftq.past.verify import Directory, Verification, entries_of, read_directory
 from raftq.past.verify import verify as verify_paths
+from raftq.plurals import counted
 from raftq.raft.entry import is_whole, replaced
 from raftq.storage.index import PATCH
 from raftq.storage.offline import find_replicas
@@ -137,7 +138,7 @@ def _truncation_notes(directory: Directory) -> list[str]:
         found.append(f"{count} older messages are in kept files")
     if count := _not_whole(replica):
         found.append(
-            f"{count} entries up to {replica.not_whole_through} are compacted: bodies of "
+            f"{counted(count, 'entry', 'entries')} up to {replica.not_whole_through} {'is' if count == 1 else 'are'} compacted: bodies of "
             "settled messages were replaced by their digests"
         )
     return found
@@ -342,4 +343,6 @@ def _show_verification(result: Verification, verdict: str, *, as_json: bool) -> 
             extent = " (partial)" if coverage.missing else ""
             print_text(f"sound{extent}: every chain verifies, and equal indexes have equal chains")
         else:
-            print_text(f"{verdict}: {len(checked)} replicas were checked")
+            print_text(
+                f"{verdict}: {counted(len(checked), 'replica was', 'replicas were')} checked"
+            )

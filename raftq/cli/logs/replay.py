@@ -15,6 +15,7 @@ from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.transport.url import parse_url
 from raftq.errors import InvalidArgument, NotInstalled
 from raftq.limits import MAX_RECEIVE_MESSAGES
+from raftq.plurals import counted
 
 if TYPE_CHECKING:
     from raftq.spark.pipeline.measurements import ConsumerFigures, ReplayReport
@@ -137,21 +138,37 @@ def _show(report: "ReplayReport", since: str | None) -> None:
         return "  ".join(shown).replace("p999", "p99.9") or "-"
 
     rows = [
-        (f"queue {name}", f"{count:,} messages{' (created)' * (name in report.created)}")
+        (
+            f"queue {name}",
+            f"{counted(count, 'message', grouped=True)}{' (created)' * (name in report.created)}",
+        )
         for name, count in report.queues.items()
     ]
     rate = f"{report.messages_per_second:,.0f} messages/s, {report.megabytes_per_second:,.1f} MB/s"
     rows += [
-        ("replayed", f"{report.messages:,} messages in {report.seconds:,.2f} s"),
+        (
+            "replayed",
+            f"{counted(report.messages, 'message', grouped=True)} in {report.seconds:,.2f} s",
+        ),
         ("throughput", rate),
         ("latency (ms)", percentiles(report.latency_ms)),
         ("behind schedule (ms)", percentiles(report.lag_ms)),
     ]
     if report.skipped:
         where = "no longer in the source" if since is None else "before --since, or missing"
-        rows.append(("skipped", f"{report.skipped:,} messages were {where}"))
+        rows.append(
+            (
+                "skipped",
+                f"{counted(report.skipped, 'message was', 'messages were', grouped=True)} {where}",
+            )
+        )
     if report.resumed:
-        rows.append(("not measured", f"{report.resumed:,} messages of task attempts that failed"))
+        rows.append(
+            (
+                "not measured",
+                f"{counted(report.resumed, 'message', grouped=True)} of task attempts that failed",
+            )
+        )
     verdicts = {
         True: "yes, the target holds what the source held, and consumers can get it",
         False: "NO",
@@ -182,7 +199,7 @@ def _show_subscriptions(report: "ReplayReport") -> None:
         )
         if subscription.assumed:
             print_text(
-                f"{subscription.assumed:,} attempts have no recorded handling time, and took the mean."
+                f"{counted(subscription.assumed, 'attempt has', 'attempts have', grouped=True)} no recorded handling time, and took the mean."
             )
     print_note(
         "a wait lasts until a handler has the message, so it includes prefetching; "

@@ -29,6 +29,7 @@ from raftq.cli.framework.tables import print_table
 from raftq.client.results import DeadLetter
 from raftq.client.task_names import reached_task_limit, task_name
 from raftq.parsing import normalize_choice
+from raftq.plurals import counted
 
 app = App(help="Inspect, redrive and purge dead letters.")
 
@@ -184,7 +185,10 @@ def redrive(
         return
     reasons = ", ".join(f"{why}: {count}" for why, count in sorted(done.by_reason.items()))
     verb = "would redrive" if dry_run else "redrove"
-    print_text(f"{verb} {done.count} dead letters of {name}" + (f" ({reasons})" if reasons else ""))
+    print_text(
+        f"{verb} {counted(done.count, 'dead letter')} of {name}"
+        + (f" ({reasons})" if reasons else "")
+    )
 
 
 @app.command()
@@ -204,7 +208,7 @@ def purge(
         servers,
         lambda client: client.purge_dead(name, subscription=subscription),
     )
-    text = f"purged {purged} dead letters of {name}"
+    text = f"purged {counted(purged, 'dead letter')} of {name}"
     print_result(as_json, text, name=name, subscription=subscription, purged=purged)
 
 

@@ -30,6 +30,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
 from raftq.client.message import BaseMessage, Message
 from raftq.client.options import Start
+from raftq.plurals import counted
 
 COMMIT_MESSAGES = 1_000
 """The interval of cursor commits, and so the most messages that are printed again after a crash."""
@@ -112,7 +113,7 @@ def receive(
                 raise
             except OSError as error:
                 raise OSError(
-                    f"cannot print ({error.strerror}); the last {len(messages)} messages were "
+                    f"cannot print ({error.strerror}); the last {counted(len(messages), 'message was', 'messages were')} "
                     "not acknowledged and will be redelivered: free some space, or redirect "
                     "the output"
                 ) from error

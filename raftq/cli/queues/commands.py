@@ -41,6 +41,7 @@ from raftq.client.results import Outlook, PartitionDescription, QueueDescription
 from raftq.errors import QueueExists, QueueNotEmpty
 from raftq.limits import MAX_INDEXED_KEYS
 from raftq.parsing import exact_duration, exact_size
+from raftq.plurals import counted
 from raftq.queue_options import DEFAULTS
 from raftq.wire import operations as ops
 
@@ -191,7 +192,7 @@ def describe(
     if found.key_count is not None:
         most_keys = max(partition.keys or 0 for partition in found.partitions)
         print_text(
-            f"  {found.key_count} keys; the fullest partition has {most_keys}, "
+            f"  {counted(found.key_count, 'key')}; the fullest partition has {most_keys}, "
             f"and takes {MAX_INDEXED_KEYS}"
         )
     if found.open_partitions < len(found.partitions):
@@ -358,7 +359,7 @@ def purge(
     purged = with_client(
         servers, lambda client: client.purge_queue(name, subscription=subscription)
     )
-    text = f"purged {purged} messages of {name}"
+    text = f"purged {counted(purged, 'message')} of {name}"
     print_result(as_json, text, name=name, subscription=subscription, purged=purged)
 
 
@@ -418,12 +419,14 @@ def delete_key(
 
     with printing_client_warnings(as_json=as_json):
         removed = with_client(servers, work)
-    print_result(as_json, f"removed {removed} messages of {name}", name=name, removed=removed)
+    print_result(
+        as_json, f"removed {counted(removed, 'message')} of {name}", name=name, removed=removed
+    )
 
 
 def _show_subscription_status(outlook: Outlook) -> None:
     """Print a subscription's status in one line."""
-    known = [f"{outlook.waiting_consumers} consumers wait"]
+    known = [counted(outlook.waiting_consumers, "consumer waits", "consumers wait")]
     if outlook.oldest_ready_age is not None:
         known.append(f"the oldest ready message arrived {outlook.oldest_ready_age:.0f} s ago")
     if outlook.next_deadline is not None:
@@ -493,7 +496,7 @@ def _counts_map(counts: Any) -> Mapping[str, int]:
 
 
 def _show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
-    text = f"{verb} {queue.name}: {queue.partitions} partitions, {_state(queue)}"
+    text = f"{verb} {queue.name}: {counted(queue.partitions, 'partition')}, {_state(queue)}"
     print_result(as_json, text, **summary_map(queue))
 
 

@@ -18,6 +18,7 @@ from raftq.env.signals import stop_on_signal
 from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
 from raftq.limits import SECOND
+from raftq.plurals import counted
 
 if TYPE_CHECKING:
     from raftq.standby.mirror import StandbyMirror
@@ -167,7 +168,7 @@ def _summary(progress: "StandbyProgress") -> str:
     seconds = progress.largest_lag_seconds()
     lag = "first copy in progress" if seconds is None else f"lag {seconds:.1f} s"
     return (
-        f"queues: {len(progress.followed):,}, {lag}, {progress.lag_messages():,} messages "
+        f"queues: {len(progress.followed):,}, {lag}, {counted(progress.lag_messages(), 'message', grouped=True)} "
         f"behind, {progress.copied_bytes:,} bytes copied"
     )
 

@@ -17,6 +17,7 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import print_json, print_result, print_text, print_warning
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
+from raftq.plurals import counted
 
 SubscriptionArgument = Annotated[
     str, typer.Argument(metavar="SUBSCRIPTION", help="The subscription's name.")
@@ -103,7 +104,7 @@ def cancel(
     """
     chosen = read_positions(positions)
     cancelled = with_client(servers, lambda client: client.cancel(name, chosen, ready=ready))
-    text = f"cancelled {cancelled} of {len(chosen)} messages of {name}"
+    text = f"cancelled {cancelled} of {counted(len(chosen), 'message')} of {name}"
     print_result(as_json, text, name=name, cancelled=cancelled)
 
 

@@ -28,6 +28,7 @@ from raftq.federation.adopting import Adoption, conflict_text, warnings_of
 from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.health import FederationStatus, ShardRow
 from raftq.federation.rebuilding import RebuiltQueue
+from raftq.plurals import counted
 
 Result = TypeVar("Result")
 
@@ -318,7 +319,7 @@ def move(
         how: dict[str, Any] = {"redrive": redrive, "progress": None if as_json else steps(progress)}
         copied = _run(servers, lambda client: client.move_queue(queue, to, source=source, **how))
     way = "and all its state" if copied.is_exact else "by publishing them again"
-    text = f"moved {queue} to {to}, with {copied:,} messages, {way}"
+    text = f"moved {queue} to {to}, with {counted(copied, 'message', grouped=True)}, {way}"
     print_result(as_json, text, queue=queue, to=to, messages=int(copied), exact=copied.is_exact)
 
 

@@ -26,6 +26,7 @@ from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import HoldStatus, list_holds, remove_hold
 from raftq.federation.mirrors.mirror import Mirror, MirrorStats, unknown_hold
 from raftq.federation.receiving import race
+from raftq.plurals import counted
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
@@ -245,7 +246,7 @@ async def _run(job: Mirror, queue: str, *, once: bool, as_json: bool) -> None:
     with stop_on_signal(stopping.set, seconds=_SHUTDOWN_SECONDS, numbers=numbers):
         await race([lambda: job.run(once=once), report, stopping.wait])
     stats = await job.measure() if once else job.stats
-    text = f"copied {stats.copied:,} messages, skipped {stats.skipped:,}, {_lag(stats)}"
+    text = f"copied {counted(stats.copied, 'message', grouped=True)}, skipped {stats.skipped:,}, {_lag(stats)}"
     print_result(as_json, text, queue=queue, **asdict(stats))
 
 

@@ -9,6 +9,7 @@ from raftq.client.compat import older_nodes
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, ProtocolError, Timeout
+from raftq.plurals import counted
 from raftq.wire import operations as ops
 
 _POLL_SECONDS: Final = 0.05
@@ -59,6 +60,6 @@ def check_promoted(rows: list[ops.StandbyStatus]) -> None:
     """Raises: InvalidArgument."""
     if left := [each["name"] for each in rows if each["state"] != "promoted"]:
         raise InvalidArgument(
-            f"promoted {len(rows) - len(left)} of {len(rows)} queues; there is no complete copy of "
+            f"promoted {len(rows) - len(left)} of {counted(len(rows), 'queue')}; there is no complete copy of "
             f"{', '.join(left)}: let the mirror finish, or promote them empty with force"
         )

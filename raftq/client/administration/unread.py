@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from raftq.client.transport.paging import Send, fetch_pages
 from raftq.errors import AccessDenied, ProtocolError, QueueNotEmpty, QueueNotFound
+from raftq.plurals import counted
 from raftq.security.permissions import Grant, User
 from raftq.wire import operations as ops
 from raftq.wire.cursors import cursor_lag, is_marker
@@ -66,7 +67,7 @@ async def unread(send: Send[Any], queue: ops.QueueDefinition) -> str | None:
     if unseen and read and read[-1] == len(read) - 1:
         count += unseen
         where = f" (none is committed after partition {read[-1]})"
-    text = f"has a cursor that is behind{where}, with {count} of {sum(sizes)} messages unread"
+    text = f"has a cursor that is behind{where}, with {count} of {counted(sum(sizes), 'message')} unread"
     return text if count else None
 
 

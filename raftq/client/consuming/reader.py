@@ -31,6 +31,7 @@ from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.routing import Router
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
 from raftq.ids import Partition
+from raftq.plurals import counted
 from raftq.tasks import cancel_all, finish_all, together
 from raftq.wire.control import check_cursor
 
@@ -187,7 +188,7 @@ class Reader(Generic[AnyMessage]):
             await reads.refresh()
             if number >= (count := len(reads.info.groups)):
                 raise InvalidArgument(
-                    f"{self.queue!r} has {count} partitions; there is no partition {number}"
+                    f"{self.queue!r} has {counted(count, 'partition')}; there is no partition {number}"
                 )
         if not self._has_chosen_partition and len(reads.info.groups) > 1:
             _warn_of_unread_partitions(self.queue, len(reads.info.groups))

@@ -24,6 +24,7 @@ from raftq.errors import InvalidArgument, RaftqError, StaleReceipt
 from raftq.ids import Offset
 from raftq.limits import LAZY_ACK_MICROS, MAX_REASON_BYTES, SESSION_REPLIES, VISIBILITY_MICROS_MAX
 from raftq.parsing import Duration
+from raftq.plurals import counted
 from raftq.wire.requests import ACK, EXTEND, NACK, Item
 
 Runs = dict[Target, list[Item]]
@@ -168,7 +169,7 @@ def stale_error(failed: Sequence[DeliveryReceipt]) -> StaleReceipt:
     shown = ", ".join(f"{each.partition}/{each.offset}" for each in failed[:STALE_SHOWN])
     more = f" and {len(failed) - STALE_SHOWN} more" if len(failed) > STALE_SHOWN else ""
     return StaleReceipt(
-        f"{len(failed)} messages of {failed[0].queue!r} have stale receipts ({shown}{more}): "
+        f"{counted(len(failed), 'message')} of {failed[0].queue!r} {'has a stale receipt' if len(failed) == 1 else 'have stale receipts'} ({shown}{more}): "
         "their delivery expired or was settled; another consumer may have them. "
         "A client can settle only messages that it received itself",
         failed=tuple(failed),

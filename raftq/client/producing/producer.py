@@ -52,6 +52,7 @@ from raftq.ids import GroupId, Partition, QueueId
 from raftq.limits import PRODUCER_WINDOW
 from raftq.parsing import Duration, parse_duration
 from raftq.placement.partitioner import partition_for
+from raftq.plurals import counted
 
 DEFAULT_WINDOW: Final = 16
 WINDOW_MAX: Final = PRODUCER_WINDOW // 2
@@ -403,7 +404,9 @@ class Producer:
             await batch.wait(self._loop)
         failures, self._failures = self._failures, []
         if failures:
-            raise ExceptionGroup(f"{len(failures)} batches for {self.queue!r} failed", failures)
+            raise ExceptionGroup(
+                f"{counted(len(failures), 'batch', 'batches')} for {self.queue!r} failed", failures
+            )
 
     # --- Batching ----------------------------------------------------------------------------
 

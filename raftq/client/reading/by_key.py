@@ -30,6 +30,7 @@ from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqErr
 from raftq.ids import Micros, Offset, Partition
 from raftq.limits import MAX_KEY_BYTES
 from raftq.placement.partitioner import partition_for
+from raftq.plurals import counted
 from raftq.wire import operations as ops
 from raftq.wire.reading import StoredBatch
 
@@ -191,17 +192,17 @@ class KeyDeletion:
         has_left = f"deleting a key of queue {log!r} has left"
         if deleted.dead and self.dead_letters:
             yield (
-                f"{has_left} {deleted.dead} dead letters that are new or are being forwarded; "
+                f"{has_left} {counted(deleted.dead, 'dead letter that is', 'dead letters that are')} new or being forwarded; "
                 "repeat the deletion, also in any dead-letter queue"
             )
         elif deleted.dead:
             yield (
-                f"{has_left} {deleted.dead} dead letters, which a redrive would deliver; "
+                f"{has_left} {counted(deleted.dead, 'dead letter')}, which a redrive would deliver; "
                 "to purge them, repeat it with dead_letters=True or --dead-letters"
             )
         if deleted.unsettled:
             yield (
-                f"{has_left} {deleted.unsettled} messages that are in flight or were redriven; "
+                f"{has_left} {counted(deleted.unsettled, 'message that is', 'messages that are')} in flight or redriven; "
                 "they can become dead letters, so repeat the deletion once they are handled"
             )
 

@@ -14,6 +14,7 @@ from raftq.errors import AccessDenied, Conflict, InvalidArgument, MessageTooLarg
 from raftq.ids import Partition
 from raftq.limits import MAX_KEY_BYTES
 from raftq.placement.partitioner import partition_for
+from raftq.plurals import counted
 
 Versions = Mapping[bytes, int | None]
 _NUMBER_MAX: Final = (1 << 63) - 1
@@ -133,7 +134,7 @@ def _partition(
             f"expected_versions needs a queue created with index_keys=True, and {queue.name!r} was not"
         )
     if given is not None and given >= count:
-        raise InvalidArgument(f"queue {queue.name!r} has {count} partitions")
+        raise InvalidArgument(f"queue {queue.name!r} has {counted(count, 'partition')}")
     if count == 1:
         return Partition(0)
     found = {partition_for(key, count) for key in {*keys, *versions} if key}

@@ -36,6 +36,7 @@ from raftq.federation.mirrors.holds import (
 from raftq.federation.mirrors.lineage import MirrorLineage
 from raftq.limits import MAX_MESSAGE_BYTES
 from raftq.placement.federation import HOLD_PREFIX
+from raftq.plurals import counted
 from raftq.redaction import printable
 from raftq.tasks import together
 from raftq.wire import operations as ops
@@ -302,7 +303,7 @@ class Mirror:
             return
         if not self._allow_gaps:
             raise OffsetOutOfRange(
-                f"retention removed {len(gap)} messages of queue {self._queue!r} before they "
+                f"retention removed {counted(len(gap), 'message')} of queue {self._queue!r} before they "
                 "were mirrored; continue with --allow-gaps"
             )
         self.stats.skipped += len(gap)

@@ -4,6 +4,7 @@ from raftq.errors import CrossGroupTransaction, InvalidArgument, StorageFull
 from raftq.limits import DISK_PRESSED_BYTES, MIB
 from raftq.metadata import MetadataMachine
 from raftq.metadata.records import PartitionMove
+from raftq.plurals import counted
 from raftq.server.controller.bundles import PartitionTies, listed
 from raftq.server.controller.move_watch import MoveWatch
 from raftq.server.stats.partition_loads import Loads
@@ -29,7 +30,7 @@ def check_transactions(metadata: MetadataMachine, row: PartitionMove) -> None:
     if left:
         names = listed(each.name for each in metadata.queues() if each.queue in left)
         raise CrossGroupTransaction(
-            f"transactions use this partition together with {len(left)} other partition(s) of "
+            f"transactions use this partition together with {counted(len(left), 'other partition')} of "
             f"{names}, and would fail after the move; use --force (force=True) to move it anyway"
         )
 

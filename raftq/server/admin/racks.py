@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftq.ids import METADATA_GROUP, GroupId
+from raftq.plurals import counted
 
 _NAMES_MAX: Final = 8
 
@@ -68,7 +69,7 @@ def _remedy(nodes: Sequence[RackedNode], group: GroupId, wanted_voters: int) -> 
     places = sum(min(count, voters_per_rack_max) for count in staying.values())
     if wanted_voters >= 3 and places < wanted_voters:
         return (
-            f"at most {voters_per_rack_max} of {wanted_voters} voters may share a rack, "
+            f"at most {voters_per_rack_max} of {counted(wanted_voters, 'voter')} may share a rack, "
             "so add nodes to the smaller racks"
         )
     return (

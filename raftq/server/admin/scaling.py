@@ -13,6 +13,7 @@ from raftq.metadata import Command, ConfigureCluster, DrainNode, MetadataMachine
 from raftq.metadata.commands import ReportRebalance, StartRebalance
 from raftq.metadata.records import Departure
 from raftq.placement.partitions import Bundle, Relocation
+from raftq.plurals import counted
 from raftq.server.controller.cluster import ClusterController
 from raftq.server.controller.move_control import MoveControl
 from raftq.server.controller.planning import ClusterView, impact, obstacle, plan
@@ -251,10 +252,14 @@ def _configured(view: ClusterView, fields: ops.Configure) -> tuple[Command | Non
     if factor not in (1, 3, 5):
         raise InvalidArgument(f"the replication factor must be 1, 3 or 5, not {factor}")
     if factor > max(nodes, view.settings.replication_factor):
-        raise InvalidArgument(f"{factor} replicas need {factor} nodes and the cluster has {nodes}")
+        raise InvalidArgument(
+            f"{counted(factor, 'replica needs', 'replicas need')} {counted(factor, 'node')} and the cluster has {nodes}"
+        )
     existing = sum(group.is_on_ring for group in view.groups.values())
     if given.get("groups", existing) < existing:
-        raise InvalidArgument(f"the cluster has {existing} groups, and groups cannot be removed")
+        raise InvalidArgument(
+            f"the cluster has {counted(existing, 'group')}, and groups cannot be removed"
+        )
     if "groups" in given:
         given["rebalancing"] = True
     settings = replace(view.settings, **given)

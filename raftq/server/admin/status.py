@@ -12,6 +12,7 @@ from raftq.ids import METADATA_GROUP, GroupId, Micros
 from raftq.limits import MAX_ANSWER_BYTES
 from raftq.metadata import Group as GroupRecord
 from raftq.metadata import MetadataMachine
+from raftq.plurals import counted
 from raftq.server.admin.paging import DEAD_GROUP_QUEUES, PAGE_GROUPS
 from raftq.server.admin.partition_moves import move_map
 from raftq.server.admin.queue_names import count_visible
@@ -303,7 +304,7 @@ def _fewer_replicas(context: NodeContext) -> list[str]:
     if (factor := machine.settings.replication_factor) >= wanted:
         return []
     warning = (
-        f"the cluster keeps {factor} replica(s) of each group, but node {context.config.name!r} has "
+        f"the cluster keeps {counted(factor, 'replica')} of each group, but node {context.config.name!r} has "
         f"--replication-factor {wanted}, which applies only to a new cluster; start it with "
         f"--replication-factor {factor}, or run: raftq cluster configure --replication-factor {wanted}"
     )

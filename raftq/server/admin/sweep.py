@@ -16,6 +16,7 @@ from raftq.errors import Busy, QueueFull, RaftqError
 from raftq.ids import Partition
 from raftq.limits import SECOND
 from raftq.metadata import Queue
+from raftq.plurals import counted
 from raftq.queue.commands.sweep import (
     CLOSE,
     COUNT_DEAD,
@@ -87,7 +88,7 @@ class SweepCall:
             if self._context.now() >= self._until and self._start.phase == START_ANONYMOUS:
                 await self._round(HAND_OVER)
                 done, name = sum(self._total().values()), self._queue.name
-                text = f"queue {name!r} is still working on this call, after {done} messages"
+                text = f"queue {name!r} is still working on this call, after {counted(done, 'message')}"
                 raise Busy(f"{text}; repeat it to wait for the end", outcome="unknown")
             if self._context.now() >= self._until and failure is None:
                 return self._total(), True

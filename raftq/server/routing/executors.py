@@ -8,6 +8,7 @@ from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, Un
 from raftq.ids import METADATA_GROUP, Partition, QueueId
 from raftq.limits import LOG_LEVEL
 from raftq.metadata import Queue
+from raftq.plurals import counted
 from raftq.queue.commands import Purge, PurgeDead, Redrive, Subscribe, Unsubscribe
 from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.offsets import Cancel, SetCursor
@@ -67,7 +68,7 @@ def _check_members(context: NodeContext, rule: levels.Rule, *, unknown_level: in
 def check_partitions(queue: Queue, numbers: Iterable[int]) -> None:
     """Raises: InvalidArgument."""
     if any(number >= len(queue.groups) for number in numbers):
-        raise InvalidArgument(f"queue {queue.name!r} has {len(queue.groups)} partitions")
+        raise InvalidArgument(f"queue {queue.name!r} has {counted(len(queue.groups), 'partition')}")
 
 
 def _lead_partition(call: ServerCall, fields: Mapping[str, Any]) -> None:

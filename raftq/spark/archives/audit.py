@@ -35,6 +35,7 @@ from raftq.env.clock import RealClock
 from raftq.errors import Corrupted
 from raftq.limits import MIB
 from raftq.past.coverage import Coverage
+from raftq.plurals import counted
 from raftq.spark.archived_logs.layout import lay_out
 from raftq.spark.archived_logs.parts import Part, PartKey, parts_of
 from raftq.spark.archives.cache import ResultCache
@@ -342,10 +343,10 @@ class ArchiveAudit:
             # An archive lags behind its cluster, so some newer rows are normal. They matter if the user
             # wants every row accounted for, or if a pass would rest on no row at all.
             if beyond_end and (self._are_ledgers_complete or not audit.checked):
-                text = f"{beyond_end:,} messages in the ledger are newer than the archive's end"
+                text = f"{counted(beyond_end, 'message in the ledger is', 'messages in the ledger are', grouped=True)} newer than the archive's end"
                 return coverage.plus(Coverage(missing=(text,)))
             if unchecked and not audit.checked:
-                text = f"none of the {unchecked:,} messages in the ledger is in the audited span"
+                text = f"none of the {counted(unchecked, 'message', grouped=True)} in the ledger is in the audited span"
                 return coverage.plus(Coverage(missing=(text,)))
         return coverage
 

@@ -18,6 +18,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as sql
 
 from raftq.errors import InvalidArgument
+from raftq.plurals import counted
 from raftq.spark.analysis.history import History, read_history
 from raftq.spark.connection import Connection
 from raftq.spark.files.remote import remote_nodes, renewing_log_leases
@@ -137,7 +138,7 @@ def _earlier_backlogs(history: History, since: int) -> list[str]:
     earlier = history.attempts.where(sent.isNull() | (sent < since))
     counts = earlier.groupBy("queue_name", "subscription").agg(sql.count("*").alias("deliveries"))
     return [
-        f"queue {row.queue_name!r}: subscription {row.subscription!r} had {row.deliveries:,} deliveries of "
+        f"queue {row.queue_name!r}: subscription {row.subscription!r} had {counted(row.deliveries, 'delivery', 'deliveries', grouped=True)} of "
         "messages from before --since, which are not replayed, so the replayed waits may be too short"
         for row in sorted(counts.collect())
     ]

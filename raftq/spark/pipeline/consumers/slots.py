@@ -25,6 +25,7 @@ from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import StaleReceipt, Timeout
 from raftq.limits import MAX_RECEIVE_MESSAGES, SECOND, VISIBILITY_MICROS_MAX
+from raftq.plurals import counted
 from raftq.queue_options import DEFAULTS
 from raftq.rates import parse_rate
 from raftq.spark.pipeline.consumers.figures import Tally
@@ -128,7 +129,7 @@ class Slots:
                 if silent_us > self._patience_us() and not self._busy:
                     raise Timeout(
                         f"subscription {self._subscription!r} of queue {self._queue.name!r} has "
-                        f"{description.depth:,} messages left, but has delivered none for "
+                        f"{counted(description.depth, 'message', grouped=True)} left, but has delivered none for "
                         f"{silent_us / SECOND:.0f} s; the queue may have been paused, or have another "
                         "consumer or producer. `raftq queue why` tells; use --prefix for a queue of its own"
                     )

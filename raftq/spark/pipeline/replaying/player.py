@@ -27,6 +27,7 @@ from raftq.client.partitions import Columns, PartitionClient, PartitionWriter, S
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange
 from raftq.limits import SECOND
+from raftq.plurals import counted
 from raftq.spark.client import PipelineClient
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks
@@ -398,7 +399,7 @@ async def _compare(client: PipelineClient, check: Check) -> str | None:
     found = sum(each.messages for each in hashers.values())
     wanted = sum(each.messages for each in check.expected.values())
     if found == wanted:
-        return f"{where}: the content or order of its {found:,} messages differs from the source"
+        return f"{where}: the content or order of its {counted(found, 'message', grouped=True)} differs from the source"
     first = (await client.bounds(check.queue))[check.partition].start
     cause = f"; retention removed the offsets below {first}" if first > check.offsets.start else ""
     return f"{where} holds {found:,} replayed messages instead of {wanted:,}{cause}"

@@ -7,6 +7,7 @@ from typing import Final
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure, SubFigure
 
+from raftq.plurals import counted
 from raftq.spark.pipeline.measurements import ReplayReport, SubscriptionReport
 
 _SUBSCRIPTIONS_MAX: Final = 6
@@ -25,9 +26,9 @@ def plot_replay(report: ReplayReport, path: Path) -> None:
     for row, subscription in zip(rows, shown, strict=True):
         _plot_subscription(row, subscription, report.speed)
     speed = report.speed if isinstance(report.speed, str) else f"{report.speed:g}x"
-    title = f"Replay of {report.messages:,} messages at speed {speed}"
+    title = f"Replay of {counted(report.messages, 'message', grouped=True)} at speed {speed}"
     if len(shown) < len(report.subscriptions):
-        title += f"; the {len(shown)} of {len(report.subscriptions)} subscriptions with the largest backlog"
+        title += f"; the {len(shown)} of {counted(len(report.subscriptions), 'subscription')} with the largest backlog"
     figure.suptitle(title)
     figure.savefig(path, dpi=120)
 

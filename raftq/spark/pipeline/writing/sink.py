@@ -27,6 +27,7 @@ from raftq.batch import decode_headers, encode_headers
 from raftq.client.partitions import PartitionWriter
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
+from raftq.plurals import counted
 from raftq.spark.client import PipelineClient, ProducerPosition
 from raftq.spark.connection import Connection
 from raftq.spark.options import LIVE, Options
@@ -327,7 +328,7 @@ class _Sink:
         own = stored_rows.from_runs([run for each in results for run in each.own])
         if unmatched := len(np.setdiff1d(own, matched)):
             warnings.warn(
-                f"an earlier attempt stored {unmatched} messages in queue {self._queue.name!r} that "
+                f"an earlier attempt stored {counted(unmatched, 'message')} in queue {self._queue.name!r} that "
                 "match no row of this one: the input changed or the query is not deterministic, and "
                 "the queue holds the rows of both attempts",
                 stacklevel=1,

@@ -27,6 +27,7 @@ from raftq.client.reading.skipped import united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, UnsupportedVersion
 from raftq.limits import MAX_PRODUCERS
+from raftq.plurals import counted
 from raftq.spark.client import PipelineClient, ProducerPosition, producer_id
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.writing.compat import OldProducers
@@ -228,7 +229,7 @@ class WriteHistory:
             remaining -= len(block)
         if remaining:
             raise OffsetOutOfRange(
-                f"an earlier attempt stored {remaining} messages in queue {self._queue.name!r}, "
+                f"an earlier attempt stored {counted(remaining, 'message')} in queue {self._queue.name!r}, "
                 f"partition {partition} that {self._removers} has removed, so they cannot be "
                 f"matched with rows; {_ADVICE}"
             )
