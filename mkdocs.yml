@@ -43,6 +43,8 @@ nav:
       - Run tasks: guide/tasks.md
       - Retry a task, and limit its time: guide/tasks/retries.md
       - Run a task later, or on a schedule: guide/tasks/schedules.md
+      - Enqueue many jobs, or after a commit: guide/tasks/batches.md
+      - Keep jobs from piling up: guide/tasks/unique.md
       - Get a job's result: guide/tasks/results.md
       - Cancel a job: guide/tasks/cancelling.md
       - Test tasks: guide/tasks/testing.md
