@@ -106,8 +106,11 @@ def is_tick(message: BaseMessage) -> bool:
 
 
 def call_id(call: Call, message: BaseMessage) -> str:
-    """A schedule's messages share one body, without an id. Theirs is derived, and the same for each attempt."""
     if call.id:
         return call.id
-    position = message.queue, message.partition, message.offset, message.timestamp
-    return hashlib.sha256(repr(position).encode()).hexdigest()[:32]
+    return call_id_at(call, (message.queue, message.partition, message.offset), message.timestamp)
+
+
+def call_id_at(call: Call, place: tuple[str, int, int], timestamp: float) -> str:
+    """A schedule's messages share one body, without an id. Theirs is derived, and the same for each attempt."""
+    return call.id or hashlib.sha256(repr((*place, timestamp)).encode()).hexdigest()[:32]

@@ -11,6 +11,8 @@ import msgspec
 
 from raftq.calls.format import Call, MalformedTask, decode
 
+ATTEMPTS_SPENT: Final = "attempts spent"
+
 
 class _CeleryHeaders(msgspec.Struct):
     task: str
@@ -45,6 +47,20 @@ def task_name(body: bytes) -> str | None:
         return name
     call = call_in(body)
     return None if call is None else call.task
+
+
+def cause_of_death(call: Call | None, reason: str, failures: int) -> str:
+    """A dead letter's reason in words.
+
+    A queue does not know a task's own `delivery_limit`, so a worker enforces it by rejecting the message.
+    """
+    if call is None:
+        return reason.replace("_", " ")
+    limit = (call.options or {}).get("delivery_limit")
+    is_at_limit = isinstance(limit, int) and 0 < limit <= failures
+    if reason == "delivery_limit" or (reason == "rejected" and is_at_limit):
+        return ATTEMPTS_SPENT
+    return reason.replace("_", " ")
 
 
 def _celery_task_name(head: bytes) -> str | None:

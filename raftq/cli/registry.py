@@ -85,6 +85,9 @@ COMMANDS: Final = {
     "queue": CommandEntry(
         "queues.commands:app", "Create, inspect, update, pause, move, promote and delete queues."
     ),
+    "job": CommandEntry(
+        "messages.jobs:app", "Show, list, retry and cancel the jobs of raftq.jobs and Django."
+    ),
     "dead": CommandEntry("messages.dead:app", "Inspect, redrive and purge dead letters."),
     "cluster": CommandEntry(
         "cluster.commands:app",

@@ -20,6 +20,7 @@
     dead_letters    list and redrive dead letters, and redrive dead-letter queues
     single_redrive  return one message of a dead-letter queue
     history         replays the log for one message
+    jobs            the jobs of each task, one job, and their retries and cancellations
     users           users, permissions and credentials
 
 Pages are rendered on the server. `static/dashboard.js` refreshes them and draws the charts.

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from raftq.client.administration.stats import QueueStats, SubscriptionStats, without_unused_backlog
 from raftq.client.results import DEFAULT_SUBSCRIPTION, KeyBacklog, Reason
-from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
 from raftq.gateway.ui import many_queues, queue_settings
 from raftq.gateway.ui.attention import failing, most_urgent
 from raftq.gateway.ui.banners import banner
@@ -116,6 +116,14 @@ async def _all_stats(visit: Visit, status: Status) -> list[QueueStats] | None:
         seconds = _STATS_SECONDS if lacks_leader(status) else None
         stats = await _within(seconds, visit.client.queue_stats())
     return stats and _without_lost_targets(visit, stats, stats)
+
+
+async def queues_in_use(visit: Visit) -> list[QueueStats]:
+    """At least the queues that hold messages. Raises: RaftqError."""
+    stats = await _all_stats(visit, await visit.client.status())
+    if stats is None:
+        raise Timeout("the queues cannot be listed now; see the cluster's page")
+    return stats
 
 
 async def _by_age(

@@ -1,6 +1,7 @@
 """Renders templates, with every value escaped."""
 
 import re
+import time
 from datetime import UTC, datetime
 from functools import cache, partial
 from typing import Any, Final
@@ -8,6 +9,7 @@ from urllib.parse import quote, urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from raftq.calls.seen import arguments_text, value_text
 from raftq.client.task_names import reached_task_limit, task_name
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
@@ -31,6 +33,13 @@ _PREVIEW_LENGTH: Final = 8 * KIB
 def queue_url(name: str, tab: str = "", **query: object) -> str:
     path = f"/ui/queues/{quote(name, safe='')}/{tab}".rstrip("/")
     return f"{path}?{urlencode(query)}" if query else path
+
+
+def jobs_url(page: str = "", **query: object) -> str:
+    """Parameters that are None are left out. A task's name can have lone surrogates."""
+    given = {name: str(value) for name, value in query.items() if value is not None}
+    path = f"/ui/jobs/{page}".rstrip("/")
+    return f"{path}?{urlencode(given, safe=':', errors='backslashreplace')}" if given else path
 
 
 def may_create(user: User) -> bool:
@@ -71,6 +80,11 @@ def _duration(seconds: float) -> str:
     return f"{_number(seconds)} s"
 
 
+def _from_now(moment: float) -> str:
+    seconds = round(moment - time.time())
+    return f"in {_duration(seconds)}" if seconds > 0 else f"{_duration(-seconds)} ago"
+
+
 def _utc(seconds: float) -> str:
     try:
         return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S.%f}"[:-3] + " UTC"
@@ -82,6 +96,9 @@ def _utc(seconds: float) -> str:
 def _templates(prefix: str) -> Environment:
     def prefixed_queue_url(name: str, tab: str = "", **query: object) -> str:
         return prefix + queue_url(name, tab, **query)
+
+    def prefixed_jobs_url(page: str = "", **query: object) -> str:
+        return prefix + jobs_url(page, **query)
 
     templates = Environment(
         loader=PackageLoader("raftq.gateway.ui"),
@@ -99,6 +116,9 @@ def _templates(prefix: str) -> Environment:
         number=_number,
         duration=_duration,
         utc=_utc,
+        from_now=_from_now,
+        arguments=arguments_text,
+        value=value_text,
         sentence=_sentence,
         redact=redact,
         split_commands=_split_commands,
@@ -106,6 +126,7 @@ def _templates(prefix: str) -> Environment:
     templates.globals.update(
         prefix=prefix,
         queue_url=prefixed_queue_url,
+        jobs_url=prefixed_jobs_url,
         may_create=may_create,
         grouped=grouped,
         PREVIEW_LENGTH=_PREVIEW_LENGTH,

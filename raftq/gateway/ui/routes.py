@@ -23,6 +23,7 @@ from raftq.errors import (
     AuthenticationFailed,
     InvalidArgument,
     InvalidQueueName,
+    JobNotFound,
     MessageTooLarge,
     OffsetOutOfRange,
     QueueExists,
@@ -34,7 +35,7 @@ from raftq.errors import (
 from raftq.gateway.clients import Clients
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError
-from raftq.gateway.ui import dead_letters, messages, pages, queue_forms, users
+from raftq.gateway.ui import dead_letters, jobs, messages, pages, queue_forms, users
 from raftq.gateway.ui.forms import (
     CSRF_COOKIE,
     MAX_FORM_BYTES,
@@ -59,6 +60,7 @@ _STATUS: Final[dict[type[Exception], int]] = {
     InvalidQueueName: 400,
     AccessDenied: 403,
     QueueNotFound: 404,
+    JobNotFound: 404,
     OffsetOutOfRange: 404,
     QueueExists: 409,
     QueueInStandby: 409,
@@ -145,6 +147,9 @@ class Dashboard:
             f"{queue}/edit": _Page("edit", queue_forms.edit_form),
             f"{queue}/purge": _Page("purge", queue_forms.confirmation),
             f"{queue}/delete": _Page("delete", queue_forms.confirmation),
+            "/jobs": _Page("jobs", jobs.overview),
+            "/jobs/list": _Page("job_list", jobs.listing),
+            "/jobs/job": _Page("job", jobs.job),
             "/users": _Page("users", users.list_page),
             user: _Page("user", users.page),
             "/account": _Page("account", users.account),
@@ -164,6 +169,10 @@ class Dashboard:
             f"{queue}/move": (dead_letters.start_move, f"{queue}/move"),
             f"{queue}/move/one": (dead_letters.move_one, f"{queue}/messages"),
             f"{queue}/move/cancel": (dead_letters.cancel_move, f"{queue}/move"),
+            "/jobs/retry": (partial(jobs.change_all, "retry"), "/jobs/list"),
+            "/jobs/cancel": (partial(jobs.change_all, "cancel"), "/jobs/list"),
+            "/jobs/job/retry": (partial(jobs.change_one, "retry"), "/jobs/job"),
+            "/jobs/job/cancel": (partial(jobs.change_one, "cancel"), "/jobs/job"),
             "/users": (users.create, "/users"),
             f"{user}/delete": (users.delete, user),
             f"{user}/grant": (users.grant, user),

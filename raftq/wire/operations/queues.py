@@ -440,6 +440,44 @@ A worker keeps sending `skipping` while it [skips a backlog](reference/workers.m
 `may_skip`, no purge starts for 2 s. After a false one, the worker requeues the backlog."""
 
 
+class GetMessageDetails(OfSubscription):
+    partition: PartitionNumber
+    start: int
+    tried: NotRequired[str | None]
+    single: NotRequired[bool]
+
+
+DetailRange = Annotated[
+    tuple[int, int, str, int, int, int, str, str],
+    "start, stop, state, delivery_count, failures, until, reason, error",
+]
+AttemptRow = Annotated[
+    tuple[int, int, int, int, str, str],
+    "delivery, session, handed_out_at, ended_at, outcome, error",
+]
+
+
+class MessageDetails(TypedDict):
+    id: QueueId
+    ranges: list[DetailRange]
+    attempts: list[AttemptRow]
+    stop: int
+    more: bool
+
+
+MESSAGE_DETAILS = Operation(
+    "message_details",
+    GetMessageDetails,
+    MessageDetails,
+    "receive",
+    "partition leader",
+    linearizable=True,
+)
+"""Like `message_states`, with failures and last errors. With a state in `tried`, it lists only the messages in
+that state that are dead or have been delivered. With `single`, it has the one message at `start` in any state
+of `message_status`, and its `attempts`."""
+
+
 class FindOriginal(QueueRequest):
     partition: PartitionNumber
     dedup_hash: Annotated[bytes, Field(low=16, high=16)]

@@ -1,0 +1,174 @@
+"""Counts the jobs of each task within a limit of time, and records what it has left out.
+
+Failing jobs are counted first. Each state has an allowance of its own, so a million dead jobs hide no retries.
+"""
+
+import asyncio
+import re
+from collections import Counter
+from collections.abc import Coroutine, Iterable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftq.calls.scan import JobScan, Leg, legs_of
+from raftq.calls.seen import STATES, SeenJob
+from raftq.client.administration.stats import QueueStats
+from raftq.client.held import HeldMessages
+from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.errors import RaftqError
+
+MESSAGES_MAX: Final = 20_000
+"""For each queue and kind of leg."""
+_FOREIGN_MAX: Final = 2_000
+"""A backlog that begins with this many other messages is taken to have no jobs."""
+_QUEUES_MAX: Final = 200
+_FAILING_SECONDS: Final = 3.0
+_BACKLOG_SECONDS: Final = 1.5
+_REQUESTS_MAX: Final = 8
+_VARYING: Final = re.compile(r"\b[0-9a-f-]{8,}\b|\d+")
+"""Errors that differ only in ids and numbers count as one."""
+
+
+@dataclass(slots=True)
+class CommonError:
+    """One of some similar errors."""
+
+    example: str
+    count: int = 0
+    varies: bool = False
+
+
+@dataclass(slots=True)
+class TaskCount:
+    """The jobs of one task in one queue, by state."""
+
+    queue: str
+    task: str
+    states: Counter[str] = field(default_factory=Counter)
+    errors: dict[str, CommonError] = field(default_factory=dict)
+
+    @property
+    def failing(self) -> int:
+        return self.states["retrying"] + self.states["dead"]
+
+    def commonest_errors(self, count: int) -> list[CommonError]:
+        return sorted(self.errors.values(), key=lambda error: -error.count)[:count]
+
+    def add(self, job: SeenJob) -> None:
+        state = job.state
+        self.states[state] += 1
+        if state in {"retrying", "dead"}:
+            text = job.detail.error or job.cause or "no error was reported"
+            error = self.errors.setdefault(_VARYING.sub("", text), CommonError(text))
+            error.count += 1
+            error.varies |= text != error.example
+
+
+@dataclass(slots=True)
+class Coverage:
+    """How much of a queue has been counted. `open_legs` is None until the queue has been found."""
+
+    stats: QueueStats
+    open_legs: list[Leg] | None = None
+    examined: Counter[str | None] = field(default_factory=Counter)
+    unreadable: int = 0
+    has_jobs: bool = False
+
+    @property
+    def is_complete(self) -> bool:
+        return self.open_legs == [] and not self.unreadable
+
+    @property
+    def uncounted(self) -> int:
+        """An estimate, because the queue changes during the count."""
+        counts = self.stats.subscriptions.get(DEFAULT_SUBSCRIPTION)
+        held = counts.depth + counts.dead if counts else 0
+        return max(held - self.examined.total(), 0) + self.unreadable
+
+    def lacks(self, state: str) -> bool:
+        if self.open_legs is None or self.unreadable or self.stats.unavailable_partitions:
+            return True
+        counts = self.stats.subscriptions[DEFAULT_SUBSCRIPTION]
+        if not {"ready": counts.ready, "scheduled": counts.delayed}.get(state, True):
+            return False
+        return any(state in leg.states for leg in self.open_legs)
+
+
+class Census:
+    """One count of some queues."""
+
+    def __init__(self, scan: JobScan, queues: Iterable[QueueStats]) -> None:
+        self.tasks: dict[tuple[str, str], TaskCount] = {}
+        in_use = sorted(filter(_may_hold_messages, queues), key=_trouble, reverse=True)
+        self.coverage = {stats.name: Coverage(stats) for stats in in_use}
+        self._scan = scan
+        self._turns = asyncio.Semaphore(_REQUESTS_MAX)
+
+    async def take(self) -> None:
+        queues = list(self.coverage.values())[:_QUEUES_MAX]
+        await _within(_FAILING_SECONDS, [self._count_failing(queue) for queue in queues])
+        backlogs = [
+            self._count(queue, leg)
+            for queue in queues
+            for leg in queue.open_legs or ()
+            if not _is_urgent(queue, leg)
+        ]
+        await _within(_BACKLOG_SECONDS, backlogs)
+
+    async def _count_failing(self, queue: Coverage) -> None:
+        with suppress(RaftqError):
+            async with self._turns:
+                messages = await HeldMessages.open(self._scan.client, queue.stats.name)
+            queue.open_legs = legs_of(messages, STATES)
+        urgent = [leg for leg in queue.open_legs or () if _is_urgent(queue, leg)]
+        await asyncio.gather(*(self._count(queue, leg) for leg in urgent))
+
+    async def _count(self, queue: Coverage, leg: Leg) -> None:
+        """A leg that fails or is cut short stays open."""
+        assert queue.open_legs is not None
+        # Requests that wait for a missing leader must not take the turns of other queues.
+        turns = asyncio.Semaphore() if queue.stats.unavailable_partitions else self._turns
+        with suppress(RaftqError):
+            async with aclosing(self._scan.walk(leg)) as steps:
+                while True:
+                    async with turns:
+                        limit = MESSAGES_MAX if queue.has_jobs or leg.tried else _FOREIGN_MAX
+                        if queue.examined[leg.tried] > limit:
+                            return
+                        found = await anext(steps, None)
+                    if found is None:
+                        queue.open_legs.remove(leg)
+                        return
+                    queue.examined[leg.tried] += found.examined + found.unreadable
+                    queue.unreadable += found.unreadable
+                    queue.has_jobs |= bool(found.jobs)
+                    for job in found.jobs:
+                        self._add(job)
+
+    def _add(self, job: SeenJob) -> None:
+        key = job.place.queue, job.call.task
+        if key not in self.tasks:
+            self.tasks[key] = TaskCount(*key)
+        self.tasks[key].add(job)
+
+
+def _may_hold_messages(stats: QueueStats) -> bool:
+    counts = stats.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    return bool(stats.unavailable_partitions or (counts and counts.depth + counts.dead))
+
+
+def _trouble(stats: QueueStats) -> int:
+    own = sum(counts.dead + counts.delayed for counts in stats.subscriptions.values())
+    return own + (stats.depth if stats.dead_letter_sources else 0)
+
+
+def _is_urgent(queue: Coverage, leg: Leg) -> bool:
+    return leg.tried is not None or bool(queue.stats.dead_letter_sources)
+
+
+async def _within(seconds: float, work: Sequence[Coroutine[Any, Any, None]]) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
+            for each in work:
+                group.create_task(each)

@@ -1,0 +1,255 @@
+"""Finds a job by its id, wherever it is now, with what is stored of its outcome.
+
+Rules:
+1. A position counts only if the message there has the id's token. Positions are reused.
+2. A record is shown only to a user who may receive from the job's queue, whoever may read its log.
+"""
+
+from collections.abc import Callable, Iterable
+from contextlib import aclosing, suppress
+from typing import Final, NamedTuple
+
+from raftq.calls.format import Call
+from raftq.calls.ids import JobId, not_found
+from raftq.calls.records import RESULTS_LOG, Record, logs_for, read_records, telling_record
+from raftq.calls.scan import JobScan, Leg, legs_of
+from raftq.calls.seen import STATES, Place, SeenJob, in_own_queue
+from raftq.client.client import AsyncClient
+from raftq.client.held import Detail, Held, HeldMessages
+from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.stored import read_stored
+from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound, RaftqError
+
+_FINISHED_MAX: Final = 20_000
+"""An id without a position is looked for among this many of a queue's newest finished messages."""
+_FOREIGN_MAX: Final = 2_000
+"""Unless a queue is named, a search leaves a partition that begins with this many other messages."""
+
+
+class Story(NamedTuple):
+    """All that is known of a job. Without `seen`, its queue no longer has the message."""
+
+    id: str
+    queue: str
+    task: str
+    state: str
+    call: Call | None
+    seen: SeenJob | None
+    record: Record | None
+    problem: str = ""
+    """Why a record that may exist cannot be read."""
+
+    @property
+    def error(self) -> str:
+        """A record has all of an error that the queue has cut short."""
+        if self.record is not None and self.record.error:
+            return self.record.error
+        return self.seen.detail.error if self.seen else ""
+
+
+class JobFinder:
+    """The lookups of one command or page. They raise `RaftqError`."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._scan = JobScan(client)
+        self._queues: list[str] | None = None
+
+    async def at(self, place: Place) -> SeenJob | None:
+        """The job whose message is at a position now."""
+        queue, partition, offset = place
+        with suppress(QueueNotFound, InvalidQueueName):
+            messages = await HeldMessages.open(self._client, queue)
+            stored = await read_stored(self._client, queue, partition=partition, offset=offset)
+            if stored is not None and partition < messages.partitions:
+                detail = await messages.detail_at(partition, offset)
+                held = Held(stored.message, detail, stored.receipt.sent_batch)
+                return await self._scan.job_in(held)
+        return None
+
+    async def at_id(self, job_id: JobId) -> SeenJob | None:
+        """Apply rule 1. The job may have moved on from there."""
+        job = await self.at(_place_of(job_id))
+        return job if job and in_own_queue(job.call, job.held).id == job_id else None
+
+    async def by_id(self, job_id: JobId) -> Story:
+        """Raises: JobNotFound."""
+        job = await self.at_id(job_id)
+        if job is None or job.detail.reason == "forwarded":
+            job = await self._after_forwarding(job_id, job) or job
+        if job is not None:
+            return await self.story_of(job)
+        records, problem = await self._records(job_id.queue, job_id.token, job_id.token)
+        own = [each for each in records if each.place == _place_of(job_id)]
+        if story := _remembered(str(job_id), own):
+            return story
+        error = not_found(job_id)
+        raise JobNotFound(f"{error}; {problem}") if problem else error
+
+    async def by_call_id(self, call_id: str, queue: str | None) -> Story:
+        """A record leads to the message at once. Without one, the queues are searched. Raises: JobNotFound."""
+        records, _ = await self._records(queue, call_id, call_id)
+        records = [each for each in records if each.place and queue in {None, each.place.queue}]
+        if records:
+            record = records[-1]
+            assert record.place is not None
+            queue = record.place.queue
+            job = await self.at(record.place)  # This also applies rule 2.
+            if job and (job.call_id == call_id or _is_original(job, record)):
+                return await self.by_id(job.id)
+        names = [queue] if queue else await self._queue_names()
+        job = await self._search(names, lambda job: call_id in {job.call_id, job.id.token})
+        if job is not None:
+            return await self.story_of(job)
+        if story := _remembered(call_id, records):
+            return story
+        raise JobNotFound(
+            f"no job with the id {call_id!r} is unfinished, dead or recent, or has a result in the cluster"
+        )
+
+    async def story_of(self, job: SeenJob) -> Story:
+        record, problem = None, ""
+        if job.state in {"succeeded", "dead", "retrying", "unknown"}:
+            records, problem = await self._records(job.place.queue, job.id.token, job.call_id)
+            own = [
+                each
+                for each in records
+                if each.place in {None, job.place} and each.call_id in {None, job.call.id}
+            ]
+            record = telling_record(own, job.state, job.detail.delivery_count)
+        return Story(
+            id=str(job.id),
+            queue=job.place.queue,
+            task=job.call.task,
+            state=record.job_state if record and job.state == "unknown" else job.state,
+            call=job.call,
+            seen=job,
+            record=record,
+            problem=problem,
+        )
+
+    async def _after_forwarding(self, job_id: JobId, first: SeenJob | None) -> SeenJob | None:
+        """The job in the dead-letter queue, or else the copy that a retry from there has sent."""
+        legs = await self._scan.forwarded_legs(job_id.queue)
+        if not legs:
+            return None
+        if parked := await self._first(legs, lambda job: job.id == job_id):
+            return parked
+        if first is None or not first.call.id:
+            return None
+        return await self._search([job_id.queue], lambda job: job.call.id == first.call.id)
+
+    async def _search(self, names: list[str], matches: Callable[[SeenJob], bool]) -> SeenJob | None:
+        """Look at failing jobs, then at backlogs, and then at the newest finished jobs."""
+        is_named = len(names) == 1
+        queues = await self._readable(names, is_named=is_named)
+        legs = [leg for messages in queues for leg in legs_of(messages, STATES)]
+        if is_named:
+            legs = await self._scan.forwarded_legs(names[0]) + legs
+        legs.sort(key=lambda leg: leg.tried is None)
+        job = await self._first(legs, matches, skips_foreign=not is_named)
+        for messages in queues:
+            job = job or await self._among_newest(messages, matches)
+        if job is None:
+            return None
+        message = job.held.message
+        return await self.at(Place(message.queue, message.partition, message.offset))
+
+    async def _readable(self, names: list[str], *, is_named: bool) -> list[HeldMessages]:
+        """Dead-letter queues come last, because they keep a finished copy of each job that was retried."""
+        queues = []
+        stats = await self._client.queue_stats(names[0] if is_named else None)
+        for each in sorted(stats, key=lambda each: bool(each.dead_letter_sources)):
+            may_have_jobs = DEFAULT_SUBSCRIPTION in each.subscriptions and each.published
+            if each.name.endswith(RESULTS_LOG) or not (
+                may_have_jobs or each.unavailable_partitions
+            ):
+                continue
+            try:
+                messages = await HeldMessages.open(self._client, each.name)
+                await messages.detail_at(0, 0)
+            except (AccessDenied, QueueNotFound):
+                if is_named:
+                    raise
+            else:
+                queues.append(messages)
+        return queues
+
+    async def _first(
+        self,
+        legs: Iterable[Leg],
+        matches: Callable[[SeenJob], bool],
+        *,
+        skips_foreign: bool = False,
+    ) -> SeenJob | None:
+        for leg in legs:
+            examined, has_jobs = 0, False
+            async with aclosing(self._scan.walk(leg)) as steps:
+                async for found in steps:
+                    if job := next(filter(matches, found.jobs), None):
+                        return job
+                    examined += found.examined + found.unreadable
+                    has_jobs |= bool(found.jobs)
+                    if skips_foreign and not has_jobs and examined > _FOREIGN_MAX:
+                        break
+        return None
+
+    async def _among_newest(
+        self, messages: HeldMessages, matches: Callable[[SeenJob], bool]
+    ) -> SeenJob | None:
+        """The last copy that was sent, in any state. One that was dropped as a duplicate comes last."""
+        copies = []
+        rows = (await self._client.describe_queue(messages.name)).partitions[: messages.partitions]
+        for row in rows:
+            start = max(row.next_offset - _FINISHED_MAX // len(rows), 0)
+            newest = Detail(start, row.next_offset, "unknown")
+            async for step in messages.read(row.partition, [newest]):
+                jobs = [await self._scan.job_in(held) for held in step.found]
+                copies += [job for job in jobs if job and matches(job)]
+        copies.sort(key=lambda job: job.held.message.timestamp, reverse=True)
+        for job in copies:
+            detail = await messages.detail_at(job.place.partition, job.place.offset)
+            if detail.reason != "duplicate":
+                return job
+        return next(iter(copies), None)
+
+    async def _records(
+        self, queue: str | None, token: str, call_id: str
+    ) -> tuple[list[Record], str]:
+        """A job's records, or else why a log that may have some cannot be read."""
+        problem = ""
+        for log in logs_for(queue, await self._queue_names()):
+            try:
+                if records := await read_records(self._client, log, token=token, call_id=call_id):
+                    return records, ""
+            except RaftqError as error:
+                problem = problem or f"the log of results cannot be read: {error}"
+        return [], problem
+
+    async def _queue_names(self) -> list[str]:
+        if self._queues is None:
+            self._queues = [each.name for each in await self._client.list_queues()]
+        return self._queues
+
+
+def _place_of(job_id: JobId) -> Place:
+    return Place(job_id.queue, job_id.partition, job_id.offset)
+
+
+def _is_original(job: SeenJob, duplicate: Record) -> bool:
+    """Django gives a call that was dropped as a duplicate an id of its own."""
+    if duplicate.original is None or duplicate.position is None:
+        return False
+    is_same_queue = duplicate.position.queue_id == job.held.message.source.target.queue_id
+    return is_same_queue and duplicate.original == job.call.shared_id(job.place.offset)
+
+
+def _remembered(job_id: str, records: list[Record]) -> Story | None:
+    """The story of a job of which only records are left."""
+    record = telling_record(records, "unknown", 0)
+    if record is None or record.place is None:
+        return None
+    call = None
+    if record.args is not None:
+        call = Call(task=record.task, args=record.args, kwargs=record.kwargs)
+    return Story(job_id, record.place.queue, record.task, record.job_state, call, None, record)

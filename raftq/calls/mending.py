@@ -1,0 +1,159 @@
+"""Retries dead jobs and cancels waiting ones.
+
+Rules:
+1. Messages are named by receipts, so a queue that was created again in the meantime is not touched.
+2. A scan ends at the offsets at which its queues ended when it began. Jobs that die again at once, and
+   senders that keep sending, would otherwise keep it running.
+3. A job in a dead-letter queue is sent to its own queue before it is removed, so a crash cannot lose it.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from raftq.calls.format import level_of
+from raftq.calls.ids import JobId
+from raftq.calls.scan import JobScan, Leg, Selection
+from raftq.calls.seen import DEAD_HEADER, WAITING, Place, SeenJob
+from raftq.client.client import AsyncClient
+from raftq.client.held import HeldMessages
+from raftq.errors import AccessDenied, InvalidArgument
+
+Action = Literal["retry", "cancel"]
+ACTS_ON: Final[dict[Action, tuple[str, ...]]] = {"retry": ("dead",), "cancel": WAITING}
+
+_CHANGED_TOGETHER: Final = 1_000
+_NO_MESSAGE: Final = (0, 1 << 60)
+"""A request for this position checks permissions and the feature level, and changes no message."""
+
+
+@dataclass(slots=True)
+class Mending:
+    """One retry or cancellation of some jobs, and what it has done so far. Its methods raise `RaftqError`."""
+
+    client: AsyncClient
+    action: Action
+    dry_run: bool = False
+    changed: int = 0
+    missed: int = 0
+    """Jobs that were running, or whose state changed before the request arrived."""
+    by_task: Counter[str] = field(default_factory=Counter)
+    """The jobs that were selected."""
+
+    async def change_all(self, selection: Selection) -> None:
+        scan = JobScan(self.client)
+        if self.action == "retry":
+            legs = await scan.legs(selection.queue, selection.states)
+        else:
+            # One walk for all states, because a waiting job can move between them.
+            messages = await HeldMessages.open(self.client, selection.queue)
+            states = (*selection.states, "running")
+            selection = selection._replace(states=states)
+            legs = [Leg(messages, partition, states) for partition in range(messages.partitions)]
+        if scan.denied:
+            raise AccessDenied(
+                f"the dead jobs are in the queue {scan.denied[0]!r}, which needs the receive permission"
+            )
+        unreadable = 0
+        for leg in await self._up_to_now(legs):
+            async for found in scan.walk(leg):
+                unreadable += found.unreadable
+                await self.change(list(filter(selection.has, found.jobs)))
+        if unreadable:
+            raise AccessDenied(
+                f"{unreadable} of the messages cannot be decrypted or decoded, and were left as they are; "
+                "give the queue's key with encryption_keys"
+            )
+
+    async def _up_to_now(self, legs: list[Leg]) -> list[Leg]:
+        """Apply rule 2."""
+        ends = {}
+        for name in dict.fromkeys(leg.messages.name for leg in legs):
+            for row in (await self.client.describe_queue(name)).partitions:
+                ends[name, row.partition] = row.next_offset
+        return [
+            leg._replace(offsets=range(ends.get((leg.messages.name, leg.partition), 0)))
+            for leg in legs
+        ]
+
+    def applies_to(self, job: SeenJob) -> bool:
+        return job.state in ACTS_ON[self.action] and not job.is_gone
+
+    async def change(self, jobs: Sequence[SeenJob]) -> dict[JobId, JobId]:
+        """Returns the new ids of the jobs that have returned from a dead-letter queue."""
+        by_queues = defaultdict(list)
+        for job in jobs:
+            if self.applies_to(job):
+                by_queues[job.place.queue, job.dead_letter_queue].append(job)
+                self.by_task[job.call.task] += 1
+            else:
+                self.missed += 1
+        new_ids: dict[JobId, JobId] = {}
+        for (queue, holder), chosen in by_queues.items():
+            for start in range(0, len(chosen), _CHANGED_TOGETHER):
+                part = chosen[start : start + _CHANGED_TOGETHER]
+                if self.dry_run:
+                    count = len(part)
+                elif holder is not None:
+                    new_ids |= await self._send_back(queue, holder, part)
+                    count = len(part)
+                elif self.action == "retry":
+                    receipts = [job.held.receipt for job in part]
+                    count = (await self.client.redrive(queue, offsets=receipts)).count
+                else:
+                    count = await self._cancel(queue, part)
+                self.changed += count
+                self.missed += len(part) - count
+        return new_ids
+
+    async def _cancel(self, queue: str, jobs: list[SeenJob]) -> int:
+        receipts = [job.held.receipt for job in jobs]
+        # A scheduled message needs no feature level 6, so try without it first.
+        are_scheduled = all(job.state == "scheduled" for job in jobs)
+        if are_scheduled and await self.client.cancel(queue, receipts) == len(jobs):
+            return len(jobs)
+        return await self.client.cancel(queue, receipts, ready=True)
+
+    async def _send_back(self, queue: str, holder: str, jobs: list[SeenJob]) -> dict[JobId, JobId]:
+        """Apply rule 3. The dedup ids are those of the gateway's redrive, so either deduplicates the other."""
+        await self._check_removal(holder)
+        config = (await self.client.get_queue(queue)).config
+        messages = [job.held.message for job in jobs]
+        dedup_ids = [
+            f"moved {each.source.target.queue_id} {each.partition} {each.offset}"
+            for each in messages
+        ]
+        receipts = await self.client.send_many(
+            queue,
+            [each.body for each in messages],
+            keys=[each.key for each in messages],
+            headers=[
+                {
+                    name: value
+                    for name, value in each.headers.items()
+                    if not name.startswith(DEAD_HEADER)
+                }
+                for each in messages
+            ],
+            priority=[level_of(job.call.priority, config.get("priorities", 1)) for job in jobs],
+            dedup_id=dedup_ids if config.get("dedup_window_us") else None,
+            acks="quorum",
+        )
+        await self.client.cancel(holder, [job.held.receipt for job in jobs], ready=True)
+        return {
+            job.id: job._replace(place=Place(queue, receipt.partition, receipt.offset)).id
+            for job, receipt in zip(jobs, receipts, strict=True)
+            if job.call.id  # The id of a tick depends on a timestamp that a receipt does not have.
+        }
+
+    async def _check_removal(self, holder: str) -> None:
+        """Refuse before the send, which would otherwise leave each job in both queues."""
+        [stats] = await self.client.queue_stats(holder)
+        if len(stats.subscriptions) > 1:
+            raise InvalidArgument(
+                f"the dead-letter queue {holder!r} has other subscriptions, which would lose these jobs; "
+                "redrive them from that queue's page in the dashboard"
+            )
+        await self.client.redrive(holder, offsets=[_NO_MESSAGE], dry_run=True)
+        await self.client.cancel(holder, [_NO_MESSAGE], ready=True)

@@ -1,0 +1,66 @@
+"""The names that raftq prints for a message. Whatever asks for a message accepts all of them."""
+
+import re
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Final, NamedTuple
+from uuid import UUID
+
+from raftq.calls.ids import JobId
+from raftq.errors import InvalidArgument, JobNotFound
+
+_POSITION: Final = re.compile(
+    r"(?:<?message\ )? (?:(?P<queue>[\w.-]{1,80})[:/]|partition\ )?"
+    r"(?P<partition>\d{1,9}) (?:[:/]|,?\ offset\ ) (?P<offset>\d{1,19}) (?:,\ \d+\ bytes>?)?",
+    re.ASCII | re.VERBOSE,
+)
+_OFFSET: Final = re.compile(r"(?:offset )?([0-9]{1,19})")
+_CALL_ID: Final = re.compile(r"[0-9a-f]{32}")
+_SQS_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+class NamedPosition(NamedTuple):
+    """A position, of which the name may have left out a part."""
+
+    queue: str | None
+    partition: int | None
+    offset: int
+
+
+class CallId(NamedTuple):
+    """The id of a Django task's result, which is also the last part of a job's id."""
+
+    text: str
+
+
+class SqsId(NamedTuple):
+    """The id that the gateway and the dashboard give a message."""
+
+    text: str
+
+
+Name = NamedPosition | JobId | CallId | SqsId
+
+
+def parse_name(text: str) -> Name:
+    """Raises: InvalidArgument."""
+    text = text.strip()
+    if found := _POSITION.fullmatch(text):
+        return NamedPosition(found["queue"], int(found["partition"]), int(found["offset"]))
+    if found := _OFFSET.fullmatch(text):
+        return NamedPosition(None, None, int(found[1]))
+    if _CALL_ID.fullmatch(text.lower()):
+        return CallId(text.lower())
+    if _SQS_ID.fullmatch(text.lower()):
+        return SqsId(text.lower())
+    with suppress(JobNotFound):
+        return JobId.parse(text)
+    raise InvalidArgument(
+        f"{text!r:.60} is neither the id of a job or a message, nor a PARTITION/OFFSET such as 0/17"
+    )
+
+
+def sqs_id_at(queue: str, partition: object, offset: object) -> str:
+    """`queue` has the queue's name, id and time of creation, separated by spaces."""
+    position = f"{queue} {partition} {offset}".encode()
+    return str(UUID(bytes=blake2b(position, digest_size=16).digest(), version=4))

@@ -1,0 +1,112 @@
+"""Reads what `raftq.jobs` and Django's tasks have stored of a job in a log of results.
+
+`raftq.jobs.outcomes` and `raftq.contrib.django.records` write the records. Only the fields that tools show are read.
+"""
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from raftq.calls.ids import JobId
+from raftq.calls.seen import Place
+from raftq.client.client import AsyncClient
+from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound
+
+RESULTS_LOG: Final = "raftq-results"
+"""It follows the application's prefix."""
+
+_STATES: Final = {"acked": "succeeded", "SUCCESSFUL": "succeeded", "dead": "dead", "FAILED": "dead"}
+
+
+class _Position(msgspec.Struct):
+    queue: str
+    queue_id: int
+    partition: int
+    offset: int
+
+
+class Record(msgspec.Struct, kw_only=True):
+    """A record of either kind."""
+
+    task: str
+    id: str
+    delivery_count: int = 0
+    # Of `raftq.jobs`:
+    call_id: str | None = None
+    sent_at: float = 0.0
+    state: str = ""
+    value: Any = None
+    reason: str = ""
+    error: str = ""
+    traceback: str = ""
+    # Of Django:
+    status: str = ""
+    args: list[Any] | None = None
+    kwargs: dict[str, Any] = {}
+    return_value: Any = None
+    errors: list[tuple[str, str]] = []
+    position: _Position | None = None
+    original: str | None = None
+
+    @property
+    def job_state(self) -> str:
+        return _STATES.get(self.state or self.status, "unknown")
+
+    @property
+    def has_result(self) -> bool:
+        return self.job_state == "succeeded" and not self.reason
+
+    @property
+    def result(self) -> Any:
+        return self.return_value if self.status else self.value
+
+    @property
+    def trace(self) -> str:
+        return self.errors[-1][1] if self.errors else self.traceback
+
+    @property
+    def place(self) -> Place | None:
+        if (position := self.position) is not None:
+            return Place(position.queue, position.partition, position.offset)
+        with suppress(JobNotFound):
+            job_id = JobId.parse(self.id)
+            return Place(job_id.queue, job_id.partition, job_id.offset)
+        return None
+
+
+def logs_for(queue: str | None, names: Iterable[str]) -> list[str]:
+    """The logs of results that may belong to a queue, or to any. The longest prefix comes first."""
+    logs = sorted((name for name in names if name.endswith(RESULTS_LOG)), key=len, reverse=True)
+    return [log for log in logs if queue is None or queue.startswith(log.removesuffix(RESULTS_LOG))]
+
+
+async def read_records(client: AsyncClient, log: str, *, token: str, call_id: str) -> list[Record]:
+    """The records of both kinds, oldest first. Raises: RaftqError."""
+    records = []
+    for key in (token, f"django:{call_id}"):
+        with suppress(QueueNotFound, InvalidArgument):  # A queue may only be named like such a log.
+            history = await client.read_key(log, key.encode(errors="backslashreplace"))
+            for message in history.messages:
+                with suppress(ValueError, RecursionError):  # Another program has written it.
+                    records.append(msgspec.convert(json.loads(message.body), Record))
+    return records
+
+
+def telling_record(records: list[Record], state: str, delivery_count: int) -> Record | None:
+    """The record that explains a job's state. The queue decides that state, and a record only adds detail."""
+    ended = [each for each in records if each.job_state != "unknown" or each.trace]
+    if state == "succeeded":
+        ended = [each for each in ended if each.job_state == "succeeded"]
+    elif state in {"dead", "retrying"}:
+        # The traceback of an earlier attempt may be of another error.
+        ended = [
+            each
+            for each in ended
+            if each.job_state != "succeeded" and each.delivery_count >= delivery_count
+        ]
+    elif state != "unknown":
+        return None
+    return max(reversed(ended), key=lambda each: (each.sent_at, each.delivery_count), default=None)

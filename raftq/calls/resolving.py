@@ -1,0 +1,140 @@
+"""Finds the message or the job that a name stands for."""
+
+import asyncio
+from contextlib import suppress
+from itertools import islice, zip_longest
+from typing import Final
+
+from raftq.calls.finding import JobFinder, Story
+from raftq.calls.ids import JobId
+from raftq.calls.names import CallId, Name, NamedPosition, SqsId, parse_name, sqs_id_at
+from raftq.calls.seen import DEAD_HEADER, Place, origin_of
+from raftq.client.administration.positions import Named
+from raftq.client.client import AsyncClient
+from raftq.client.held import HeldMessages
+from raftq.client.message import BaseMessage
+from raftq.client.options import OFFSET_MAX
+from raftq.errors import AccessDenied, InvalidArgument, JobNotFound, QueueNotFound
+from raftq.ids import GENERATION_OFFSETS
+
+_SQS_IDS_MAX: Final = 200_000
+_IDS_BETWEEN_PAUSES: Final = 1_000
+
+
+async def find_job(client: AsyncClient, text: str, queue: str | None) -> Story:
+    """The job with any name. Raises: JobNotFound, and other kinds of RaftqError."""
+    finder = JobFinder(client)
+    try:
+        name = parse_name(text)
+    except InvalidArgument as error:
+        raise JobNotFound(str(error)) from None
+    if isinstance(name, JobId):
+        story = await finder.by_id(name)
+        if queue is not None and not (story.seen and story.seen.dead_letter_queue == queue):
+            check_queue(name, queue)
+        return story
+    if isinstance(name, CallId):
+        return await finder.by_call_id(name.text, queue)
+    if queue is None and isinstance(name, NamedPosition):
+        queue = name.queue
+    if queue is None:
+        raise InvalidArgument(f"{text!r:.60} does not name its queue; give that too, or a job's id")
+    partition, offset, *_ = await find_message(client, queue, name)
+    job = await finder.at(Place(queue, partition, offset))
+    if job is None:
+        raise JobNotFound(f"queue {queue!r} has no job at {partition}/{offset}")
+    return await finder.by_id(job.id)
+
+
+async def find_message(
+    client: AsyncClient, queue: str, name: Name, partition: int | None = None
+) -> Named:
+    """A message of a queue. `partition` is that of a bare offset. Raises: RaftqError."""
+    if isinstance(name, SqsId):
+        return await _with_sqs_id(client, queue, name.text)
+    if isinstance(name, NamedPosition):
+        check_queue(name, queue)
+        if name.partition is not None:
+            return name.partition, name.offset
+        if partition is None and (await client.get_queue(queue)).partitions > 1:
+            raise InvalidArgument(
+                f"queue {queue!r} has several partitions; write PARTITION/OFFSET, such as 0/{name.offset}"
+            )
+        return partition or 0, name.offset
+    finder = JobFinder(client)
+    if isinstance(name, JobId) and name.queue == queue and (job := await finder.at_id(name)):
+        return job.held.receipt
+    story = await find_job(client, name.text if isinstance(name, CallId) else str(name), queue)
+    job = story.seen
+    if job is not None and job.held.message.queue != queue:
+        job = await finder.at_id(job.id)
+    if job is None or job.held.message.queue != queue:
+        raise JobNotFound(
+            f"queue {queue!r} no longer has this job's message; try `raftq job show {story.id}`"
+        )
+    return job.held.receipt
+
+
+def check_queue(name: NamedPosition | JobId, queue: str) -> None:
+    """Raises: InvalidArgument if the name is of a message in another queue."""
+    if name.queue not in {None, queue}:
+        raise InvalidArgument(f"that message belongs to the queue {name.queue!r}, not to {queue!r}")
+
+
+async def recent_position(client: AsyncClient, queue: str, sqs_id: str) -> tuple[int, int] | None:
+    """An SQS id is a hash of a position, so the newest messages can be tried without reading them."""
+    identity = await _sqs_identity(client, queue)
+    rows = (await client.describe_queue(queue)).partitions
+    newest_first = zip_longest(
+        *(
+            islice(range(row.next_offset - 1, -1, -1), row.next_offset % GENERATION_OFFSETS)
+            for row in rows
+        )
+    )
+    positions = (
+        (row.partition, offset)
+        for offsets in newest_first
+        for row, offset in zip(rows, offsets, strict=True)
+        if offset is not None
+    )
+    for count, position in enumerate(islice(positions, _SQS_IDS_MAX), 1):
+        if sqs_id_at(identity, *position) == sqs_id:
+            return position
+        if count % _IDS_BETWEEN_PAUSES == 0:
+            await asyncio.sleep(0)
+    return None
+
+
+async def _with_sqs_id(client: AsyncClient, queue: str, sqs_id: str) -> Named:
+    if position := await recent_position(client, queue, sqs_id):
+        return position
+    [stats] = await client.queue_stats(queue)
+    identities = {}
+    for name in (queue, *(stats.dead_letter_sources or ())):
+        with suppress(AccessDenied, QueueNotFound):
+            identities[name] = await _sqs_identity(client, name)
+    messages = await HeldMessages.open(client, queue)
+    for partition in range(messages.partitions):
+        steps = messages.walk(partition, range(OFFSET_MAX), tried=None, keeps=lambda _: True)
+        async for step in steps:
+            for held in step.found:
+                if _sqs_id(held.message, identities) == sqs_id:
+                    return held.receipt
+    raise InvalidArgument(f"queue {queue!r} has no message with the id {sqs_id}")
+
+
+def _sqs_id(message: BaseMessage, identities: dict[str, str]) -> str:
+    """A dead letter keeps the id that it had in its first queue."""
+    match str(message.headers.get(DEAD_HEADER + "first-position", "")).rsplit(" ", 2):
+        case [identity, partition, offset]:
+            return sqs_id_at(identity, partition, offset)
+    origin = origin_of(message)
+    if origin is None or origin.queue not in identities:
+        origin = Place(message.queue, message.partition, message.offset)
+    return sqs_id_at(identities.get(origin.queue, ""), origin.partition, origin.offset)
+
+
+async def _sqs_identity(client: AsyncClient, queue: str) -> str:
+    summary = await client.get_queue(queue)
+    labels = summary.options.get("labels") or {}
+    return f"{queue} {summary.id} {labels.get('aws:CreatedTimestamp', '')}"

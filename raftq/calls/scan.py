@@ -1,0 +1,162 @@
+"""Walks the jobs of queues. Lists, counts, searches and changes of many jobs all use this scan."""
+
+from collections.abc import AsyncGenerator, Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raftq.calls.reading import call_in
+from raftq.calls.seen import SeenJob, forwarded, in_own_queue, origin_of, state_of
+from raftq.client.client import AsyncClient
+from raftq.client.held import Detail, Held, HeldMessages
+from raftq.client.options import OFFSET_MAX
+from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound
+
+_TRIED: Final = {"dead": ("dead",), "retrying": ("delayed", "ready"), "running": ("in_flight",)}
+"""The states of jobs that a leader lists without walking the backlog, each with those of their messages."""
+
+
+class Leg(NamedTuple):
+    """One walk through one partition, for the messages that are in `states` there."""
+
+    messages: HeldMessages
+    partition: int
+    states: Collection[str]
+    tried: str | None = None
+    offsets: range = range(OFFSET_MAX)
+
+
+class Found(NamedTuple):
+    """The jobs of one request. `examined` also counts other messages, and the leg continues at `stop`."""
+
+    jobs: list[SeenJob]
+    examined: int
+    unreadable: int
+    stop: int
+
+
+class Selection(NamedTuple):
+    """Some jobs of a queue, including those in its dead-letter queue. A `task` of None means all."""
+
+    queue: str
+    task: str | None
+    states: Collection[str]
+
+    def has(self, job: SeenJob) -> bool:
+        is_of_queue = self.queue in {job.place.queue, job.dead_letter_queue}
+        return is_of_queue and self.task in {None, job.call.task} and job.state in self.states
+
+
+class Cursor(NamedTuple):
+    """Where a list continues."""
+
+    leg: int = 0
+    offset: int = 0
+
+
+@dataclass(slots=True)
+class Listing:
+    """A list of jobs, which grows while it is read. `next` is None once it is complete."""
+
+    next: Cursor | None = field(default_factory=Cursor)
+    jobs: list[SeenJob] = field(default_factory=list)
+    examined: int = 0
+    unreadable: int = 0
+
+
+def legs_of(messages: HeldMessages, states: Collection[str]) -> list[Leg]:
+    """The legs that find a queue's own messages in these states, the failing ones first."""
+    partitions = range(messages.partitions)
+    legs = [
+        Leg(messages, partition, (state,), tried)
+        for state, message_states in _TRIED.items()
+        if state in states
+        for tried in message_states
+        for partition in partitions
+    ]
+    if backlog := [state for state in states if state not in _TRIED]:
+        legs += [Leg(messages, partition, backlog) for partition in partitions]
+    return legs
+
+
+class JobScan:
+    """The reads of one command or page, with the permissions and keys of `client`. They raise `RaftqError`."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self.client = client
+        self.denied: list[str] = []
+        """The dead-letter queues that were left out, because the user may not receive from them."""
+        self._targets: dict[str, str | None] = {}
+
+    async def legs(self, queue: str, states: Collection[str]) -> list[Leg]:
+        """The legs that find all of a queue's jobs in these states."""
+        own = await HeldMessages.open(self.client, queue)
+        if "dead" not in states:
+            return legs_of(own, states)
+        [stats] = await self.client.queue_stats(queue)
+        if stats.dead_letter_sources:  # Its ready messages are the dead jobs of others.
+            states = {*states, "ready"}
+        return await self.forwarded_legs(queue) + legs_of(own, states)
+
+    async def forwarded_legs(self, queue: str) -> list[Leg]:
+        """The legs through the queue's dead-letter queue, if it has one."""
+        target = await self._target_of(queue)
+        if target is None:
+            return []
+        try:
+            messages = await HeldMessages.open(self.client, target)
+            await messages.detail_at(0, 0)
+        except QueueNotFound:
+            return []
+        except AccessDenied:
+            self.denied.append(target)
+            return []
+        return legs_of(messages, ("ready",))
+
+    async def walk(self, leg: Leg) -> AsyncGenerator[Found]:
+        def keeps(detail: Detail) -> bool:
+            return state_of(detail) in leg.states
+
+        steps = leg.messages.walk(leg.partition, leg.offsets, tried=leg.tried, keeps=keeps)
+        async for step in steps:
+            jobs = [job for held in step.found if (job := await self.job_in(held))]
+            yield Found(jobs, len(step.found), step.unreadable, step.stop)
+
+    async def job_in(self, held: Held) -> SeenJob | None:
+        call = call_in(held.message.body)
+        if call is None:
+            return None
+        origin = origin_of(held.message)
+        is_parked = origin is not None and state_of(held.detail) == "ready"
+        if origin and is_parked and await self._target_of(origin.queue) == held.message.queue:
+            return forwarded(call, held, origin)
+        return in_own_queue(call, held)
+
+    async def fill(
+        self, listing: Listing, legs: Sequence[Leg], selection: Selection, limit: int | None
+    ) -> None:
+        """Add jobs from `listing.next` on, up to `limit`. The listing stays valid if this is cancelled."""
+        listed = set()  # A job that changes its state can be in two legs.
+        while listing.next is not None and listing.next.leg < len(legs):
+            number, offset = listing.next
+            async for found in self.walk(legs[number]._replace(offsets=range(offset, OFFSET_MAX))):
+                listing.examined += found.examined
+                listing.unreadable += found.unreadable
+                for job in filter(selection.has, found.jobs):
+                    if len(listing.jobs) == limit:
+                        listing.next = Cursor(number, job.held.message.offset)
+                        return
+                    if job.id not in listed:
+                        listed.add(job.id)
+                        listing.jobs.append(job)
+                listing.next = Cursor(number, found.stop)
+            listing.next = Cursor(number + 1)
+        listing.next = None
+
+    async def _target_of(self, queue: str) -> str | None:
+        if queue not in self._targets:
+            try:
+                summary = await self.client.get_queue(queue)
+                self._targets[queue] = summary.config.get("dead_letter_queue") or None
+            except (AccessDenied, InvalidQueueName, QueueNotFound):
+                self._targets[queue] = None
+        return self._targets[queue]

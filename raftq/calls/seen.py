@@ -1,0 +1,153 @@
+"""A job as a tool sees it: its call, and its message's state in the words of tasks."""
+
+import json
+from typing import Final, NamedTuple
+
+from raftq.calls.format import Call, call_id_at
+from raftq.calls.ids import JobId
+from raftq.calls.reading import cause_of_death
+from raftq.client.held import Detail, Held
+from raftq.client.message import BaseMessage
+from raftq.client.ports import SECOND_US
+from raftq.client.results import Attempt
+
+STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
+"""Those of a job that its queue still holds."""
+WAITING: Final = ("ready", "scheduled", "retrying")
+DEAD_HEADER: Final = "raftq-dead-"
+
+_NAMES: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
+_OUTCOMES: Final = {
+    "nacked": "failed",
+    "rejected": "failed",
+    "expired": "timed out",
+    "released": "requeued",
+}
+
+
+class Place(NamedTuple):
+    """Where a message is or was."""
+
+    queue: str
+    partition: int
+    offset: int
+
+
+class SeenJob(NamedTuple):
+    """A job in a dead-letter queue has the `place` and the `detail` that it had when it died."""
+
+    call: Call
+    held: Held
+    place: Place
+    detail: Detail
+
+    @property
+    def call_id(self) -> str:
+        """The id that a Django application holds."""
+        return call_id_at(self.call, self.place, self.held.message.timestamp)
+
+    @property
+    def id(self) -> JobId:
+        queue, partition, offset = self.place
+        return JobId.at(self.call, self.call_id, queue=queue, partition=partition, offset=offset)
+
+    @property
+    def state(self) -> str:
+        return state_of(self.detail)
+
+    @property
+    def dead_letter_queue(self) -> str | None:
+        """The queue that holds it in place of its own."""
+        holder = self.held.message.queue
+        return None if holder == self.place.queue else holder
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether it is dead, but its queue has forwarded or purged the dead letter."""
+        return self.detail.reason in {"forwarded", "purged_dead"}
+
+    @property
+    def enqueued_at(self) -> float:
+        """By the cluster's clock, because a sender can choose any timestamp."""
+        message = self.held.message
+        stored_at = message.source.log_time_us(message.offset) / SECOND_US
+        # A dead-letter queue has stored it long after it was enqueued.
+        return max(min(message.timestamp, stored_at), 0) if self.dead_letter_queue else stored_at
+
+    @property
+    def due(self) -> float | None:
+        """When its delay ends, in seconds since 1970."""
+        return self.detail.until_us / SECOND_US if self.detail.state == "delayed" else None
+
+    @property
+    def cause(self) -> str:
+        """Why it is dead or discarded."""
+        if self.state == "cancelled":
+            return ""
+        return cause_of_death(self.call, self.detail.reason, self.detail.failures)
+
+    def numbered_attempts(self) -> list[tuple[int, str, Attempt]]:
+        """The attempts that the queue remembers, each with its number and its outcome in words."""
+        attempts = self.detail.attempts
+        ended = self.detail.delivery_count - (self.state == "running")
+        first = max(ended - len(attempts), 0) + 1
+        return [
+            (number, _OUTCOMES.get(each.outcome, each.outcome), each)
+            for number, each in enumerate(attempts, first)
+        ]
+
+
+def state_of(detail: Detail) -> str:
+    """One of `STATES`, or "succeeded", "cancelled", "discarded" or "unknown"."""
+    # A job that waits for a worker that knows its task has an error, but no failure.
+    is_postponed = detail.state == "delayed" and bool(detail.error)
+    if is_postponed or (detail.state in {"ready", "delayed"} and detail.failures):
+        return "retrying"
+    if detail.state == "discarded" and detail.reason == "cancelled":
+        return "cancelled"
+    return _NAMES.get(detail.state, detail.state)
+
+
+def in_own_queue(call: Call, held: Held) -> SeenJob:
+    message = held.message
+    return SeenJob(call, held, Place(message.queue, message.partition, message.offset), held.detail)
+
+
+def origin_of(message: BaseMessage) -> Place | None:
+    """Where a forwarded dead letter says that it died. Any sender can write these headers."""
+    if not (headers := message.headers):
+        return None
+    match [headers.get(DEAD_HEADER + name) for name in Place._fields]:
+        case [str(queue), int(partition), int(offset)]:
+            return Place(queue, partition, offset)
+    return None
+
+
+def forwarded(call: Call, held: Held, origin: Place) -> SeenJob:
+    headers = held.message.headers
+    count = headers.get(DEAD_HEADER + "delivery-count")
+    deliveries = count if isinstance(count, int) else 0
+    detail = Detail(
+        start=origin.offset,
+        stop=origin.offset + 1,
+        state="dead",
+        delivery_count=deliveries,
+        failures=deliveries,
+        reason=str(headers.get(DEAD_HEADER + "reason", "")),
+        error=str(headers.get(DEAD_HEADER + "error", "")),
+    )
+    return SeenJob(call, held, origin, detail)
+
+
+def value_text(value: object) -> str:
+    """JSON in which letters are not escaped. It still needs escaping for a page or a terminal."""
+    try:
+        return json.dumps(value, ensure_ascii=False)
+    except (ValueError, RecursionError):
+        return "(too large to show)"
+
+
+def arguments_text(call: Call) -> str:
+    """The arguments, as between the parentheses of a call."""
+    named = (f"{name}={value_text(value)}" for name, value in call.kwargs.items())
+    return ", ".join((*map(value_text, call.args), *named))

@@ -1,0 +1,252 @@
+"""Walks the messages that a queue's default subscription holds, with their errors. Nothing is delivered.
+
+Unlike a search in `browse`, a walk has no limit of its own. It yields after each request, and its caller stops it.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import suppress
+from typing import Final, NamedTuple, Self
+
+from raftq.batch import Batch, read_header
+from raftq.client.client import AsyncClient
+from raftq.client.compat import older_nodes
+from raftq.client.encryption import Open
+from raftq.client.message import BaseMessage, Source, messages_of
+from raftq.client.ports import SECOND_US
+from raftq.client.producing.outgoing import SentBatch, stored_batch
+from raftq.client.producing.receipts import Receipt, receipt_at
+from raftq.client.reading.partition import reader_target
+from raftq.client.reading.requests import QueueReads, removed_in
+from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt
+from raftq.client.transport.queue_info import QueueInfo
+from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
+from raftq.ids import Offset, Partition
+from raftq.limits import KIB
+from raftq.wire import operations as ops
+from raftq.wire.reading import StoredBatch
+
+_READ_BYTES: Final = 256 * KIB
+_NEARBY_OFFSETS: Final = 100
+"""A message with no other this close is read alone, so that scattered ones do not cost the whole log."""
+
+
+class Detail(NamedTuple):
+    """The state of the messages [start, stop), as in a `MessageStatus`. Only `detail_at` gives `attempts`."""
+
+    start: int
+    stop: int
+    state: str
+    delivery_count: int = 0
+    failures: int = 0
+    until_us: int = 0
+    reason: str = ""
+    error: str = ""
+    attempts: tuple[Attempt, ...] = ()
+
+
+class Held(NamedTuple):
+    """A decrypted message with its state."""
+
+    message: BaseMessage
+    detail: Detail
+    batch: SentBatch | None
+
+    @property
+    def receipt(self) -> Receipt:
+        """With it, later calls reach this message and none that takes its position."""
+        return receipt_at(self.message.partition, self.message.offset, self.batch)
+
+
+class Step(NamedTuple):
+    """What one request of a walk has found. The walk continues at the offset `stop`."""
+
+    found: list[Held]
+    stop: int
+    unreadable: int = 0
+    """Messages that cannot be decrypted or decoded."""
+
+
+class HeldMessages:
+    """The messages of one queue, and of no later one with its name. Its methods raise `RaftqError`."""
+
+    def __init__(self, client: AsyncClient, info: QueueInfo) -> None:
+        self.name = info.name
+        self.partitions = len(info.groups)
+        self._client = client
+        self._router = client._router  # noqa: SLF001 - a part of the client, outside its public API.
+        self._info = info
+        self._reads = QueueReads(self._router, info, client.timeout)
+
+    @classmethod
+    async def open(cls, client: AsyncClient, queue: str) -> Self:
+        router = client._router  # noqa: SLF001
+        return cls(client, await router.recent_queue(queue, client.timeout))
+
+    async def detail_at(self, partition: int, offset: int) -> Detail:
+        """The state of one message, also if it is finished."""
+        reply = await self._details(partition, offset, single=True)
+        if reply is None:
+            rows, _, _ = await self._states(partition, offset)
+            held = next((each for each in rows if each.start == offset), None)
+            detail = held or Detail(offset, offset + 1, "unknown")
+            return (await self._with_statuses(partition, [detail]))[0]
+        attempts = tuple(
+            Attempt(delivery, session, began / SECOND_US, ended / SECOND_US, outcome, error)
+            for delivery, session, began, ended, outcome, error in reply["attempts"]
+        )
+        return Detail(*reply["ranges"][0], attempts)
+
+    async def walk(
+        self, partition: int, offsets: range, *, tried: str | None, keeps: Callable[[Detail], bool]
+    ) -> AsyncGenerator[Step]:
+        """The held messages that `keeps` accepts, by offset. `tried` is as in `message_details`."""
+        start, has_more = offsets.start, True
+        while has_more and start < offsets.stop:
+            rows, start, has_more = await self._page(partition, start, tried)
+            wanted = _take(deque(filter(keeps, rows)), offsets.stop)
+            async for step in self.read(partition, wanted):
+                yield step
+            yield Step([], start)
+
+    async def read(self, partition: int, rows: list[Detail]) -> AsyncGenerator[Step]:
+        """Those of these messages that the log still has."""
+        pending = deque(rows)
+        decrypt = await self._reads.opener() if rows else None
+        while pending:
+            first = pending[0]
+            has_neighbor = len(pending) > 1 and pending[1].start < first.stop + _NEARBY_OFFSETS
+            max_bytes = _READ_BYTES if has_neighbor or first.stop > first.start + 1 else 1
+            reply = await self._reads.read(
+                Partition(partition), Offset(first.start), max_bytes=max_bytes
+            )
+            removed = removed_in(reply).offsets
+            found: list[Held | None] = []
+            stop = max(first.start, reply.first_offset)
+            for stored in reply.batches:
+                stop = stored.base_offset + read_header(stored.data).count
+                parts = [
+                    row._replace(start=part.start, stop=part.stop)
+                    for row in _take(pending, stop)
+                    if row.stop > stored.base_offset
+                    for part in removed.around(range(max(row.start, stored.base_offset), row.stop))
+                ]
+                found += self._unpack(stored, parts, decrypt)
+            stop = removed.first_from(stop)
+            if stop <= first.start:  # The log has nothing of this row.
+                stop = first.stop
+            _take(pending, stop)
+            readable = [each for each in found if each is not None]
+            # A read can go beyond the page, whose successor may want those messages.
+            yield Step(readable, min(stop, rows[-1].stop), len(found) - len(readable))
+            await asyncio.sleep(0)
+
+    def _unpack(
+        self, stored: StoredBatch, parts: list[Detail], decrypt: Open | None
+    ) -> Iterator[Held | None]:
+        """None stands for a message that cannot be read."""
+        if not parts:
+            return
+        data = bytes(stored.data)
+        identity = stored_batch(self._router.cluster, data, stored.partition, stored.base_offset)
+        target = reader_target(self._info, stored.partition)
+        batch = None
+        for part in parts:
+            start, stop = Offset(part.start), Offset(part.stop)
+            try:
+                batch = batch or Batch(data)
+                source = Source(target, self._client, batch, stored, 0, 0, start, stop)
+                messages = messages_of(source, BaseMessage)
+                source.headers(start)
+            except ProtocolError:
+                yield from [None] * (stop - start)
+                continue
+            for message in messages:
+                try:
+                    if decrypt is not None:
+                        message.body = decrypt(message.body)
+                except (AccessDenied, ProtocolError):
+                    yield None
+                else:
+                    yield Held(message, part, identity)
+
+    async def _page(
+        self, partition: int, start: int, tried: str | None
+    ) -> tuple[list[Detail], int, bool]:
+        """Its rows, where the next page starts, and whether there is one."""
+        reply = await self._details(partition, start, tried=tried)
+        if reply is not None:
+            return [Detail(*row) for row in reply["ranges"]], reply["stop"], reply["more"]
+        rows, stop, has_more = await self._states(partition, start)
+        fresh = [each for each in rows if not tried and not _is_tried(each)]
+        others = [each for each in rows if _is_tried(each) and tried in {None, each.state}]
+        return sorted(fresh + await self._with_statuses(partition, others)), stop, has_more
+
+    async def _details(
+        self, partition: int, start: int, *, tried: str | None = None, single: bool = False
+    ) -> ops.MessageDetails | None:
+        """None if the leader is too old."""
+        request = ops.MESSAGE_DETAILS(
+            name=self.name,
+            subscription=DEFAULT_SUBSCRIPTION,
+            partition=partition,
+            start=start,
+            tried=tried,
+            single=single,
+        ).without_nulls()
+        group = self._info.groups[partition]
+        try:
+            reply = await self._router.call(request, self._client.timeout, group=group)
+        except ProtocolError as error:
+            if older_nodes.lacks_operation(error):
+                return None
+            raise
+        if reply["id"] != self._info.id:
+            raise QueueNotFound(f"queue {self.name!r} was deleted and created again")
+        return reply
+
+    async def _states(self, partition: int, start: int) -> tuple[list[Detail], int, bool]:
+        """A page from an older leader, which does not tell failures from deliveries."""
+        request = ops.MESSAGE_STATES(
+            name=self.name, subscription=DEFAULT_SUBSCRIPTION, partition=partition, start=start
+        )
+        group = self._info.groups[partition]
+        reply = await self._router.call(request, self._client.timeout, group=group)
+        rows = [
+            Detail(low, high, state, count, failures=count - (state == "in_flight"), until_us=until)
+            for low, high, state, count, until in reply["ranges"]
+        ]
+        return rows, reply["stop"], reply["more"]
+
+    async def _with_statuses(self, partition: int, rows: list[Detail]) -> list[Detail]:
+        """An older leader tells errors only to a user who may send."""
+        with suppress(AccessDenied, UnsupportedVersion):
+            positions = [(partition, each.start) for each in rows]
+            statuses = await self._client.message_status(
+                self.name, positions, queue_id=self._info.id
+            )
+            return [
+                row._replace(
+                    state=status.state if row.state == "unknown" else row.state,
+                    reason=status.reason,
+                    error=status.error,
+                )
+                for row, status in zip(rows, statuses, strict=True)
+            ]
+        return rows
+
+
+def _is_tried(detail: Detail) -> bool:
+    return detail.delivery_count > 0 or detail.state == "dead"
+
+
+def _take(pending: deque[Detail], end: int) -> list[Detail]:
+    """Remove and return what lies below the offset `end`."""
+    taken = []
+    while pending and pending[0].start < end:
+        first = pending.popleft()
+        if first.stop > end:
+            pending.appendleft(first._replace(start=end))
+        taken.append(first._replace(stop=min(first.stop, end)))
+    return taken

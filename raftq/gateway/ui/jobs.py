@@ -1,0 +1,178 @@
+"""The Jobs page, the list of a task's jobs, the page of one job, and their buttons."""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftq.calls.census import Census, TaskCount
+from raftq.calls.finding import Story
+from raftq.calls.mending import ACTS_ON, Action, Mending
+from raftq.calls.records import RESULTS_LOG
+from raftq.calls.resolving import find_job
+from raftq.calls.scan import Cursor, JobScan, Listing, Selection
+from raftq.calls.seen import STATES
+from raftq.client.administration.stats import QueueStats
+from raftq.errors import InvalidArgument, JobNotFound, RaftqError
+from raftq.gateway.ui import pages
+from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.rendering import jobs_url
+from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.security.permissions import SYSTEM_QUEUES
+
+TASKS_SHOWN: Final = 200
+JOBS_PER_PAGE: Final = 50
+FIND_SECONDS: Final = 10.0
+_LIST_SECONDS: Final = 3.0
+_LIVE_MESSAGES_MAX: Final = 2_000
+"""A page that has read more does not refresh itself, which would keep the gateway busy."""
+
+
+async def overview(visit: Visit, params: Params) -> Context:
+    name, text = params.get("queue", ""), params.get("q", "").strip()
+    queues = await _queues(visit, name)
+    readable = [each for each in queues.values() if visit.user.may("receive", each.name)]
+    census = Census(JobScan(visit.client), readable)
+    await census.take()
+    is_dead_letter_queue = bool(name and name in queues and queues[name].dead_letter_sources)
+    tasks = [
+        each
+        for each in census.tasks.values()
+        if (is_dead_letter_queue or name in {"", each.queue}) and _mentions(each, text.casefold())
+    ]
+    tasks.sort(key=lambda each: (-each.failing, each.queue, each.task))
+    hidden = {
+        target
+        for each in readable
+        if (target := each.dead_letter_queue) and not visit.user.may("receive", target)
+    }
+    partial = {
+        queue: _partial_states(census, queues.get(queue), hidden)
+        for queue in {each.queue for each in tasks}
+    }
+    gaps = [each for each in census.coverage.values() if not each.is_complete]
+    examined = sum(each.examined.total() for each in census.coverage.values())
+    return _outcome(params) | {
+        "queue_name": name,
+        "text": text,
+        "states": STATES,
+        "tasks": tasks[:TASKS_SHOWN],
+        "task_count": len(tasks),
+        "totals": {state: sum(each.states[state] for each in tasks) for state in STATES},
+        "partial": partial,
+        "partial_totals": set[str]().union(*partial.values()),
+        "gaps": gaps,
+        "hidden": sorted(hidden | (queues.keys() - {each.name for each in readable})),
+        "is_live": examined <= _LIVE_MESSAGES_MAX,
+    }
+
+
+async def _queues(visit: Visit, name: str) -> dict[str, QueueStats]:
+    """The queues that can hold jobs: all, or one with its dead-letter queue."""
+    if name:
+        visit.require("receive", name)
+        found = await visit.client.queue_stats(name)
+        if found[0].dead_letter_queue_depth is not None:
+            found += await visit.client.queue_stats(found[0].dead_letter_queue)
+    else:
+        found = await pages.queues_in_use(visit)
+    return {
+        each.name: each
+        for each in found
+        if not each.name.endswith(RESULTS_LOG) and each.name not in SYSTEM_QUEUES
+    }
+
+
+def _mentions(count: TaskCount, text: str) -> bool:
+    parts = (count.task, count.queue, *(error.example for error in count.errors.values()))
+    return any(text in part.casefold() for part in parts)
+
+
+def _partial_states(census: Census, queue: QueueStats | None, hidden: set[str]) -> set[str]:
+    """The states in which a queue may have more jobs than were counted."""
+    if queue is None:
+        return set()
+    own = census.coverage.get(queue.name)
+    states = {state for state in STATES if own and own.lacks(state)}
+    target = census.coverage.get(queue.dead_letter_queue or "")
+    if queue.dead_letter_queue in hidden or (target and target.lacks("ready")):
+        states.add("dead")
+    return states
+
+
+async def listing(visit: Visit, params: Params) -> Context:
+    selection = _selection(params, STATES)
+    visit.require("receive", selection.queue)
+    scan = JobScan(visit.client)
+    legs = await scan.legs(selection.queue, selection.states)
+    start = Cursor(integer(params, "leg") or 0, integer(params, "offset") or 0)
+    found = Listing(start)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_LIST_SECONDS):
+            await scan.fill(found, legs, selection, JOBS_PER_PAGE)
+    return _outcome(params) | {
+        "queue_name": selection.queue,
+        "task": selection.task,
+        "state": params.get("state") or None,
+        "states": STATES,
+        "listing": found,
+        "is_first": not any(start),
+        "is_full": len(found.jobs) == JOBS_PER_PAGE,
+        "hidden": scan.denied,
+    }
+
+
+def _selection(params: Params, states: tuple[str, ...]) -> Selection:
+    state = params.get("state")
+    if state and state not in states:
+        raise InvalidArgument(f"state is one of {', '.join(states)}")
+    if not params.get("queue"):
+        raise InvalidArgument("give the queue of the jobs")
+    return Selection(params["queue"], params.get("task"), (state,) if state else states)
+
+
+async def job(visit: Visit, params: Params) -> Context:
+    return _outcome(params) | {"story": await _find(visit, params)}
+
+
+async def _find(visit: Visit, params: Params) -> Story:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(FIND_SECONDS):
+            return await find_job(visit.client, params.get("id", ""), params.get("queue") or None)
+    raise JobNotFound(
+        f"the job was not found within {FIND_SECONDS:g} s; `raftq job show` searches without a limit"
+    )
+
+
+async def change_one(action: Action, visit: Visit, params: Params) -> str:
+    story = await _find(visit, params)
+    mending = Mending(visit.client, action)
+    new_ids = await mending.change([story.seen] if story.seen else [])
+    job_id = next(iter(new_ids.values()), story.id)
+    return jobs_url("job", id=job_id, action=action, changed=mending.changed)
+
+
+async def change_all(action: Action, visit: Visit, params: Params) -> str:
+    """It takes as long as it must, because a limit of time would leave some jobs out."""
+    selection = _selection(params, ACTS_ON[action])
+    if selection.task is None:
+        raise InvalidArgument("give the task of the jobs")
+    visit.require("manage" if action == "retry" else "send", selection.queue)
+    mending = Mending(visit.client, action)
+    try:
+        await mending.change_all(selection)
+    except RaftqError as error:
+        if not mending.changed:
+            raise
+        raise RaftqError(f"stopped after {mending.changed} of the jobs: {error}") from error
+    return jobs_url(action=action, changed=mending.changed, missed=mending.missed or None)
+
+
+def _outcome(params: Params) -> Context:
+    """What the button that has led to this page has done."""
+    return {
+        "outcome": {
+            "is_retry": params.get("action") == "retry",
+            "changed": integer(params, "changed"),
+            "missed": integer(params, "missed"),
+        }
+    }

@@ -1,0 +1,127 @@
+"""The messages that a subscription holds, each with its failures and its last error.
+
+Messages that have been tried are listed from their own records, so a backlog in front of them costs nothing.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from raftq.queue.administration import queries
+from raftq.queue.administration.queries import DEAD, DELAYED, IN_FLIGHT, READY
+from raftq.queue.administration.statuses import statuses
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.structures.spans import Attempt, Span
+
+HELD: Final = (READY, DELAYED, IN_FLIGHT, DEAD)
+PAGE_ROWS: Final = 500
+"""Each can have an error of 1 KiB."""
+_VISITED_SPANS: Final = 2_000
+
+
+class Detail(NamedTuple):
+    """Messages [start, stop) with the same state and history. `until` is a log time or 0."""
+
+    start: int
+    stop: int
+    state: str
+    delivery_count: int = 0
+    failures: int = 0
+    until: int = 0
+    reason: str = ""
+    error: str = ""
+    attempts: tuple[Attempt, ...] = ()
+
+
+def detail_at(partition: Partition, subscription: Subscription, offset: int) -> Detail:
+    """One message in any state, which is named as in a `Status`."""
+    [status] = statuses(partition, subscription, [offset])
+    plain = Detail(offset, offset + 1, status.state, until=status.until, reason=status.reason)
+    tried = _tried(subscription, status.state, offset, offset + 1)
+    return next(tried, plain)._replace(start=offset, stop=offset + 1)
+
+
+def page(
+    partition: Partition, subscription: Subscription, start: int, tried: str | None
+) -> tuple[list[Detail], int]:
+    """The held messages from `start` on, ascending, and the offset at which the next page starts.
+
+    With a state in `tried`, only those in that state that are dead or have been delivered.
+    """
+    start = min(max(start, subscription.lowest_needed()), partition.next_offset)
+    stop = _page_stop(partition, subscription, start, tried)
+    states = (tried,) if tried else HELD
+    found = [each for state in states for each in _tried(subscription, state, start, stop)]
+    if not tried:
+        found += [
+            Detail(each.start, each.stop, each.state, until=each.until)
+            for each in queries.standings(partition, start, stop)[subscription.name]
+            if each.state in {READY, DELAYED} and not each.delivery_count
+        ]
+    found = sorted(each for each in found if max(each.start, start) < min(each.stop, stop))
+    if len(found) > PAGE_ROWS:
+        stop = found[PAGE_ROWS].start
+    rows = [
+        each._replace(start=max(each.start, start), stop=min(each.stop, stop))
+        for each in found[:PAGE_ROWS]
+    ]
+    return rows, stop
+
+
+def _page_stop(
+    partition: Partition, subscription: Subscription, start: int, tried: str | None
+) -> int:
+    """Bounds the work of one page, during which the node does nothing else."""
+    stop = partition.next_offset
+    if tried in {None, READY}:
+        spans = _VISITED_SPANS if tried else PAGE_ROWS
+        stop = subscription.reach(start, stop, partition.scheduled.waiting, spans)
+    if tried in {None, DEAD}:
+        stop = subscription.dead.reach(start, stop, PAGE_ROWS)
+    if tried == DELAYED:
+        stop = subscription.delayed.reach(start, stop, PAGE_ROWS)
+    return stop
+
+
+def _tried(subscription: Subscription, state: str, start: int, stop: int) -> Iterator[Detail]:
+    if state == READY:
+        for span in subscription.ready_queue.tried(start, stop):
+            yield _detail(span, READY, 0)
+    elif state == DELAYED:
+        for due, span in subscription.delayed.overlapping(start, stop):
+            if span.delivery_count:
+                yield _detail(span, DELAYED, due)
+    elif state == IN_FLIGHT:
+        for _, flight, span in subscription.in_flight.overlapping(start, stop):
+            yield _detail(span, IN_FLIGHT, flight.deadline)
+    elif state == DEAD:
+        for dead in subscription.dead.overlapping(start, stop):
+            # A dead letter does not store its failures. Deliveries that have left the history count as such.
+            uncounted = sum(each.outcome == "released" for each in dead.history)
+            yield Detail(
+                start=dead.start,
+                stop=dead.stop,
+                state=DEAD,
+                delivery_count=dead.delivery_count,
+                failures=max(dead.delivery_count - uncounted, 0),
+                reason=dead.reason,
+                error=dead.error or _last_error(dead.history),
+                attempts=dead.history,
+            )
+
+
+def _detail(span: Span, state: str, until: int) -> Detail:
+    return Detail(
+        start=span.start,
+        stop=span.stop,
+        state=state,
+        delivery_count=span.delivery_count,
+        failures=span.failures,
+        until=until,
+        error=_last_error(span.history),
+        attempts=span.history,
+    )
+
+
+def _last_error(history: tuple[Attempt, ...]) -> str:
+    return next((each.error for each in reversed(history) if each.error), "")

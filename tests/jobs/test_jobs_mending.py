@@ -1,0 +1,222 @@
+"""Finding, counting, retrying and cancelling jobs without the application's code, in a simulated cluster."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+from support.secured_world import SecuredWorld
+from support.server_world import World
+
+from raftq.calls import census
+from raftq.calls.format import Call, encode
+from raftq.calls.mending import Mending
+from raftq.calls.names import NamedPosition, parse_name
+from raftq.calls.reading import task_name
+from raftq.calls.resolving import find_job, find_message
+from raftq.calls.scan import JobScan, Listing, Selection
+from raftq.calls.seen import STATES, WAITING
+from raftq.client.held import HeldMessages
+from raftq.errors import AccessDenied, InvalidArgument, JobNotFound
+from raftq.jobs.outcomes import Outcome
+from raftq.queue.administration import details
+
+
+@pytest.fixture
+def world():
+    with World("n1", groups=1) as world:
+        yield world
+
+
+def body(task, number):
+    return encode(Call(task=task, args=[number], id=f"{number:032x}"))
+
+
+def id_of(offset, number=None):
+    return f"q:0:{offset}:{offset if number is None else number:032x}"
+
+
+async def fail(client, count=1, **options):
+    for _ in range(count):
+        [message] = await client.receive("q", max_messages=1, wait=5)
+        await client.nack([message], reason=f"OSError: order {message.offset}", **options)
+
+
+async def listed(client, states=STATES, task=None, queue="q"):
+    """Reads pages of two jobs."""
+    scan, jobs, page = JobScan(client), [], Listing()
+    legs = await scan.legs(queue, states)
+    while page.next is not None:
+        page = Listing(page.next)
+        await scan.fill(page, legs, Selection(queue, task, states), 2)
+        jobs += page.jobs
+    return jobs
+
+
+async def change_all(client, action, task, **options):
+    mending = Mending(client, action, **options)
+    await mending.change_all(Selection("q", task, ("dead",) if action == "retry" else WAITING))
+    return mending
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.parametrize("options", [{}, {"priorities": 10}, {"ordering": "key"}])
+def test_each_state_is_listed_once_with_its_error(world, monkeypatch, is_older, options):
+    async def unknown_operation(*_, **__):
+        return None
+
+    monkeypatch.setattr(details, "PAGE_ROWS", 2)
+    if is_older:
+        monkeypatch.setattr(HeldMessages, "_details", unknown_operation)
+
+    async def scenario(client):
+        await client.create_queue("q", **options)
+        bodies = [*(body("a", number) for number in range(10)), b"no job"]
+        await client.send_many("q", bodies, keys=[bytes([number]) for number in range(11)])
+        await client.send("q", body("a", 11), delay=900, key=b"later")
+        await fail(client, 3, reject=True)
+        await fail(client, 3, delay=900)
+        await client.receive("q", max_messages=1)
+        await fail(client)
+        jobs = await listed(client)
+        counts = Counter(job.state for job in jobs)
+        assert counts == {"dead": 3, "retrying": 4, "running": 1, "ready": 2, "scheduled": 1}
+        assert all(job.detail.error == f"OSError: order {job.place.offset}" for job in jobs[:7])
+        for job in jobs:
+            assert (await find_job(client, str(job.id), None)).state == job.state
+            assert (await find_job(client, job.call_id, None)).id == str(job.id)
+        assert (await change_all(client, "cancel", "a", dry_run=True)).changed == 7
+        assert (await change_all(client, "cancel", "")).changed == 0
+        cancelled = await change_all(client, "cancel", "a")
+        assert (cancelled.changed, cancelled.missed) == (7, 1)
+        assert (await find_job(client, f"{11:032x}", None)).state == "cancelled"
+        assert (await change_all(client, "retry", "a")).changed == 3
+        assert (await client.describe_queue("q")).ready == 4
+
+    world.carry_out(scenario)
+
+
+def test_failing_jobs_are_counted_behind_a_backlog_and_all_are_cancelled(world, monkeypatch):
+    monkeypatch.setattr(census, "MESSAGES_MAX", 100)
+
+    async def scenario(client):
+        await client.create_queue("q")
+        bodies = [body("ab"[number % 2], number) for number in range(2_400)]
+        await client.send_many("q", bodies, delay=list(range(1_000, 3_400)))
+        await client.send_many("q", [body("broken", number) for number in range(3)])
+        await fail(client, reject=True)
+        await fail(client, 2, delay=900)
+        count = census.Census(JobScan(client), await client.queue_stats("q"))
+        await count.take()
+        broken, coverage = count.tasks["q", "broken"], count.coverage["q"]
+        assert broken.states == {"dead": 1, "retrying": 2}
+        assert [(each.count, each.varies) for each in broken.commonest_errors(3)] == [(3, True)]
+        assert list(filter(coverage.lacks, STATES)) == ["scheduled"]
+        assert coverage.uncounted == 2_403 - sum(
+            each.states.total() for each in count.tasks.values()
+        )
+        assert (await change_all(client, "cancel", "a")).changed == 1_200
+        assert (await client.describe_queue("q")).delayed == 1_202
+
+    world.carry_out(scenario)
+
+
+def test_a_stale_id_reaches_no_other_message(world):
+    async def scenario(client):
+        for number in (0, 2):
+            await client.create_queue("q")
+            await client.send_many("q", [body("a", number), body("a", number + 1)])
+            await fail(client, reject=True)
+            if number == 0:
+                stale = await listed(client)
+                await client.delete_queue("q", force=True)
+        for job in stale:
+            with pytest.raises(JobNotFound):
+                await find_message(client, "q", job.id)
+        for action in ("retry", "cancel"):
+            await Mending(client, action).change(stale)
+        assert [job.state for job in await listed(client)] == ["dead", "ready"]
+
+    world.carry_out(scenario)
+
+
+def test_a_job_returns_from_a_dead_letter_queue_once(world):
+    async def scenario(client):
+        await client.create_queue("parked")
+        await client.create_queue("q", dead_letter_queue="parked", dedup_window=600)
+        await client.create_queue("other")
+        await client.send_many("q", [body("a", 0), body("b", 1), encode(Call(task="tick"))])
+        ids = [job.id for job in await listed(client)]
+        origin = {"raftq-dead-queue": "other", "raftq-dead-partition": 0, "raftq-dead-offset": 0}
+        await client.send("parked", body("a", 9), headers=origin)
+        await fail(client, 3, reject=True)
+        await asyncio.sleep(5)
+        dead = await listed(client, ["dead"])
+        assert [job.id for job in dead] == ids
+        assert [job.id for job in await listed(client, ["dead"], queue="parked")] == ids
+        story = await find_job(client, id_of(0), None)
+        assert (story.state, story.error) == ("dead", "OSError: order 0")
+        assert (await find_message(client, "parked", ids[0])).offset == 1
+        assert (await change_all(client, "retry", "a")).changed == 1
+        await Mending(client, "retry").change(dead[:1])  # As after a crash before the removal.
+        assert [str(job.id) for job in await listed(client, task="a")] == [id_of(3, 0)]
+        await client.ack(await client.receive("q"))
+        for name in (id_of(0), ids[0].token):
+            assert (await find_job(client, name, None)).state == "succeeded"
+        assert (await client.describe_queue("parked")).ready == 3
+
+    world.carry_out(scenario)
+
+
+def test_arguments_and_results_need_the_right_to_receive_and_the_key():
+    keys = {"q": bytes(32)}
+
+    async def prepare(client):
+        await client.create_queue("q", encrypted=True)
+        await client.create_queue("raftq-results", index_keys=True)
+        await client.send("q", body("a", 0))
+        await fail(client, delay=900)
+        forgotten = Outcome(task="a", id=id_of(7), value="secret")
+        await client.send("raftq-results", forgotten.encode(), key=b"%032x" % 7)
+
+    with SecuredWorld("n1", groups=1) as world:
+        world.call(prepare, encryption_keys=keys)
+        world.add_user("sender", send="q", receive="raftq-results")
+        world.add_user("reader", receive="*")
+
+        def find(name, user, **options):
+            return world.call(lambda client: find_job(client, name, None), user, **options)
+
+        assert find(id_of(0), "reader", encryption_keys=keys).error == "OSError: order 0"
+        assert find(id_of(7), "reader", encryption_keys=keys).record.result == "secret"
+        for name in (id_of(0), id_of(7), f"{7:032x}"):
+            with pytest.raises(AccessDenied):
+                find(name, "sender", encryption_keys=keys)
+        with pytest.raises(AccessDenied):
+            find(id_of(0), "reader")
+        with pytest.raises(AccessDenied):
+            world.call(lambda client: change_all(client, "cancel", "a"))
+
+
+def test_the_names_of_a_position():
+    for text in ("2/11", " 2:11 ", "partition 2, offset 11"):
+        assert parse_name(text) == NamedPosition(None, 2, 11)
+    for text in ("q.x:2:11", "q.x/2/11", "q.x/2 offset 11", "<message q.x/2 offset 11, 5 bytes>"):
+        assert parse_name(text) == NamedPosition("q.x", 2, 11)
+    for text in ("", "-1", "2/", "2/x", "9" * 5_000):
+        with pytest.raises(InvalidArgument):
+            parse_name(text)
+
+
+@pytest.mark.parametrize(
+    ("stored", "name"),
+    [
+        (body("a", 1), "a"),
+        (encode(Call(task="a", args=["x"], typed_arguments=[0])), "a"),
+        (b'{"args": [NaN],\n"task": "a"}', "a"),
+        (b'{"headers": {"task": "a", "x": NaN}, "delivery_info": {}}\n\xff', "a"),
+        (b'{"task": 1}', None),
+        (b'"task"\n\xff', None),
+    ],
+)
+def test_the_task_of_a_message(stored, name):
+    assert task_name(stored) == name
