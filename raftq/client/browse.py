@@ -7,7 +7,7 @@ at a limit of messages, bytes or time, and says where to continue.
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -33,6 +33,8 @@ _REQUEST_SECONDS: Final = 5.0
 _SLICE_MESSAGES: Final = 500
 
 WAITING: Final = ("ready", "delayed", "in_flight")
+RETRYING: Final = "retrying"
+"""In a choice of states, the waiting messages that have failed."""
 FINISHED: Final = "finished"
 """Settled or discarded, and still in the log."""
 UNKNOWN: Final = "unknown"
@@ -51,7 +53,19 @@ class _Range(NamedTuple):
     stop: int
     state: str
     delivery_count: int = 0
+    failures: int = 0
     until_us: int = 0
+    reason: str = ""
+    error: str = ""
+
+    @property
+    def is_retry(self) -> bool:
+        return self.failures > 0 and self.state in WAITING
+
+    def is_among(self, states: Container[str]) -> bool:
+        return (
+            self.state in states or self.state == UNKNOWN or (self.is_retry and RETRYING in states)
+        )
 
 
 class Peeked(NamedTuple):
@@ -63,6 +77,9 @@ class Peeked(NamedTuple):
     until: float
     problem: str
     """Why the body cannot be decrypted, in which case it is empty."""
+    is_retry: bool = False
+    error: str = ""
+    """The last one that a consumer has reported."""
 
 
 @dataclass(slots=True)
@@ -139,7 +156,7 @@ class Browser:
                 while offset is not None:
                     yield Position(partition, offset), None
                     ranges, offset = await self._ranges(info, partition, offset)
-                    wanted = [r for r in ranges if r.state in states or r.state == UNKNOWN]
+                    wanted = [each for each in ranges if each.is_among(states)]
                     async with aclosing(self._read(info, Partition(partition), wanted)) as steps:
                         async for step in steps:
                             yield step
@@ -152,20 +169,42 @@ class Browser:
         self, info: QueueInfo, partition: int, start: int
     ) -> tuple[list[_Range], int | None]:
         """The states from `start` on, without gaps, and where the next ones start."""
-        request = ops.MESSAGE_STATES(
-            name=self._queue, subscription=self._subscription, partition=partition, start=start
-        )
         try:
-            reply = await self._router.call(request, self._seconds, group=info.groups[partition])
+            held, stop, has_more = await self._held(info, partition, start)
         except ProtocolError:
             return [_Range(start, OFFSET_MAX, UNKNOWN)], None
         ranges = []
-        for each in map(_Range._make, reply["ranges"]):
+        for each in held:
             ranges += [_Range(start, each.start, FINISHED), each]
             start = each.stop
-        ranges.append(_Range(start, reply["stop"], FINISHED))
-        following = reply["stop"] if reply["more"] else None
+        ranges.append(_Range(start, stop, FINISHED))
+        following = stop if has_more else None
         return [each for each in ranges if each.start < each.stop], following
+
+    async def _held(
+        self, info: QueueInfo, partition: int, start: int
+    ) -> tuple[list[_Range], int, bool]:
+        """One page of held messages, its end, and whether more follow. Raises: ProtocolError from an old leader."""
+        group, name, subscription = info.groups[partition], self._queue, self._subscription
+        with suppress(ProtocolError):
+            details = await self._router.call(
+                ops.MESSAGE_DETAILS(
+                    name=name, subscription=subscription, partition=partition, start=start
+                ),
+                self._seconds,
+                group=group,
+            )
+            return [_Range(*row) for row in details["ranges"]], details["stop"], details["more"]
+        # A leader of 0.6.0 reports no errors, and does not tell failures from other deliveries.
+        request = ops.MESSAGE_STATES(
+            name=name, subscription=subscription, partition=partition, start=start
+        )
+        reply = await self._router.call(request, self._seconds, group=group)
+        held = [
+            _Range(low, high, state, count, failures=count - (state == "in_flight"), until_us=until)
+            for low, high, state, count, until in reply["ranges"]
+        ]
+        return held, reply["stop"], reply["more"]
 
     async def _read(
         self, info: QueueInfo, partition: Partition, ranges: Iterable[_Range]
@@ -213,7 +252,15 @@ class Browser:
             for message in messages:
                 problem = self._decrypt(message)
                 until = part.until_us / SECOND_US
-                yield Peeked(message, part.state, part.delivery_count, until, problem)
+                yield Peeked(
+                    message,
+                    part.state,
+                    part.delivery_count,
+                    until,
+                    problem,
+                    part.is_retry,
+                    part.error,
+                )
 
     def _decrypt(self, message: BaseMessage) -> str:
         if self._open is not None:

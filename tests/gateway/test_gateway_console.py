@@ -20,7 +20,7 @@ from raftq.gateway.settings import Settings
 from raftq.gateway.ui import pages, single_redrive
 from raftq.gateway.ui.routes import Dashboard
 from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
-from raftq.server.admin import message_states
+from raftq.queue.administration import details
 
 KEYS = {"*": [bytes(32)]}
 
@@ -206,7 +206,7 @@ def test_a_message_is_sent_encrypted_and_found(site, name, kind):
 
 def test_messages_are_listed_by_state_and_left_alone(site, name, monkeypatch):
     monkeypatch.setattr(pages, "MESSAGES_PER_PAGE", 2)
-    monkeypatch.setattr(message_states, "PAGE_RANGES", 2)
+    monkeypatch.setattr(details, "PAGE_ROWS", 2)
     site.admin.create_queue(name, visibility_timeout=600, compression="lz4")
     site.admin.subscribe(name, "other")
     site.admin.send_many(name, [b"x"] * 8)

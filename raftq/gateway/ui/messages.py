@@ -9,7 +9,7 @@ from typing import Final
 from urllib.parse import urlencode
 from uuid import uuid4
 
-from raftq.client.browse import FINISHED, WAITING, Browser, Page, Peeked, Position
+from raftq.client.browse import FINISHED, RETRYING, WAITING, Browser, Page, Peeked, Position
 from raftq.client.options import MessageOptions
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import InvalidArgument
@@ -34,6 +34,7 @@ VIEWS: Final = {
     "ready": ("Ready", ("ready",)),
     "in_flight": ("In flight", ("in_flight",)),
     "delayed": ("Delayed", ("delayed",)),
+    "retrying": ("Retrying", (RETRYING,)),
     "dead": ("Dead letters", ("dead",)),
     "log": ("Whole log", (*WAITING, "dead", FINISHED)),
 }
@@ -57,7 +58,7 @@ def _containing(text: str) -> _Matcher:
     wanted = matching.folded(text)
 
     async def matches(peeked: Peeked) -> bool:
-        return not wanted or matching.contains(peeked.message, wanted)
+        return wanted in matching.folded(peeked.error) or matching.contains(peeked.message, wanted)
 
     return matches
 
@@ -93,6 +94,7 @@ async def page(visit: Visit, params: Params) -> Context:
     following = found.next and {"from": f"{found.next.partition}:{found.next.offset}"}
     return context | {
         "queue_id": queue.id,
+        "is_only_read": pages.is_only_read(context["queue"], subscription),
         "views": VIEWS,
         "view": view,
         "text": text,

@@ -232,6 +232,11 @@ async def queue_context(
     }
 
 
+def is_only_read(queue: QueueStats, subscription: str) -> bool:
+    """Whether it is the "default" of a log, whose messages wait for nobody."""
+    return subscription == DEFAULT_SUBSCRIPTION and without_unused_backlog(queue) is not queue
+
+
 def _consumers(findings: ops.Findings) -> list[ops.NamedConsumer]:
     """An older node names only those that a reason mentions."""
     if "consumers" in findings:
@@ -244,8 +249,8 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
     context = await queue_context(visit, params, most_urgent)
     client, name, subscription = visit.client, params["name"], context["subscription"]
     shown = without_unused_backlog(context["queue"])
-    is_only_read = shown is not context["queue"] and subscription == DEFAULT_SUBSCRIPTION
-    if is_only_read:
+    context["is_only_read"] = is_only_read(context["queue"], subscription)
+    if context["is_only_read"]:
         context["totals"] = _totals([shown], [shown.subscriptions[subscription]])
     may_receive = visit.user.may("receive", name)
     findings = ops.Findings(reasons=[])
@@ -272,7 +277,6 @@ async def queue(sampler: Sampler, visit: Visit, params: Params) -> Context:
         "description": description,
         "settings": description and queue_settings.describe(description),
         "cursors": cursors,
-        "is_only_read": is_only_read,
         "keys": keys,
         "points": _with_now(points, context["totals"]),
         "url": visit.call.url(name),
