@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Self, Unpack
 
-from raftq.client.consuming.consumer import BeforeNack, Consumer
+from raftq.client.consuming.consumer import Consumer, DefersNack
 from raftq.client.consuming.reconnect import Reconnect
 from raftq.client.consuming.scheduler import Scheduler
 from raftq.client.message import BaseMessage, Nack
@@ -27,10 +27,10 @@ class PolledParts(FederatedConsumer[Any]):
         self,
         scheduler: Scheduler,
         changed: Callable[[], None],
-        before_nack: BeforeNack | None = None,
+        defers_nack: DefersNack | None = None,
     ) -> None:
         self._scheduler, self._schedule = scheduler, changed
-        self._before_nack = before_nack
+        self._defers_nack = defers_nack
 
     async def open(self) -> Self:
         """Wait for the home cluster and for one part. Raises: QueueNotFound."""
@@ -49,7 +49,7 @@ class PolledParts(FederatedConsumer[Any]):
 
     def _created(self, consumer: Consumer[Any]) -> None:
         consumer.feed.set_available(False)
-        consumer.join(self._scheduler, self._schedule, self._before_nack)
+        consumer.join(self._scheduler, self._schedule, self._defers_nack)
 
     def _forget(self, consumer: Consumer[Any]) -> None:
         with suppress(ValueError):

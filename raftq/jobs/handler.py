@@ -33,7 +33,7 @@ from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.startup import TaskSchedule, Workload, prepare_queues, prepare_results
 from raftq.jobs.core.task_options import TaskOptions, sent_options
 from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread
-from raftq.jobs.definitions import Definition, Registry
+from raftq.jobs.definitions import Definition, OnFailure, Registry
 from raftq.jobs.ids import JobId
 from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import Outcome, trace_of
@@ -148,7 +148,7 @@ class JobHandler(SupervisedHandler):
         except MalformedTask:
             return ""
 
-    def job_dying(self, message: BaseMessage) -> Awaitable[None] | None:
+    def job_dying(self, message: BaseMessage) -> Callable[[], Awaitable[None]] | None:
         try:
             call = decode(message.body)
         except MalformedTask:
@@ -156,9 +156,14 @@ class JobHandler(SupervisedHandler):
         task = self._tasks.get(call.task)
         if task is None or task.on_failure is None:
             return None
+        return partial(self._send_on_failure, task.on_failure, call, message)
+
+    async def _send_on_failure(
+        self, on_failure: OnFailure, call: Call, message: BaseMessage
+    ) -> None:
         assert self._on_failure is not None
-        outgoing = failure_call(task.on_failure, call, self._tasks)
-        return self._on_failure.send_until_stored(outgoing, self.job_id(message), message)
+        outgoing = failure_call(on_failure, call, self._tasks)
+        await self._on_failure.send_until_stored(outgoing, self.job_id(message), message)
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
         has_value = ending.failure is None and ending.details is not None

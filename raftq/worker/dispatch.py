@@ -226,7 +226,7 @@ class JobDispatcher:
             runs_alone=partial(runs_alone, policy.supervised),
         )
         for consumer in consumers:
-            consumer.join(self._scheduler, self._schedule, self._before_nack)
+            consumer.join(self._scheduler, self._schedule, self._defers_nack)
         self._is_due = False
         self._running: set[asyncio.Task[None]] = set()
         self._storing: set[Job] = set()
@@ -467,46 +467,39 @@ class JobDispatcher:
                     self._free_slot_early(job)
                 problem = await self._store(consumer, job, work)
                 reason = problem or reason
-            if job.own_nack is not None:
-                if reason is None and _is_fatal(consumer, job, job.own_nack):
-                    failures.tell_trackers(job.label, failures.JobDied(_reason_of(job.own_nack)))
-            elif reason:
-                await self._after_failure(consumer, job, report, reason, is_stuck=is_stuck)
-        await self._settle(consumer, job, report, reason)
+            if _log_ending(consumer, job, report, reason):
+                await self._prepare_death(consumer, job, is_stuck=is_stuck)
+        nack = job.own_nack
+        if nack is not None and consumer.is_unsettled(job.message):
+            # The application's reason may be of any type, and must not end the worker.
+            await consumer.settle_nack([job.message], **(nack | {"reason": _reason_of(nack)}))
+        else:
+            await self._settle(consumer, job, report, reason)
 
-    async def _after_failure(
-        self, consumer: PolledConsumer, job: Job, report: JobReport, reason: str, *, is_stuck: bool
-    ) -> None:
-        is_final = bool(_dead_reason(consumer, job, report))
-        if not consumer.is_unsettled(job.message):
-            failures.log_late_failure(job.label, reason)
-        elif is_final:
-            failures.log_death(job.label, reason, is_rejected=report.is_rejected)
-        if is_final:
-            if report.retry_delay is not None:
-                failures.tell_trackers(job.label, failures.JobDied(reason))
-            await self._prepare_death(job, may_free_slot=not is_stuck and job not in self._storing)
-
-    async def _before_nack(self, message: BaseMessage, how: Nack) -> None:
-        """Treat the application's own nack like the worker's. Afterwards, a crash could hide a death."""
+    def _defers_nack(self, message: BaseMessage, how: Nack) -> bool:
+        """Log the application's own nack. If `job_dying` must come first, keep it until the job's end."""
         job = self._in_handler.get(message)
         if job is None or not job.is_unsettled(message):
-            return
+            return False
+        assert job.supervised is not None
         consumer = self._queues[message.queue]
-        if _is_fatal(consumer, job, how):
-            failures.log_death(job.label, _reason_of(how), is_rejected=how["reject"])
-            await self._prepare_death(job, may_free_slot=False)
-        elif how["count"]:
-            delay = duration_us(how["delay"], "delay") / SECOND_US
-            _log_retry(consumer, job, _reason_of(how), delay)
-        job.own_nack = how
+        delay = duration_us(how["delay"], "delay") / SECOND_US
+        if job.own_nack is None:
+            job.own_nack = how
+            if _is_fatal(consumer, job, how):
+                failures.log_death(job.label, _reason_of(how), is_rejected=how["reject"])
+            elif how["count"]:
+                _log_retry(consumer, job, _reason_of(how), delay)
+        is_fatal = _is_fatal(consumer, job, job.own_nack)
+        return is_fatal and job.supervised.job_dying(message) is not None
 
-    async def _prepare_death(self, job: Job, *, may_free_slot: bool) -> None:
-        """Await the work of `job_dying`. It may wait for room in a queue that only this worker empties."""
+    async def _prepare_death(self, consumer: PolledConsumer, job: Job, *, is_stuck: bool) -> None:
+        """Do the work of `job_dying`. It may wait for room in a queue that only this worker empties."""
         assert job.supervised is not None
         work = job.supervised.job_dying(job.message)
         if work is None:
             return
+        may_free_slot = not is_stuck and job not in self._storing
 
         def free_slot() -> None:
             if may_free_slot and len(self._dying) < _STORING_MAX:
@@ -516,7 +509,7 @@ class JobDispatcher:
 
         timer = self._loop.call_later(_DYING_SECONDS, free_slot)
         try:
-            await self._store(self._queues[job.message.queue], job, work)
+            await self._store(consumer, job, work())
         finally:
             timer.cancel()
 
@@ -609,6 +602,25 @@ def _is_fatal(consumer: PolledConsumer, job: Job, nack: Nack) -> bool:
 
 def _reason_of(nack: Nack) -> str:
     return str(nack["reason"]) or "the application has nacked its message"
+
+
+def _log_ending(consumer: PolledConsumer, job: Job, report: JobReport, reason: Outcome) -> bool:
+    """Return whether the job has failed for good. Trackers already know of an error that it has raised."""
+    if job.own_nack is not None:
+        is_final = _is_fatal(consumer, job, job.own_nack)
+        if is_final and reason is None:
+            failures.tell_trackers(job.label, failures.JobDied(_reason_of(job.own_nack)))
+        return is_final
+    if not reason:
+        return False
+    is_final = bool(_dead_reason(consumer, job, report))
+    if not consumer.is_unsettled(job.message):
+        failures.log_late_failure(job.label, reason)
+    elif is_final:
+        failures.log_death(job.label, reason, is_rejected=report.is_rejected)
+    if is_final and report.retry_delay is not None:
+        failures.tell_trackers(job.label, failures.JobDied(reason))
+    return is_final
 
 
 def _log_retry(consumer: PolledConsumer, job: Job, reason: str, delay: float) -> None:

@@ -111,10 +111,10 @@ class SupervisedHandler(ABC):
         del message
         return ""
 
-    def job_dying(self, message: BaseMessage) -> Awaitable[None] | None:
+    def job_dying(self, message: BaseMessage) -> Callable[[], Awaitable[None]] | None:
         """Return the work, if any, that must be done before the message becomes a dead letter.
 
-        The rules of `job_ended` apply. It is also called if the application rejects the message itself.
+        The rules of `job_ended` apply. If there is work, the application's own reject waits for it too.
         """
         del message
         return None

@@ -57,8 +57,8 @@ from raftq.redaction import printable
 from raftq.tasks import cancel_all
 from raftq.wire.requests import NACK
 
-BeforeNack = Callable[[BaseMessage, Nack], Awaitable[None]]
-"""What a worker does before any nack of its messages is sent."""
+DefersNack = Callable[[BaseMessage, Nack], bool]
+"""Tells a worker of a nack, and returns whether the worker will send it later."""
 
 HANDLING_FRACTION: Final = 8
 """Checks for overdue messages per `max_handling_time`."""
@@ -123,7 +123,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._scheduler.feeds.append(self.feed)
         self._slots: int | None = None
         """As of the last `review`; None stands for the number of readers."""
-        self._before_nack: BeforeNack | None = None
+        self._defers_nack: DefersNack | None = None
         self.changed: Callable[[], None] = _nothing
         """Internal: called when the feed has news for whoever shares out its slots."""
         self._ticker: asyncio.TimerHandle | None = None
@@ -415,11 +415,11 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self,
         scheduler: Scheduler,
         changed: Callable[[], None],
-        before_nack: BeforeNack | None = None,
+        defers_nack: DefersNack | None = None,
     ) -> None:
         """Internal, before `open`: a worker takes the messages from its scheduler, and times them."""
         self._scheduler, self.changed = scheduler, changed
-        self._before_nack = before_nack
+        self._defers_nack = defers_nack
         self.feed.set_role(Role.WORKER if scheduler.fetches_ahead else Role.WORKER_WITHOUT_PREFETCH)
         scheduler.feeds.append(self.feed)
 
@@ -535,9 +535,10 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             self.settled(messages)
 
     async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[Nack]) -> None:
-        if self._before_nack is not None:
-            for message in messages:
-                await self._before_nack(message, how)
+        if self._defers_nack is not None:
+            messages = [each for each in messages if not self._defers_nack(each, how)]
+            if not messages:
+                return
         if self.feed.is_by_key and not how["reject"]:
             self._drop_same_key(messages)
         try:
