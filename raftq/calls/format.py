@@ -44,24 +44,27 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     """The positions and keywords of the arguments that a worker must convert by their annotations."""
     hinted_arguments: list[int | str] | None = None
     """Those that it should convert, but that can do without: named tuples, and enums of text or numbers."""
+    annotated_by: str | None = None
+    """In a call of an `on_failure`, the task that has failed. Its annotations apply too."""
 
     def shared_id(self, offset: int) -> str | None:
         """Where the duplicates of the message at this offset find its result."""
         return self.dedup_id and f"{self.dedup_id}:{offset}"
 
 
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 _DECODER: Final = msgspec.json.Decoder(Call)
 
 
 def encode(call: Call) -> bytes:
     """Unlike msgspec, `json` keeps NaN, lone surrogates and integers of any size."""
     fields = msgspec.structs.asdict(call)
-    for name in ("dedup_id", "options", "typed_arguments", "hinted_arguments"):
+    for name in ("dedup_id", "options", "typed_arguments", "hinted_arguments", "annotated_by"):
         if fields[name] is None:
             del fields[name]
     if call.typed_arguments:
         fields["task"] += _TYPED_SUFFIX
-    return json.dumps(fields, separators=(",", ":")).encode()
+    return _ENCODER.encode(fields).encode()
 
 
 def decode(body: bytes) -> Call:

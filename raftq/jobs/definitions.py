@@ -7,6 +7,8 @@ from functools import cached_property
 from types import NoneType
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from raftq.calls.format import scoped_dedup_id
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
@@ -41,7 +43,7 @@ class OnFailure:
 
     task: "Definition"
     queue_name: str
-    outgoing: Callable[[tuple[Any, ...], dict[str, Any]], Outgoing]
+    outgoing: Callable[[tuple[Any, ...], dict[str, Any], "Definition | None"], Outgoing]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -114,11 +116,15 @@ class Definition(Declaration):
     def returns(self) -> Hint:
         return result_hint(self.function)
 
-    def written(self, call: Call) -> Call:
+    def written(self, call: Call, failed: "Definition | None") -> Call:
         """The call as its message holds it. Raises: InvalidCall unless a worker could make it."""
         if problem := misfit_before_call(self, call, may_lack_arguments=False):
             raise InvalidCall(problem)
-        return write_arguments(call, None if self.is_remote else self.function)
+        functions = [] if self.is_remote else [self.function]
+        if failed is not None:
+            functions.append(failed.function)
+            call = replace(call, annotated_by=failed.name)
+        return write_arguments(call, functions)
 
     def _format(
         self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]
@@ -210,7 +216,8 @@ class Registry:
         """The call of a known task, with the values that its sender passed. Raises: InvalidCall."""
         if not call.typed_arguments and not call.hinted_arguments:
             return call
-        return read_arguments(call, self._tasks[call.task].function)
+        tasks = [self._tasks[call.task], self.get(call.annotated_by or "")]
+        return read_arguments(call, [task.function for task in tasks if task is not None])
 
     def keeps_result(self, call: Call) -> bool:
         task = self.get(call.task)

@@ -75,9 +75,10 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: Registry) -> Outgoing
     key, so that it waits for a worker that it fits, or becomes a dead job that can be seen.
     """
     other = on_failure.task
+    failed_name = call.annotated_by or call.task
     try:
         typed = tasks.read(call)
-        return on_failure.outgoing(tuple(typed.args), typed.kwargs)
+        return on_failure.outgoing(tuple(typed.args), typed.kwargs, tasks.get(failed_name))
     except Exception as error:  # A key's function is the application's code.
         log.warning(
             "the arguments of a dead job do not fit %s, and are passed on as they are: %s",
@@ -92,6 +93,7 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: Registry) -> Outgoing
         run_after=None,
         dedup_id=None,
         options=other.call_options,
+        annotated_by=failed_name,
     )
     return Outgoing(
         queue_name=on_failure.queue_name,

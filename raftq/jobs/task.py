@@ -135,12 +135,15 @@ class Task(Generic[Arguments, Result]):
         variant._overrides = overrides  # noqa: SLF001
         return variant
 
-    def _outgoing(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outgoing:
+    def _outgoing(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], failed: Definition | None = None
+    ) -> Outgoing:
+        """If this task is called as an `on_failure`, `failed` is the one whose arguments it gets."""
         task, overrides = self._definition, self._overrides
-        written = task.written(Call(task=task.name, args=list(args), kwargs=kwargs))
+        written = task.written(Call(task=task.name, args=list(args), kwargs=kwargs), failed)
         if task.on_failure is not None:
             try:
-                task.on_failure.outgoing(args, kwargs)
+                task.on_failure.outgoing(args, kwargs, failed or task)
             except (InvalidArgument, InvalidCall) as error:
                 raise InvalidCall(
                     f"the on_failure of {task.name} must take the same arguments: {error}"

@@ -21,6 +21,7 @@ import msgspec
 import pydantic
 import pytest
 from jobs_world import working
+from support.waiting import until
 
 from raftq.jobs import InvalidCall, JobFailed, Jobs
 
@@ -171,6 +172,25 @@ def test_random_values_come_back(seed):
 )
 def test_a_value_comes_back(annotation, value):
     assert repr(echoed(annotation, value)) == repr((value, value))
+
+
+def test_a_model_may_convert_its_default_to_an_equal_value():
+    model = pydantic.create_model("Rate", factor=(float, 1), fee=(Decimal, 0))
+    assert echoed(model, model()) == (model(), model())
+
+
+def test_an_on_failure_needs_no_annotations_of_its_own(create):
+    jobs, seen = create(), []
+    note = jobs.task(name="note")(lambda *args, **kwargs: seen.append((args, kwargs)))
+
+    @jobs.task(on_failure=note, reject_on=ValueError)
+    def charge(parcel: Parcel, color: Color):
+        raise ValueError("no bank")
+
+    charge.enqueue(Parcel(ID), color=Color.RED)
+    with working(jobs):
+        until(lambda: seen)
+    assert repr(seen) == repr([((Parcel(ID),), {"color": Color.RED})])
 
 
 def test_a_model_remembers_which_fields_were_set():

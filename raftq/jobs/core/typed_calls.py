@@ -20,30 +20,32 @@ from raftq.jobs.values.kinds import HINTED, PLAIN, TYPED, kind_of
 from raftq.jobs.values.reading import read_one_of
 from raftq.jobs.values.writing import write
 
+_Functions = Sequence[Callable[..., Any]]
+"""Those whose annotations apply to a call."""
+
 _Place = int | str
 """The position or the keyword of an argument."""
 
 
-def write_arguments(call: Call, function: Callable[..., Any] | None) -> Call:
-    """The call with plain JSON for its arguments. A sender without the task's code has no `function`.
+def write_arguments(call: Call, functions: _Functions) -> Call:
+    """The call with plain JSON for its arguments. A sender without the task's code has no `functions`.
 
     Raises:
         InvalidCall: An argument would not arrive as it is.
     """
-    with suppress(RecursionError):
-        if kind_of(call.args) == kind_of(call.kwargs) == PLAIN:
-            return call
+    if _is_plain(call):
+        return call
     values = _by_place(call)
     typed = []
     hinted = []
     for place, value in values.items():
         try:
             kind = kind_of(value)
-            hints = None if function is None else _hints(function, call, place)
+            hints = _hints(functions, call, place)
             if kind == TYPED:
                 values[place] = _write_checked(value, hints)
                 typed.append(place)
-            elif kind == HINTED and (hints is None or _comes_back(value, hints)):
+            elif kind == HINTED and (not hints or _comes_back(value, hints)):
                 hinted.append(place)
         except Exception as error:
             raise InvalidCall(
@@ -54,8 +56,8 @@ def write_arguments(call: Call, function: Callable[..., Any] | None) -> Call:
     return _with_values(marked, values)
 
 
-def read_arguments(call: Call, *functions: Callable[..., Any]) -> Call:
-    """The call with the values that its sender passed, by the annotations of any of these functions.
+def read_arguments(call: Call, functions: _Functions) -> Call:
+    """The call with the values that its sender passed.
 
     Raises:
         InvalidCall: The call was meant for another version of the task.
@@ -64,16 +66,23 @@ def read_arguments(call: Call, *functions: Callable[..., Any]) -> Call:
     values = _by_place(call)
     for place in [*typed, *(call.hinted_arguments or [])]:
         try:
-            hints = [hint for function in functions for hint in _hints(function, call, place)]
+            hints = _hints(functions, call, place)
             values[place] = _read_checked(values[place], hints, is_typed=place in typed)
         except Exception as error:
             raise InvalidCall(f"{_named(call, place)} does not fit: {_problem(error)}") from None
     return _with_values(call, values)
 
 
-def _write_checked(value: Any, hints: Sequence[Hint] | None) -> Any:
+def _is_plain(call: Call) -> bool:
+    try:
+        return kind_of([*call.args, *call.kwargs.values()]) == PLAIN
+    except RecursionError:
+        return False
+
+
+def _write_checked(value: Any, hints: Sequence[Hint]) -> Any:
     data = write(value)
-    if hints is None:
+    if not hints:
         check_without_annotation(value)
     else:
         check_same(value, _read_checked(_through_json(data), hints, is_typed=False))
@@ -100,8 +109,9 @@ def _through_json(data: Any) -> Any:
     return json.loads(json.dumps(data))
 
 
-def _hints(function: Callable[..., Any], call: Call, place: _Place) -> Sequence[Hint]:
-    return argument_hints(function, len(call.args), tuple(call.kwargs))[place]
+def _hints(functions: _Functions, call: Call, place: _Place) -> Sequence[Hint]:
+    shape = len(call.args), tuple(call.kwargs)
+    return [hint for function in functions for hint in argument_hints(function, *shape)[place]]
 
 
 def _by_place(call: Call) -> dict[_Place, Any]:

@@ -7,6 +7,8 @@ from datetime import datetime, time
 from enum import Enum
 from typing import Any
 
+import msgspec
+
 from raftq.jobs.values.hints import Hint
 from raftq.jobs.values.kinds import JSON_SCALARS, WRITTEN_AS_TEXT, fields_of, is_model, is_record
 from raftq.jobs.values.models import UNSET_KEY
@@ -20,6 +22,8 @@ def check_same(sent: Any, received: Any, *, is_exact: bool = True, path: str = "
     Without `is_exact`, a value may stay in its JSON form, and a time zone may become an offset.
     """
     subject = f"its field {path[1:]}" if path else "it"
+    if path and type(sent) in JSON_SCALARS and sent == received:
+        return  # Such as the default in `rate: float = 1`, which a model converts when it is read.
     if not _has_same_type(sent, received, is_in_record=is_exact and bool(path)):
         if is_exact or not _is_readable_form(sent, received):
             raise ValueError(
@@ -32,7 +36,9 @@ def check_same(sent: Any, received: Any, *, is_exact: bool = True, path: str = "
     if is_record(type(sent)):
         state = received if isinstance(received, dict) else _state(received)
         for name, item in _state(sent).items():
-            check_same(item, state.get(name), is_exact=is_exact, path=f"{path}.{name}")
+            check_same(
+                item, state.get(name, msgspec.UNSET), is_exact=is_exact, path=f"{path}.{name}"
+            )
     elif isinstance(sent, dict | list | tuple) and len(sent) == len(received):
         for item, other in zip(_parts(sent), _parts(received), strict=True):
             check_same(item, other, is_exact=is_exact, path=path)

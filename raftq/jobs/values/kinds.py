@@ -44,8 +44,8 @@ def kind_of(value: object, *, key_types: tuple[type, ...] = (str,)) -> int:
     else:
         return TYPED
     for item in items:
-        if type(item) not in JSON_SCALARS:
-            kind = max(kind, kind_of(item, key_types=key_types))
+        if type(item) not in JSON_SCALARS and (inner := kind_of(item, key_types=key_types)) > kind:
+            kind = inner
     return kind
 
 
