@@ -41,6 +41,7 @@ nav:
       - Erase a customer's data: guide/erasure.md
   - Use tasks:
       - Run tasks: guide/tasks.md
+      - Pass typed values: guide/tasks/values.md
       - Retry a task, and limit its time: guide/tasks/retries.md
       - Run a task later, or on a schedule: guide/tasks/schedules.md
       - Enqueue many jobs, or after a commit: guide/tasks/batches.md

@@ -296,7 +296,7 @@ class Conflict(RaftqError):
 
 
 class InvalidCall(InvalidArgument, TypeError):
-    """The arguments do not fit the task's signature, or are not plain JSON; nothing was enqueued."""
+    """The arguments do not fit the task's signature, or would not arrive as they are; nothing was enqueued."""
 
     code = 61
 
