@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import os
 import threading
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
 from functools import partial
@@ -74,6 +75,9 @@ class HandlerRunner:
         self._awaited: set[asyncio.Task[Any]] = set()
         """The tasks that run the async parts of jobs on threads."""
         self._is_closed = False
+        self._ended: deque[tuple[asyncio.Future[Outcome], Outcome]] = deque()
+        """Outcomes on their way to the client's thread."""
+        self._is_resolving_soon = False
         self._thread_spans: dict[BaseMessage, Any] = {}
         """The spans of running plain functions, which cannot be cancelled."""
         self._is_async = is_async(handler)
@@ -201,33 +205,60 @@ class HandlerRunner:
             self._report(outcome, self.call_here(job))
 
     def _report(self, outcome: asyncio.Future[Outcome], reason: Outcome) -> None:
-        with suppress(RuntimeError):  # It was abandoned, and the client's loop has closed.
-            outcome.get_loop().call_soon_threadsafe(_resolve, outcome, reason)
+        """Handlers that end together wake the client's thread once."""
+        self._ended.append((outcome, reason))
+        if not self._is_resolving_soon:
+            self._is_resolving_soon = True
+            with suppress(RuntimeError):  # It was abandoned, and the client's loop has closed.
+                outcome.get_loop().call_soon_threadsafe(self._resolve_ended)
+
+    def _resolve_ended(self) -> None:
+        """Clear the flag first. Otherwise an outcome that is added meanwhile could stay behind."""
+        self._is_resolving_soon = False
+        for _ in range(len(self._ended)):
+            outcome, reason = self._ended.popleft()
+            if not outcome.done():
+                outcome.set_result(reason)
 
     def call_here(self, job: Job) -> Outcome:
         """Run a plain handler on the calling thread."""
-        steps = AsyncSteps(lambda: self._loop, self._awaited, limit=partial(self._limited, job))
-        enter_async = steps.enter if self._allows_async_middleware else None
         try:
-            with _span(job.message) as span, ExitStack() as stack:
+            with _span(job.message) as span:
                 if span is not None:
                     self._thread_spans[job.message] = span
                     tracing.name_task(span, job.name)
-                stack.enter_context(around_job(self._handler, job.message, job.report))
-                self._middleware.enter(stack, job.message, enter_async)
-                stack.push(self._end_fork)
-                self._call_plain(job, steps)
+                with around_job(self._handler, job.message, job.report):
+                    if self._middleware.middleware:
+                        self._call_in_middleware(job)
+                    else:
+                        self._call_plain(job, None)
         except BaseException as error:
             return self._outcome(job, error)
         finally:
             self._thread_spans.pop(job.message, None)
         return self._outcome(job, None)
 
-    def _call_plain(self, job: Job, steps: AsyncSteps) -> None:
+    def _call_in_middleware(self, job: Job) -> None:
+        steps = self._async_steps(job)
+        enter_async = steps.enter if self._allows_async_middleware else None
+        with ExitStack() as stack:
+            self._middleware.enter(stack, job.message, enter_async)
+            self._call_plain(job, steps)
+
+    def _call_plain(self, job: Job, steps: AsyncSteps | None) -> None:
         """Keep this a frame of its own: freezegun gives real time to code near `threading`'s."""
-        result = self._handler(job.message)
-        if inspect.isawaitable(result):  # A lambda or decorator around an async function.
-            steps.finish(result)
+        try:
+            result = self._handler(job.message)
+            # A lambda or decorator around an async function returns an awaitable.
+            if result is not None and inspect.isawaitable(result):
+                (steps or self._async_steps(job)).finish(result)
+        except BaseException as error:
+            self._end_fork(None, error, None)
+            raise
+        self._end_fork(None, None, None)
+
+    def _async_steps(self, job: Job) -> AsyncSteps:
+        return AsyncSteps(lambda: self._loop, self._awaited, limit=partial(self._limited, job))
 
     async def _call_async(self, job: Job) -> Outcome:
         try:
@@ -298,11 +329,6 @@ def _cancel(tasks: Iterable[asyncio.Task[Any]]) -> None:
     for task in tasks:
         if not task.cancelling():
             task.cancel()
-
-
-def _resolve(outcome: asyncio.Future[Outcome], reason: Outcome) -> None:
-    if not outcome.done():
-        outcome.set_result(reason)
 
 
 def _exit_fork(error: BaseException | None) -> None:

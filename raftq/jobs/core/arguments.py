@@ -38,15 +38,24 @@ def misfit_behind(error: BaseException, task: Declaration, call: Call) -> str | 
 def _misfit(
     function: Callable[..., Any], task: Declaration, call: Call, *, may_lack_arguments: bool
 ) -> str | None:
+    positional = len(call.args) + task.takes_context
+    problem = _binding_error(function, positional, tuple(call.kwargs), may_lack_arguments)
+    return problem and f"{task.name!r} does not take this call: {problem}"
+
+
+@lru_cache(256)
+def _binding_error(
+    function: Callable[..., Any], positional: int, keywords: tuple[str, ...], is_partial: bool
+) -> str | None:
+    """Binding is slow, and depends only on the number and the names of the arguments."""
     signature = _own_signature(function)
     if signature is None:
         return None
-    context = [None] if task.takes_context else []
-    bind = signature.bind_partial if may_lack_arguments else signature.bind
+    bind = signature.bind_partial if is_partial else signature.bind
     try:
-        bind(*context, *call.args, **call.kwargs)
+        bind(*[None] * positional, **dict.fromkeys(keywords))
     except TypeError as error:
-        return f"{task.name!r} does not take this call: {str(error)[:200]}"
+        return str(error)[:200]
     return None
 
 
