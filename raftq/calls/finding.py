@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 
 from raftq.calls.format import Call
 from raftq.calls.ids import JobId, not_found
-from raftq.calls.records import RESULTS_LOG, Record, logs_for, read_records, telling_record
+from raftq.calls.records import Record, logs_for, read_records, telling_record
 from raftq.calls.scan import JobScan, Leg, legs_of
-from raftq.calls.seen import STATES, Place, SeenJob, in_own_queue
+from raftq.calls.seen import RESULTS_LOG, STATES, Place, SeenJob, in_own_queue, state_of
 from raftq.client.client import AsyncClient
 from raftq.client.held import Detail, Held, HeldMessages
 from raftq.client.results import DEFAULT_SUBSCRIPTION
@@ -209,7 +209,7 @@ class JobFinder:
         copies.sort(key=lambda job: job.held.message.timestamp, reverse=True)
         for job in copies:
             detail = await messages.detail_at(job.place.partition, job.place.offset)
-            if detail.reason != "duplicate":
+            if state_of(detail) != "discarded":
                 return job
         return next(iter(copies), None)
 

@@ -4,6 +4,7 @@
 """
 
 import json
+import re
 from contextlib import suppress
 from typing import Final
 
@@ -12,6 +13,9 @@ import msgspec
 from raftq.calls.format import Call, MalformedTask, decode
 
 ATTEMPTS_SPENT: Final = "attempts spent"
+
+_FIRST_FIELD: Final = re.compile(rb'\s*\{\s*"task"\s*:\s*("(?:[^"\\]|\\.)*")')
+_SEARCHED_BYTES: Final = 1_024
 
 
 class _CeleryHeaders(msgspec.Struct):
@@ -47,6 +51,15 @@ def task_name(body: bytes) -> str | None:
         return name
     call = call_in(body)
     return None if call is None else call.task
+
+
+def listed_task(body: bytes) -> str | None:
+    """The printable name for a list of messages. Any JSON that begins with "task", such as a result, has one."""
+    name = task_name(body)
+    if name is None and (found := _FIRST_FIELD.match(body, 0, _SEARCHED_BYTES)):
+        with suppress(ValueError):
+            name = json.loads(found[1])
+    return name if name and name.isprintable() else None
 
 
 def cause_of_death(call: Call | None, reason: str, failures: int) -> str:

@@ -11,12 +11,9 @@ from typing import Any, Final
 import msgspec
 
 from raftq.calls.ids import JobId
-from raftq.calls.seen import Place
+from raftq.calls.seen import RESULTS_LOG, Place
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound
-
-RESULTS_LOG: Final = "raftq-results"
-"""It follows the application's prefix."""
 
 _STATES: Final = {"acked": "succeeded", "SUCCESSFUL": "succeeded", "dead": "dead", "FAILED": "dead"}
 

@@ -14,6 +14,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.held import HeldMessages
 from raftq.client.message import BaseMessage
 from raftq.client.options import OFFSET_MAX
+from raftq.client.stored import read_stored
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound, QueueNotFound
 from raftq.ids import GENERATION_OFFSETS
 
@@ -46,21 +47,15 @@ async def find_job(client: AsyncClient, text: str, queue: str | None) -> Story:
     return await finder.by_id(job.id)
 
 
-async def find_message(
-    client: AsyncClient, queue: str, name: Name, partition: int | None = None
-) -> Named:
-    """A message of a queue. `partition` is that of a bare offset. Raises: RaftqError."""
+async def find_message(client: AsyncClient, queue: str, name: Name) -> Named:
+    """A message of a queue. Raises: RaftqError."""
     if isinstance(name, SqsId):
         return await _with_sqs_id(client, queue, name.text)
     if isinstance(name, NamedPosition):
         check_queue(name, queue)
-        if name.partition is not None:
-            return name.partition, name.offset
-        if partition is None and (await client.get_queue(queue)).partitions > 1:
-            raise InvalidArgument(
-                f"queue {queue!r} has several partitions; write PARTITION/OFFSET, such as 0/{name.offset}"
-            )
-        return partition or 0, name.offset
+        if name.partition is None:
+            raise InvalidArgument(f"an offset needs its partition, as in 0/{name.offset}")
+        return name.partition, name.offset
     finder = JobFinder(client)
     if isinstance(name, JobId) and name.queue == queue and (job := await finder.at_id(name)):
         return job.held.receipt
@@ -73,6 +68,18 @@ async def find_message(
             f"queue {queue!r} no longer has this job's message; try `raftq job show {story.id}`"
         )
     return job.held.receipt
+
+
+async def find_past_position(client: AsyncClient, queue: str, name: Name) -> tuple[int, int]:
+    """For a history, which outlasts a message and needs no right to receive it. Raises: RaftqError."""
+    if isinstance(name, JobId) and name.queue == queue:
+        stored = None
+        with suppress(AccessDenied, QueueNotFound):
+            stored = await read_stored(client, queue, partition=name.partition, offset=name.offset)
+        if stored is None:
+            return name.partition, name.offset
+    partition, offset, *_ = await find_message(client, queue, name)
+    return partition, offset
 
 
 def check_queue(name: NamedPosition | JobId, queue: str) -> None:

@@ -5,15 +5,17 @@ from typing import Final, NamedTuple
 
 from raftq.calls.format import Call, call_id_at
 from raftq.calls.ids import JobId
-from raftq.calls.reading import cause_of_death
+from raftq.calls.reading import call_in, cause_of_death
 from raftq.client.held import Detail, Held
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
-from raftq.client.results import Attempt
+from raftq.client.results import Attempt, DeadLetter
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 """Those of a job that its queue still holds."""
 WAITING: Final = ("ready", "scheduled", "retrying")
+RESULTS_LOG: Final = "raftq-results"
+"""The name of an application's log of results, after its prefix."""
 DEAD_HEADER: Final = "raftq-dead-"
 
 _NAMES: Final = {"delayed": "scheduled", "in_flight": "running", "acked": "succeeded"}
@@ -137,6 +139,20 @@ def forwarded(call: Call, held: Held, origin: Place) -> SeenJob:
         error=str(headers.get(DEAD_HEADER + "error", "")),
     )
     return SeenJob(call, held, origin, detail)
+
+
+def job_id_of(message: BaseMessage | DeadLetter) -> JobId | None:
+    """The id of the job at the message's own position, if it is a job."""
+    call = call_in(message.body)
+    if call is None or message.queue.endswith(RESULTS_LOG):
+        return None
+    place = Place(message.queue, message.partition, message.offset)
+    return JobId.at(call, call_id_at(call, place, message.timestamp), **place._asdict())
+
+
+def cause_of_letter(letter: DeadLetter) -> str:
+    uncounted = sum(each.outcome == "released" for each in letter.attempts)
+    return cause_of_death(call_in(letter.body), letter.reason, letter.delivery_count - uncounted)
 
 
 def value_text(value: object) -> str:

@@ -7,7 +7,6 @@
 - `transport/`: URLs, connections, routing, retries and sessions.
 - `sharing`: concurrent calls share a request.
 - `message`, `options`, `results`: received messages, arguments and administrative results.
-- `task_names`: the task that a message calls, for lists of dead letters.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
 - `partitions`: batch-level access for connectors. `ports`: the clock, network and randomness.
 - `compat/`, `scaling`: released import paths and pickles, and the errors of older nodes.

@@ -214,17 +214,3 @@ def read_start(text: str) -> Any:
     if (word := normalize_choice(text)) in {"earliest", "latest"}:
         return word
     return int(text) if text.isdecimal() else parse_timestamp(text)
-
-
-def read_positions(texts: list[str]) -> list[tuple[int, int]]:
-    """Parse message positions of the form PARTITION/OFFSET.
-
-    Raises: typer.BadParameter.
-    """
-    positions = []
-    for text in texts:
-        partition, _, offset = text.partition("/")
-        if not (partition.isdecimal() and offset.isdecimal()):
-            raise typer.BadParameter(f"{text!r} must be PARTITION/OFFSET, like 0/17")
-        positions.append((int(partition), int(offset)))
-    return positions

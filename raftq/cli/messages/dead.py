@@ -1,13 +1,26 @@
 """`raftq dead`: list, inspect, redrive and purge dead letters."""
 
 from collections import Counter
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
 
+from raftq.calls.finding import JobFinder
+from raftq.calls.names import NamedPosition
+from raftq.calls.reading import ATTEMPTS_SPENT, call_in, listed_task
+from raftq.calls.resolving import find_message
+from raftq.calls.seen import arguments_text, cause_of_letter, job_id_of
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
+from raftq.cli.framework.message_names import (
+    NAMES_HELP,
+    MessageArgument,
+    find_messages,
+    message_or_offset,
+    read_names,
+)
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
@@ -15,7 +28,6 @@ from raftq.cli.framework.options import (
     QueueArgument,
     ServerOptions,
     SubscriptionOption,
-    read_positions,
 )
 from raftq.cli.framework.output import (
     bytes_fields,
@@ -26,8 +38,9 @@ from raftq.cli.framework.output import (
     print_text,
 )
 from raftq.cli.framework.tables import print_table
-from raftq.client.results import DeadLetter
-from raftq.client.task_names import reached_task_limit, task_name
+from raftq.client.client import AsyncClient
+from raftq.client.results import DeadLetter, Redriven
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.parsing import normalize_choice
 from raftq.plurals import counted
 
@@ -59,7 +72,7 @@ def list_dead_letters(
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """List dead letters, without their bodies. Django tasks are named. Nothing is consumed.
+    """List dead letters, without their bodies. Tasks are named. Nothing is consumed.
 
     ```
     raftq dead list orders
@@ -80,6 +93,11 @@ def list_dead_letters(
         print_text(f"{name} has no dead letters")
         return
     rows = [_dead_letter_map(letter, with_body=False) for letter in letters]
+    spent = [
+        row for row in rows if row["reason"] == "rejected" and row.get("cause") == ATTEMPTS_SPENT
+    ]
+    for row in spent:
+        row["reason"] = f"rejected ({ATTEMPTS_SPENT})"
     task = ["task"] if any("task" in row for row in rows) else []
     fields = ["partition", "offset", *task, "reason", "delivery_count", "error"]
     print_table(
@@ -88,22 +106,25 @@ def list_dead_letters(
     )
     reasons = Counter(letter.reason for letter in letters)
     print_text(", ".join(f"{name}: {count}" for name, count in sorted(reasons.items())))
-    exhausted = sum(
-        reached_task_limit(each.body, each.reason, each.delivery_count) for each in letters
-    )
-    if exhausted:
-        print_text(f"{exhausted} of the rejected had reached their task's own delivery_limit")
+    if spent:
+        print_text(f"{len(spent)} of the rejected had reached their task's own delivery_limit")
 
 
 @app.command()
 def peek(
     name: QueueArgument,
+    message: MessageArgument = None,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
     limit: LimitOption = 1,
     reason: ReasonOption = None,
     partition: PartitionOption = None,
     offset: Annotated[
-        int | None, typer.Option(help="Start at this offset. Needs --partition.", min=0)
+        str | None,
+        typer.Option(
+            "--offset",
+            metavar="OFFSET",
+            help="Start at this offset of --partition, or at this message.",
+        ),
     ] = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -113,24 +134,34 @@ def peek(
     ```
     raftq dead peek orders
     raftq dead peek orders --limit 10 --json
-    raftq dead peek orders --partition 0 --offset 17
+    raftq dead peek orders 0/17
     ```
     """
-    if offset is not None and partition is None:
-        raise typer.BadParameter("an offset needs --partition")
-    letters = with_client(
-        servers,
-        lambda client: client.dead_letters(
+    text = message_or_offset(message, offset)
+    named = None if text is None else read_names([text], partition)[0]
+    is_exact = message is not None or not isinstance(named, NamedPosition | None)
+
+    async def read(client: AsyncClient) -> list[dict[str, Any]]:
+        number, first = partition, 0
+        if named is not None:
+            number, first, *_ = await find_message(client, name, named)
+        letters = await client.dead_letters(
             name,
             subscription=subscription,
             reason=reason,
-            limit=limit,
-            partition=partition,
-            after_offset=offset - 1 if offset is not None else None,
-        ),
-    )
-    for letter in letters:
-        shown = _dead_letter_map(letter, with_body=True)
+            limit=1 if is_exact else limit,
+            partition=number,
+            after_offset=first - 1 if first else None,
+        )
+        if is_exact and [each.offset for each in letters] != [first]:
+            raise InvalidArgument(f"queue {name!r} has no such dead letter at {number}/{first}")
+        finder = JobFinder(client)
+        return [
+            _dead_letter_map(letter, with_body=True) | await _job_fields(finder, letter)
+            for letter in letters
+        ]
+
+    for shown in with_client(servers, read):
         if as_json:
             print_json(shown)
         else:
@@ -142,7 +173,7 @@ def redrive(
     name: QueueArgument,
     positions: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[PARTITION/OFFSET]...", help="Only these.  [default: all]"),
+        typer.Argument(metavar="[MESSAGE]...", help=f"Only these: {NAMES_HELP}  [default: all]"),
     ] = None,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
     reason: ReasonOption = None,
@@ -161,17 +192,19 @@ def redrive(
     raftq dead redrive orders 0/17 0/18
     ```
     """
-    done = with_client(
-        servers,
-        lambda client: client.redrive(
+    names = read_names(positions or [], partition)
+
+    async def redrive_chosen(client: AsyncClient) -> Redriven:
+        return await client.redrive(
             name,
             subscription=subscription,
             reason=reason,
             partition=partition,
-            offsets=read_positions(positions) if positions else None,
+            offsets=await find_messages(client, name, names) if names else None,
             dry_run=dry_run,
-        ),
-    )
+        )
+
+    done = with_client(servers, redrive_chosen)
     if as_json:
         print_json(
             {
@@ -212,6 +245,19 @@ def purge(
     print_result(as_json, text, name=name, subscription=subscription, purged=purged)
 
 
+async def _job_fields(finder: JobFinder, letter: DeadLetter) -> dict[str, str]:
+    """A job's readable arguments, and its traceback if one is stored."""
+    call, job_id = call_in(letter.body), job_id_of(letter)
+    if call is None or job_id is None:
+        return {}
+    fields = {"arguments": f"({arguments_text(call)})"}
+    with suppress(RaftqError):
+        record = (await finder.by_id(job_id)).record
+        if record is not None and record.trace:
+            fields["traceback"] = record.trace
+    return fields
+
+
 def _show(letter: dict[str, Any]) -> None:
     """Print one dead letter as text."""
     for field, value in letter.items():
@@ -219,6 +265,10 @@ def _show(letter: dict[str, Any]) -> None:
             print_text("history:")
             for attempt in value:
                 print_text(f"  {_attempt_text(attempt)}")
+        elif field == "traceback":
+            print_text("traceback:")
+            for line in value.rstrip().split("\n"):
+                print_text(f"  {line}")
         elif field in ("died_at", "timestamp"):
             print_text(f"{field}: {iso(value)}")
         else:
@@ -246,8 +296,11 @@ def _dead_letter_map(letter: DeadLetter, *, with_body: bool) -> dict[str, Any]:
         "timestamp": letter.timestamp,
         **bytes_fields("key", letter.key),
     }
-    if task := task_name(letter.body):
+    if task := listed_task(letter.body):
         shown["task"] = task
+    if job_id := job_id_of(letter):
+        shown["job"] = str(job_id)
+        shown["cause"] = cause_of_letter(letter)
     if with_body:
         shown["headers"] = headers_map(letter.headers)
         shown["history"] = [asdict(attempt) for attempt in letter.attempts]

@@ -24,6 +24,7 @@ from raftq.cli.framework.output import iso, plain, print_json, print_text, print
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
 from raftq.errors import AccessDenied, RaftqError
+from raftq.plurals import counted
 
 app = App(help="Show, list, retry and cancel the jobs of raftq.jobs and Django.")
 
@@ -228,7 +229,7 @@ def _mend(
         return
     print_text(_summary(mending))
     if mending.missed:
-        print_text(f"left {_count(mending.missed)} that a worker or someone else had taken")
+        print_text(f"left {counted(mending.missed, 'job')} that a worker or someone else had taken")
     for job_id, state in skipped.items():
         why = "its queue no longer has it" if state in ACTS_ON[action] else f"its state is {state}"
         print_text(f"left {job_id}: {why}")
@@ -241,11 +242,7 @@ def _mend(
 def _summary(mending: Mending) -> str:
     verb = f"would {mending.action}" if mending.dry_run else _DONE[mending.action]
     tasks = f" of {', '.join(sorted(mending.by_task))}" if mending.by_task else ""
-    return f"{verb} {_count(mending.changed)}{tasks}"
-
-
-def _count(jobs: int) -> str:
-    return "1 job" if jobs == 1 else f"{jobs} jobs"
+    return f"{verb} {counted(mending.changed, 'job')}{tasks}"
 
 
 def _print_jobs(jobs: list[SeenJob]) -> None:

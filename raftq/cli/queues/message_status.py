@@ -1,32 +1,26 @@
 """`raftq queue status`: what has become of single messages."""
 
 from dataclasses import asdict
-from typing import Annotated
-
-import typer
 
 from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     JsonOption,
     QueueArgument,
     ServerOptions,
     SubscriptionOption,
-    read_positions,
 )
 from raftq.cli.framework.output import print_json
 from raftq.cli.framework.tables import print_table
-from raftq.client.results import DEFAULT_SUBSCRIPTION
+from raftq.client.administration.positions import Named
+from raftq.client.client import AsyncClient
+from raftq.client.results import DEFAULT_SUBSCRIPTION, MessageStatus
 
 
 def status(
     name: QueueArgument,
-    positions: Annotated[
-        list[str],
-        typer.Argument(
-            metavar="PARTITION/OFFSET...", help="Positions of the messages, from their receipts."
-        ),
-    ],
+    positions: MessagesArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
@@ -40,12 +34,15 @@ def status(
     raftq queue status orders 0/17 --json | jq -r .state
     ```
     """
-    chosen = read_positions(positions)
-    statuses = with_client(
-        servers, lambda client: client.message_status(name, chosen, subscription=subscription)
-    )
+    names = read_names(positions)
+
+    async def look_up(client: AsyncClient) -> list[tuple[Named, MessageStatus]]:
+        chosen = await find_messages(client, name, names)
+        statuses = await client.message_status(name, chosen, subscription=subscription)
+        return list(zip(chosen, statuses, strict=True))
+
     rows = []
-    for (partition, offset), found in zip(chosen, statuses, strict=True):
+    for (partition, offset, *_), found in with_client(servers, look_up):
         if as_json:
             print_json({"partition": partition, "offset": offset, **asdict(found)})
         deliveries = found.delivery_count or ""

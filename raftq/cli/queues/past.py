@@ -6,7 +6,11 @@ from typing import Annotated, Final, TypeVar
 
 import typer
 
-from raftq.cli.framework.connect import advised, connected
+from raftq.calls.ids import JobId
+from raftq.calls.names import Name, NamedPosition
+from raftq.calls.resolving import check_queue, find_past_position
+from raftq.cli.framework.connect import advised, connected, with_client
+from raftq.cli.framework.message_names import MessageArgument, message_or_offset, read_name
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     JsonOption,
@@ -202,9 +206,23 @@ def _described(standing: Standing) -> str:
     return ", ".join(parts)
 
 
+def _position(queue: str, named: Name, servers: ServerOptions | None) -> tuple[int | None, int]:
+    """Without `servers`, the history is read from files."""
+    if servers is not None and not isinstance(named, NamedPosition):
+        return with_client(servers, lambda client: find_past_position(client, queue, named))
+    if not isinstance(named, NamedPosition | JobId):
+        raise typer.BadParameter("only a cluster can look up this id; with --data, give a position")
+    check_queue(named, queue)
+    return named.partition, named.offset
+
+
 def history(
     name: QueueArgument,
-    offset: Annotated[int, typer.Option("--offset", min=0, help="Offset of the message.")],
+    message: MessageArgument = None,
+    offset: Annotated[
+        str | None,
+        typer.Option("--offset", metavar="OFFSET", help="The message, in place of the argument."),
+    ] = None,
     partition: PartitionOption = None,
     subscription: OneSubscriptionOption = None,
     data: DataOption = None,
@@ -216,21 +234,25 @@ def history(
     With --json, one line per event.
 
     ```
-    raftq queue history orders --offset 17
+    raftq queue history orders 0/17
     raftq queue history orders --offset 17 --partition 2 --json
     raftq queue history orders --offset 17 --data raftq-data/n1
     ```
     """
+    text = message_or_offset(message, offset)
+    if text is None:
+        raise typer.BadParameter("name a message, such as 0/17, or give its --offset")
+    partition, number = _position(name, read_name(text, partition), None if data else servers)
     events = _query(
         servers,
         data,
-        lambda source, told: read_history(source, name, offset, partition=partition, told=told),
+        lambda source, told: read_history(source, name, number, partition=partition, told=told),
     )
     if subscription is not None:
         events = [each for each in events if each.subscription in {None, subscription}]
     if as_json:
         for event in events:
-            print_json({"name": name, "offset": offset, **event.to_map()})
+            print_json({"name": name, "offset": number, **event.to_map()})
         return
     for event in events:
         entry = "" if event.index is None else str(event.index)

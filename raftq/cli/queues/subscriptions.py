@@ -5,13 +5,13 @@ from typing import Annotated
 import typer
 
 from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DURATION,
     JsonOption,
     QueueArgument,
     ServerOptions,
-    read_positions,
     read_start,
 )
 from raftq.cli.framework.output import print_json, print_result, print_text, print_warning
@@ -78,12 +78,7 @@ def unsubscribe(
 
 def cancel(
     name: QueueArgument,
-    positions: Annotated[
-        list[str],
-        typer.Argument(
-            metavar="PARTITION/OFFSET...", help="Positions of the messages, from their receipts."
-        ),
-    ],
+    positions: MessagesArgument,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
     ready: Annotated[
@@ -102,8 +97,12 @@ def cancel(
     raftq queue cancel exports 2/40 --ready
     ```
     """
-    chosen = read_positions(positions)
-    cancelled = with_client(servers, lambda client: client.cancel(name, chosen, ready=ready))
+    chosen = read_names(positions)
+
+    async def cancel_chosen(client: AsyncClient) -> int:
+        return await client.cancel(name, await find_messages(client, name, chosen), ready=ready)
+
+    cancelled = with_client(servers, cancel_chosen)
     text = f"cancelled {cancelled} of {counted(len(chosen), 'message')} of {name}"
     print_result(as_json, text, name=name, cancelled=cancelled)
 

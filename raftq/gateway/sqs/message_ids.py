@@ -1,9 +1,8 @@
 """A message's MessageId and SequenceNumber, which follow from its position."""
 
 from contextlib import suppress
-from hashlib import blake2b
-from uuid import UUID
 
+from raftq.calls.names import sqs_id_at
 from raftq.client.message import BaseMessage
 from raftq.errors import AccessDenied, QueueNotFound
 from raftq.gateway.federation import partition_name
@@ -14,12 +13,9 @@ from raftq.gateway.sqs.sqs_queue import SqsQueue
 
 def message_id(queue: SqsQueue, partition: object, offset: object) -> str:
     """Derived from the position, so that native messages have one and duplicates share theirs."""
-    return _id_at(f"{queue.name} {queue.id} {queue.setting('CreatedTimestamp')}", partition, offset)
-
-
-def _id_at(queue: str, partition: object, offset: object) -> str:
-    position = f"{queue} {partition} {offset}".encode()
-    return str(UUID(bytes=blake2b(position, digest_size=16).digest(), version=4))
+    return sqs_id_at(
+        f"{queue.name} {queue.id} {queue.setting('CreatedTimestamp')}", partition, offset
+    )
 
 
 def sequence_number(partition: int, offset: int) -> str:
@@ -30,7 +26,7 @@ async def original_id(call: SqsCall, queue: SqsQueue, message: BaseMessage) -> s
     """The message's id. A dead letter keeps its first one; that of a native queue, while the queue exists."""
     headers = message.headers
     if len(first := str(headers.get(DEAD + "first-position", "")).rsplit(" ", 2)) == 3:
-        return _id_at(first[0], partition_name(message, first[1]), first[2])
+        return sqs_id_at(first[0], partition_name(message, first[1]), first[2])
     if DEAD + "offset" in headers:
         with suppress(QueueNotFound, AccessDenied):
             source = await call.cache.get(call.client, str(headers.get(DEAD + "queue")))

@@ -3,10 +3,13 @@
 import asyncio
 from typing import Any, Final
 
+from raftq.calls.names import NamedPosition, parse_name
+from raftq.calls.resolving import find_past_position
 from raftq.client.transport.url import parse_url
 from raftq.errors import AccessDenied, Busy, Timeout
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.jobs import found_in_time
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.past.cluster import Cluster
@@ -27,7 +30,14 @@ class ReplayLimiter:
         context = await queue_context(visit, params)
         if not visit.user.may("audit"):
             raise AccessDenied("message history reads the log, which needs the audit permission")
-        partition, offset = integer(params, "partition") or 0, integer(params, "offset")
+        partition, offset = integer(params, "partition") or 0, None
+        if text := params.get("offset", "").strip():
+            name = parse_name(text)
+            if isinstance(name, NamedPosition) and name.partition is None:
+                name = name._replace(partition=partition)
+            partition, offset = await found_in_time(
+                find_past_position(visit.client, params["name"], name)
+            )
         events: list[dict[str, Any]] = []
         if offset is not None:
             if self._slots.locked():

@@ -1,16 +1,16 @@
 """The Jobs page, the list of a task's jobs, the page of one job, and their buttons."""
 
 import asyncio
+from collections.abc import Awaitable
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from raftq.calls.census import Census, TaskCount
 from raftq.calls.finding import Story
 from raftq.calls.mending import ACTS_ON, Action, Mending
-from raftq.calls.records import RESULTS_LOG
 from raftq.calls.resolving import find_job
 from raftq.calls.scan import Cursor, JobScan, Listing, Selection
-from raftq.calls.seen import STATES
+from raftq.calls.seen import RESULTS_LOG, STATES
 from raftq.client.administration.stats import QueueStats
 from raftq.errors import InvalidArgument, JobNotFound, RaftqError
 from raftq.gateway.ui import pages
@@ -21,10 +21,12 @@ from raftq.security.permissions import SYSTEM_QUEUES
 
 TASKS_SHOWN: Final = 200
 JOBS_PER_PAGE: Final = 50
-FIND_SECONDS: Final = 10.0
+_FIND_SECONDS: Final = 10.0
 _LIST_SECONDS: Final = 3.0
 _LIVE_MESSAGES_MAX: Final = 2_000
 """A page that has read more does not refresh itself, which would keep the gateway busy."""
+
+_Found = TypeVar("_Found")
 
 
 async def overview(visit: Visit, params: Params) -> Context:
@@ -135,11 +137,18 @@ async def job(visit: Visit, params: Params) -> Context:
 
 
 async def _find(visit: Visit, params: Params) -> Story:
+    return await found_in_time(
+        find_job(visit.client, params.get("id", ""), params.get("queue") or None)
+    )
+
+
+async def found_in_time(search: Awaitable[_Found]) -> _Found:
+    """Limit a search for an id without a position. Raises: JobNotFound."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(FIND_SECONDS):
-            return await find_job(visit.client, params.get("id", ""), params.get("queue") or None)
+        async with asyncio.timeout(_FIND_SECONDS):
+            return await search
     raise JobNotFound(
-        f"the job was not found within {FIND_SECONDS:g} s; `raftq job show` searches without a limit"
+        f"the id was not found within {_FIND_SECONDS:g} s; `raftq job show` searches without a limit"
     )
 
 

@@ -1,33 +1,30 @@
 """Lists, searches, finds, sends and cancels messages. Only the last two change the queue."""
 
-import asyncio
 import re
-import time
 from collections.abc import Awaitable, Callable
-from itertools import islice, zip_longest
 from typing import Final
 from urllib.parse import urlencode
 from uuid import uuid4
 
+from raftq.calls.names import NamedPosition, SqsId, parse_name
+from raftq.calls.resolving import find_message, recent_position
 from raftq.client.browse import FINISHED, RETRYING, WAITING, Browser, Page, Peeked, Position
 from raftq.client.options import MessageOptions
 from raftq.client.results import DEFAULT_SUBSCRIPTION
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, JobNotFound
 from raftq.gateway.sqs.message_ids import message_id, original_id
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui import dead_letters, matching, pages
 from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.jobs import found_in_time
 from raftq.gateway.ui.queue_settings import type_of
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.ids import GENERATION_OFFSETS
 from raftq.limits import MIB
 from raftq.parsing import parse_duration
 
 MAX_SEND_FORM_BYTES: Final = MIB
 FOUND_BODY_BYTES: Final = MIB
-MAX_IDS_TRIED: Final = 200_000
-_ID_SECONDS: Final = 2.0
 
 VIEWS: Final = {
     "waiting": ("Waiting", WAITING),
@@ -46,9 +43,7 @@ _Matcher = Callable[[Peeked], Awaitable[bool]]
 
 def _position(text: str, queue: SqsQueue) -> Position:
     if (match := _POSITION.fullmatch(text)) is None:
-        raise InvalidArgument(
-            f"{text!r:.60} is neither an SQS message id nor a partition and offset such as 0:42"
-        )
+        raise InvalidArgument(f"{text!r:.60} is not a partition and offset such as 0:42")
     if int(match[1]) >= queue.partitions:
         raise InvalidArgument(f"queue {queue.name!r} has no partition {match[1]}")
     return Position(int(match[1]), int(match[2]))
@@ -68,7 +63,7 @@ async def page(visit: Visit, params: Params) -> Context:
     context = await pages.queue_context(visit, params)
     queue, totals = await visit.call.queue(params["name"]), context["totals"]
     subscription, text = context["subscription"], params.get("q", "")
-    wanted = params.get("id", "").strip().lower()
+    wanted = params.get("id", "").strip()
     partition, offset = integer(params, "partition"), integer(params, "offset")
     only_dead = totals["own_dead"] and not totals["depth"]
     view = params.get("view", "log" if offset is not None else "dead" if only_dead else "waiting")
@@ -78,7 +73,7 @@ async def page(visit: Visit, params: Params) -> Context:
     if wanted:
         try:
             found = await _find(visit, queue, subscription, wanted, start)
-        except InvalidArgument as error:
+        except (InvalidArgument, JobNotFound) as error:
             found, context["error"] = Page([]), str(error)
     else:
         found = await Browser(visit.client, queue.name, subscription).search(
@@ -115,14 +110,17 @@ async def page(visit: Visit, params: Params) -> Context:
 async def _find(
     visit: Visit, queue: SqsQueue, subscription: str, wanted: str, start: Position
 ) -> Page:
-    """The message with an SQS id, or at a position. A search for an id continues from `start`."""
+    """The message with any name. A search for an SQS id continues from `start`."""
     browser, everything = Browser(visit.client, queue.name, subscription), VIEWS["log"][1]
-    if not _MESSAGE_ID.fullmatch(wanted):
-        position: Position | None = _position(
-            f"0:{wanted}" if wanted.isdecimal() else wanted, queue
-        )
-    else:
+    name = parse_name(wanted)
+    if isinstance(name, SqsId):
+        wanted = name.text
         position = None if any(start) else await _recent_position(visit, queue, wanted)
+    else:
+        if isinstance(name, NamedPosition):
+            name = name._replace(partition=name.partition or 0)
+        partition, offset, *_ = await found_in_time(find_message(visit.client, queue.name, name))
+        position = _position(f"{partition}:{offset}", queue)
     if position is not None:
         page = await browser.search(
             position,
@@ -149,28 +147,11 @@ async def _find(
 
 
 async def _recent_position(visit: Visit, queue: SqsQueue, wanted: str) -> Position | None:
-    """An id is a hash of a position, so the newest messages can be tried without reading them."""
     [stats] = await visit.client.queue_stats(queue.name)
     if stats.unavailable_partitions:
         return None
-    rows = (await visit.client.describe_queue(queue.name)).partitions
-    newest_first = zip_longest(
-        *(
-            islice(range(row.next_offset - 1, -1, -1), row.next_offset % GENERATION_OFFSETS)
-            for row in rows
-        )
-    )
-    tried, deadline = 0, time.monotonic() + _ID_SECONDS
-    for offsets in newest_first:
-        for row, offset in zip(rows, offsets, strict=True):
-            if offset is not None and message_id(queue, row.partition, offset) == wanted:
-                return Position(row.partition, offset)
-            tried += 1
-            if tried % 1000 == 0:
-                if tried >= MAX_IDS_TRIED or time.monotonic() > deadline:
-                    return None
-                await asyncio.sleep(0)
-    return None
+    found = await recent_position(visit.client, queue.name, wanted)
+    return None if found is None else Position(*found)
 
 
 async def cancel(visit: Visit, params: Params) -> str:

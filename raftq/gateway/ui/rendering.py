@@ -9,8 +9,8 @@ from urllib.parse import quote, urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from raftq.calls.seen import arguments_text, value_text
-from raftq.client.task_names import reached_task_limit, task_name
+from raftq.calls.reading import call_in, listed_task
+from raftq.calls.seen import arguments_text, cause_of_letter, job_id_of, value_text
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.limits import KIB
 from raftq.plurals import counted
@@ -110,8 +110,10 @@ def _templates(prefix: str) -> Environment:
     )
     templates.filters.update(
         preview=preview,
-        task_name=task_name,
-        reached_task_limit=reached_task_limit,
+        task_name=listed_task,
+        call=call_in,
+        job_id=job_id_of,
+        cause=cause_of_letter,
         counted=partial(counted, grouped=True),
         number=_number,
         duration=_duration,

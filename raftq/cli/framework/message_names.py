@@ -1,0 +1,48 @@
+"""Arguments that name messages. Each accepts every name that raftq prints for one, and a job's id."""
+
+from typing import Annotated, Final
+
+import typer
+
+from raftq.calls.names import Name, NamedPosition, parse_name
+from raftq.calls.resolving import find_message
+from raftq.client.administration.positions import Named
+from raftq.client.client import AsyncClient
+from raftq.errors import InvalidArgument
+
+NAMES_HELP: Final = "PARTITION/OFFSET, PARTITION:OFFSET, a message's id or a job's id."
+
+MessagesArgument = Annotated[list[str], typer.Argument(metavar="MESSAGE...", help=NAMES_HELP)]
+MessageArgument = Annotated[str | None, typer.Argument(metavar="[MESSAGE]", help=NAMES_HELP)]
+
+
+def read_name(text: str, partition: int | None) -> Name:
+    """A bare offset gets the `partition`. Raises: typer.BadParameter."""
+    try:
+        name = parse_name(text)
+    except InvalidArgument as error:
+        raise typer.BadParameter(str(error)) from None
+    if isinstance(name, NamedPosition) and name.partition is None:
+        return name._replace(partition=partition)
+    return name
+
+
+def read_names(texts: list[str], partition: int | None = None) -> list[Name]:
+    """A bare offset needs a `partition`, or "0 17" would name two messages. Raises: typer.BadParameter."""
+    names = [read_name(text, partition) for text in texts]
+    for name in names:
+        if isinstance(name, NamedPosition) and name.partition is None:
+            raise typer.BadParameter(f"an offset needs its partition, as in 0/{name.offset}")
+    return names
+
+
+def message_or_offset(message: str | None, offset: str | None) -> str | None:
+    """Raises: typer.BadParameter."""
+    if message is not None and offset is not None:
+        raise typer.BadParameter("give either MESSAGE or --offset")
+    return offset if message is None else message
+
+
+async def find_messages(client: AsyncClient, queue: str, names: list[Name]) -> list[Named]:
+    """Raises: RaftqError."""
+    return [await find_message(client, queue, name) for name in names]

@@ -1,0 +1,48 @@
+"""`raftq job` takes the ids that a Django application holds."""
+
+import json
+
+import django_in_process as here
+import pytest
+from django_in_process import working
+from support.waiting import until
+from typer.testing import CliRunner
+
+from raftq.cli.main import app
+from raftq.contrib.django import declared
+from raftq.contrib.django.api import base
+
+cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
+
+
+def divide_function(number):
+    return 10 // number
+
+
+@pytest.mark.parametrize("has_results", [True, False])
+def test_a_task_is_shown_retried_and_cancelled(
+    configured, cluster, client, prefix, monkeypatch, has_results
+):
+    def job(*words):
+        result = CliRunner().invoke(app, ["job", *words, "--json", "--url", cluster.url])
+        assert result.exit_code == 0, result.output
+        return json.loads(result.stdout)
+
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    divide = base.task(divide_function)
+    tasks = {divide.module_path: {"dedup_id": "{number}", "delivery_limit": 2}}
+    with configured(tasks=tasks, **({"results": True} if has_results else {})):
+        good, bad, duplicate = map(divide.enqueue, (5, 0, 0))
+        with working("--backoff=0"):
+            until(lambda: client.describe_queue(f"{prefix}default").depth == 0)
+        shown = job("show", good.id)
+        assert (shown["state"], shown.get("result")) == ("succeeded", 2 if has_results else None)
+        shown = job("show", bad.id)
+        assert (shown["state"], shown["cause"], shown["args"]) == ("dead", "attempts spent", [0])
+        assert ["ZeroDivision" in each["error"] for each in shown["attempts"]] == [True, True]
+        assert ("divide_function" in shown["traceback"]) == has_results
+        assert job("show", shown["id"]) == shown
+        assert job("show", duplicate.id)["state"] == ("dead" if has_results else "discarded")
+        assert job("retry", bad.id)["retried"] == 1
+        assert job("list", f"{prefix}default", "--state", "ready")["call_id"] == bad.id
+        assert job("cancel", bad.id)["cancelled"] == 1
