@@ -1,16 +1,29 @@
-"""A service that exports reports in the background, and shows a status page for each.
+"""A small shop. It charges orders, mails receipts and exports reports in the background.
 
     raftq dev &
     export RAFTQ_URL=raftq://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402
-    raftq worker --app examples/fastapi_jobs.py:jobs --concurrency 8 &
+    raftq worker --app examples/fastapi_jobs.py --concurrency 8 &
     uvicorn --app-dir examples fastapi_jobs:app
 
-Then open http://127.0.0.1:8000. Kill the worker or a node during an export, and it still finishes.
+Open http://127.0.0.1:8000, break the bank, and place some orders. Look for their jobs in the worker's
+log, in `raftq job list shop.default`, and on the dashboard's Jobs page. Then mend the bank.
+
+    down      Charges are retried, and succeed by themselves once it is up.
+    locked    Charges die at once. Run `raftq job retry --queue shop.default` once it is up.
+
+The orders and the bank's state are in shop.sqlite3, or in the file that SHOP_DATABASE names.
 """
 
 import asyncio
+import logging
+import os
+import sqlite3
+from contextlib import closing
+from decimal import Decimal
+from enum import StrEnum
 from html import escape
-from typing import Annotated
+from typing import Annotated, Any
+from uuid import UUID, uuid4
 
 from fastapi import FastAPI, Query, Request
 from fastapi.responses import HTMLResponse, RedirectResponse
@@ -18,10 +31,78 @@ from fastapi.responses import HTMLResponse, RedirectResponse
 import raftq
 from raftq.jobs import JobFailed, JobNotFound, Jobs
 
-jobs = Jobs(queue_prefix="reports.", timeout=10)
+jobs = Jobs(queue_prefix="shop.", timeout=10)
 app = FastAPI()
+log = logging.getLogger("shop")
 
+PRICE = Decimal("19.90")
 WAITING = {"delayed": "Waiting for a retry", "ready": "Waiting", "in_flight": "Running"}
+TABLES = """
+    CREATE TABLE IF NOT EXISTS orders (id TEXT PRIMARY KEY, customer TEXT, state TEXT);
+    CREATE TABLE IF NOT EXISTS bank (id INTEGER PRIMARY KEY, state TEXT);
+"""
+
+
+def sql(statement: str, *values: object) -> list[Any]:
+    path = os.environ.get("SHOP_DATABASE", "shop.sqlite3")
+    with closing(sqlite3.connect(path, timeout=30)) as database, database:
+        database.executescript(TABLES)
+        return database.execute(statement, [str(each) for each in values]).fetchall()
+
+
+# --- The bank, which stands for any service that can fail ------------------------------------
+
+
+class Bank(StrEnum):
+    """The states that the home page can put it in."""
+
+    UP = "up"
+    DOWN = "down"
+    LOCKED = "locked"
+
+
+def bank_state() -> Bank:
+    rows = sql("SELECT state FROM bank")
+    return Bank(rows[0][0]) if rows else Bank.UP
+
+
+def debit(amount: Decimal, *, idempotency_key: UUID) -> None:
+    match bank_state():
+        case Bank.DOWN:
+            raise ConnectionError("the bank does not answer")
+        case Bank.LOCKED:
+            raise PermissionError("the bank has locked the shop's account")
+        case Bank.UP:
+            log.info("debited %s for %s", amount, idempotency_key)
+
+
+# --- Tasks, all on the queue `shop.default` --------------------------------------------------
+
+
+@jobs.task
+async def send_mail(customer: str, subject: str) -> None:
+    log.info("mail to %r: %s", customer, subject)
+
+
+@jobs.task
+def mark_unpaid(order: UUID, amount: Decimal) -> None:
+    # A retry of the dead job may have succeeded before this runs.
+    sql("UPDATE orders SET state = 'unpaid' WHERE id = ? AND state = 'new'", order)
+    log.warning("could not charge %s for %s", amount, order)
+
+
+@jobs.task(keep_result=True, reject_on=PermissionError, on_failure=mark_unpaid)
+def charge(order: UUID, amount: Decimal) -> Decimal:
+    debit(amount, idempotency_key=order)  # A job can run twice.
+    sql("UPDATE orders SET state = 'paid' WHERE id = ?", order)
+    [(customer,)] = sql("SELECT customer FROM orders WHERE id = ?", order)
+    send_mail.enqueue(customer, f"Your receipt for {amount}")
+    return amount
+
+
+@jobs.task(every="1m")
+def count_orders() -> None:
+    log.info("orders: %s", dict(sql("SELECT state, count(*) FROM orders GROUP BY state")))
 
 
 @jobs.task(keep_result=True, reject_on=ValueError, max_handling_time="5m")
@@ -32,9 +113,14 @@ async def export(rows: int) -> str:
     return f"{rows} rows"
 
 
+# --- Pages -----------------------------------------------------------------------------------
+
+
 def page(body: str, *, status: int = 200, refreshes: bool = False) -> HTMLResponse:
     headers = {"Refresh": "1"} if refreshes else {}
-    return HTMLResponse(f"<!doctype html><title>Exports</title>{body}", status, headers)
+    return HTMLResponse(
+        f"<!doctype html><title>Shop</title><a href=/>Shop</a>{body}", status, headers
+    )
 
 
 def button(label: str, action: str) -> str:
@@ -43,42 +129,65 @@ def button(label: str, action: str) -> str:
 
 @app.get("/")
 def home() -> HTMLResponse:
-    return page(button("Export 5,000 rows", "/exports?rows=5000"))
+    orders = sql("SELECT id, state FROM orders ORDER BY rowid DESC LIMIT 20")
+    parts = [
+        button(f"Order for {PRICE}", "/orders"),
+        button("Export 5,000 rows", "/exports?rows=5000"),
+        f"<h2>The bank is {bank_state()}</h2>",
+        *(button(f"Set it to {state}", f"/bank/{state}") for state in Bank),
+        "<h2>Orders</h2>",
+        *(f"<p>{order}: {state}</p>" for order, state in orders),
+    ]
+    return page("".join(parts))
+
+
+@app.post("/bank/{state}")
+def set_bank(state: Bank) -> RedirectResponse:
+    sql("REPLACE INTO bank VALUES (1, ?)", state)
+    return RedirectResponse("/", 303)
+
+
+@app.post("/orders")
+def place_order(customer: str = "customer@example.com") -> RedirectResponse:
+    order = uuid4()
+    with jobs.batch() as batch:  # It sends only if the order is stored.
+        batch.add(charge, order, PRICE)
+        batch.add(send_mail, customer, "Thank you for your order")
+        sql("INSERT INTO orders VALUES (?, ?, 'new')", order, customer)
+    return RedirectResponse(f"/jobs/{batch.jobs[0].id}", 303)
 
 
 @app.post("/exports")
 async def start_export(rows: Annotated[int, Query(le=100_000)]) -> RedirectResponse:
     job = await export.aenqueue(rows)
-    return RedirectResponse(f"/exports/{job.id}", 303)
+    return RedirectResponse(f"/jobs/{job.id}", 303)
 
 
-@app.get("/exports/{job_id}")
-async def show_export(job_id: str) -> HTMLResponse:
+@app.get("/jobs/{job_id}")
+async def show_job(job_id: str) -> HTMLResponse:
     job = await jobs.aget(job_id)
     status = await job.astatus()
     if status.state in WAITING:
-        cancel = (
-            "" if status.state == "in_flight" else button("Cancel", f"/exports/{job.id}/cancel")
-        )
+        cancel = "" if status.state == "in_flight" else button("Cancel", f"/jobs/{job.id}/cancel")
         return page(f"<p>{WAITING[status.state]}</p>{cancel}", refreshes=True)
     try:
-        return page(f"<p>Done: {escape(await job.aresult(timeout=10))}</p>")
+        return page(f"<p>Done: {escape(str(await job.aresult(timeout=10)))}</p>")
     except JobFailed as failure:
         return page(f"<p>Failed: {escape(failure.error or failure.reason)}</p>")
 
 
-@app.post("/exports/{job_id}/cancel")
-async def cancel_export(job_id: str) -> RedirectResponse:
+@app.post("/jobs/{job_id}/cancel")
+async def cancel_job(job_id: str) -> RedirectResponse:
     job = await jobs.aget(job_id)
     await job.acancel()
-    return RedirectResponse(f"/exports/{job.id}", 303)
+    return RedirectResponse(f"/jobs/{job.id}", 303)
 
 
 @app.exception_handler(JobNotFound)
-def no_such_export(_request: Request, _error: JobNotFound) -> HTMLResponse:
-    return page("<p>There is no such export, or it is older than a day.</p>", status=404)
+def no_such_job(_request: Request, _error: JobNotFound) -> HTMLResponse:
+    return page("<p>There is no such job, or it is older than a day.</p>", status=404)
 
 
 @app.exception_handler(raftq.RaftqError)
 def unavailable(_request: Request, _error: raftq.RaftqError) -> HTMLResponse:
-    return page("<p>Exports are unavailable. Try again in a moment.</p>", status=503)
+    return page("<p>The shop is unavailable. Try again in a moment.</p>", status=503)

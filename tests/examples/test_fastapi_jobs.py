@@ -41,7 +41,7 @@ def test_exports_finish_although_a_worker_and_a_node_are_killed(tmp_path):
     with ExitStack() as stack:
         stack.callback(nodes.kill_all)
         asyncio.run(nodes.start())
-        env = {"RAFTQ_URL": nodes.url}
+        env = {"RAFTQ_URL": nodes.url, "SHOP_DATABASE": str(tmp_path / "shop.db")}
         client = stack.enter_context(raftq.Client(nodes.url))
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         server = "uvicorn", "--app-dir", EXAMPLES, "fastapi_jobs:app", "--fd", listener.fileno()
@@ -62,12 +62,12 @@ def test_exports_finish_although_a_worker_and_a_node_are_killed(tmp_path):
         site.wait_for(refused, "Failed: ValueError: an export needs at least one row")
 
         interrupted = site.post("/exports?rows=2000")
-        until(lambda: client.describe_queue("reports.default").ready == 0, every=0.01)
+        until(lambda: client.describe_queue("shop.default").ready == 0, every=0.01)
         kill(worker)
-        leader = until(lambda: client.describe_queue("reports.raftq-results").partitions[0].leader)
+        leader = until(lambda: client.describe_queue("shop.raftq-results").partitions[0].leader)
         nodes.kill(leader)
         later = site.post("/exports?rows=3")
         start_worker()
         for path, rows in (interrupted, 2000), (later, 3), (finished, 2):
             site.wait_for(path, f"Done: {rows} rows")
-        assert site.request("GET", f"{finished}0")[0] == site.request("GET", "/exports/x")[0] == 404
+        assert site.request("GET", f"{finished}0")[0] == site.request("GET", "/jobs/x")[0] == 404

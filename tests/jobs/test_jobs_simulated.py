@@ -1,6 +1,7 @@
 """Jobs in the simulator: the real dispatcher, handler and log of results, while workers and nodes crash.
 
 A job that was acknowledged must have the result of its last attempt, and a cancelled one must not run.
+A dead one must be followed by its `on_failure`.
 """
 
 import asyncio
@@ -79,7 +80,16 @@ class Scenario:
         self.jobs = Jobs(
             queue_options={"backoff": "100ms", "visibility_timeout": 3, "partitions": 2}
         )
-        self.task = self.jobs.task(name="run", keep_result=True, reject_on=ValueError)(self.run)
+        self.noted = set()
+        self.dead = set()
+        note = self.jobs.task(name="note")(self.note)
+        declare = self.jobs.task(
+            name="run", keep_result=True, reject_on=ValueError, on_failure=note
+        )
+        self.task = declare(self.run)
+
+    def note(self, number):
+        self.noted.add(number)
 
     def run(self, number):
         delivery = current().message.delivery_count
@@ -156,8 +166,16 @@ class Scenario:
                 with pytest.raises(JobFailed, match=error) as failed:
                     result()
                 assert number in cancelled or "in run" in failed.value.traceback
+                self.dead |= {number} - cancelled
             else:
                 assert result() == [number, max(self.runs[number])]
+
+
+@pytest.fixture(autouse=True)
+def seeded_call_ids(monkeypatch):
+    """The id of a call of `on_failure` is its dedup id, and so chooses its partition."""
+    choose = random.Random(0)
+    monkeypatch.setattr("secrets.token_hex", lambda size: choose.randbytes(size).hex())
 
 
 def simulate(seed):
@@ -185,6 +203,7 @@ def simulate(seed):
             scenario.disturb(fault)
         world.until(using.done, 300)
         using.result()
+        world.until(lambda: scenario.noted == scenario.dead, 60)
         assert world.failures == []
 
 

@@ -1,0 +1,99 @@
+"""Real workers tell of each failure: in a JSON log, through `on_failure`, and to Sentry."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import jobs_world as world
+import pytest
+from support.sentry_file import read_events, summary
+from support.waiting import until
+
+cluster, client, prefix = world.cluster, world.client, world.prefix
+create, jobs = world.create, world.jobs
+
+pytestmark = pytest.mark.cluster
+HERE = Path(__file__).parent
+
+
+@pytest.fixture
+def work(cluster, prefix, tmp_path):
+    def work(*flags, status=0):
+        """Return the records of the log, and what `on_failure` has printed."""
+        paths = os.pathsep.join([str(HERE.parent), os.environ.get("PYTHONPATH", "")])
+        env = {"RAFTQ_URL": cluster.url, "PREFIX": prefix, "EVENTS": str(tmp_path / "events")}
+        command = "raftq", "worker", "--app=failing_app", "--burst", "--log-json"
+        done = subprocess.run(
+            [sys.executable, "-m", *command, *flags],
+            cwd=HERE,
+            env=os.environ | env | {"PYTHONPATH": paths},
+            capture_output=True,
+            text=True,
+            timeout=200,
+            check=False,
+        )
+        assert done.returncode == status, done.stderr
+        noted = [line.split()[1] for line in done.stdout.splitlines() if line.startswith("noted")]
+        return [json.loads(line) for line in done.stderr.splitlines()], noted
+
+    return work
+
+
+def enqueue(jobs, name, text=None):
+    return jobs.remote(f"failing_app.{name}", queue="default").enqueue(text or name)
+
+
+def test_each_failure_in_a_handler_process_is_told_once(jobs, client, prefix, work, tmp_path):
+    errors = {
+        "crashes": ["ProcessDied"],
+        "hangs": ["TimeoutError"],
+        "raises": ["ValueError"] * 2,
+        "retries": ["JobDied"],
+        "rejects": ["JobDied"],
+    }
+    ids = {name: enqueue(jobs, name).id for name in errors}
+    client.send(f"{prefix}default", b"no call")
+    records, noted = work("--processes=1", "--prefetch=0")
+    assert sorted(noted) == sorted(errors)
+    dead = [each.get("job_id", "") for each in records if "cause" in each]
+    assert sorted(dead) == sorted(["", *ids.values()])
+    story = [each for each in records if each.get("job_id") == ids["raises"]]
+    assert sum("in raises" in each.get("exception", "") for each in story) == 2
+    [retry] = [each for each in story if "retry_seconds" in each]
+    assert (retry["task"], retry["attempt"], retry["delivery_limit"]) == (
+        "failing_app.raises",
+        1,
+        2,
+    )
+    expected = [
+        (f"failing_app.{name}", ids[name], each) for name in errors for each in errors[name]
+    ]
+    expected.append((f"{prefix}default", "", "MalformedTask"))
+    assert sorted(map(summary, read_events(tmp_path / "events"))) == sorted(expected)
+
+
+def test_async_jobs_have_their_own_scopes_and_no_threads(jobs, work, tmp_path):
+    texts = {enqueue(jobs, "overlaps", text).id: text for text in ("one", "two")}
+    work("--concurrency=2", "--queue=default")
+    events = read_events(tmp_path / "events")
+    assert len(events) == 2
+    for event in events:
+        assert event["tags"].keys() & {"one", "two"} == {texts[event["tags"]["job_id"]]}
+        assert event["exception"]["values"][-1]["value"] == "1 threads"  # The pool keeps one idle.
+
+
+def test_a_job_that_kills_its_worker_is_named_before_it_runs_again(create, work):
+    jobs = create(queue_options={"backoff": "1ms"})
+    job = enqueue(jobs, "crashes")
+    for is_back in False, True:
+        records, _ = work(status=-signal.SIGKILL)
+        named = [each["job_id"] for each in records if "starts again" in each["event"]]
+        assert named == [job.id] * is_back
+        until(lambda: job.status().state == "ready")
+    records, noted = work()
+    [death] = [each for each in records if "cause" in each]
+    assert f"{job.id}, attempt 1 of 1) is dead" in death["event"]
+    assert (death["error"], noted) == ("its worker died during its last attempt", ["crashes"])
