@@ -16,6 +16,7 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     testing      records and runs them without one
     handler      runs them in a worker
     core         what the Django backend uses too
+    values       writes typed values as JSON, and reads them by annotations
 """
 
 from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout

@@ -3,7 +3,8 @@
 calls          a call of a task as a message, and its priority as a level
 task_options   a task's key, dedup id, attempts, backoff and time limits
 arguments      compares a call with its task's signature
-binding        the values that a call gives to the parameters that a template names
+binding        the values that a call gives to the parameters that a template names, and their annotations
+typed_calls    writes and reads the typed arguments of a call; Django has its own rules
 decorators     follows a call's arguments through a task's decorators
 settings       the names and options of an application's queues
 client_thread  the one client of a process, for blocking and async callers
