@@ -43,6 +43,7 @@ nav:
       - Run tasks: guide/tasks.md
       - Pass typed values: guide/tasks/values.md
       - Retry a task, and limit its time: guide/tasks/retries.md
+      - Be told when a job fails: guide/tasks/failures.md
       - Run a task later, or on a schedule: guide/tasks/schedules.md
       - Enqueue many jobs, or after a commit: guide/tasks/batches.md
       - Keep jobs from piling up: guide/tasks/unique.md

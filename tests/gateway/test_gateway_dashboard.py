@@ -3,7 +3,6 @@
 import asyncio
 import html
 import re
-import shutil
 from contextlib import closing
 from urllib.parse import urlencode, urlsplit
 from uuid import uuid4
@@ -11,6 +10,7 @@ from uuid import uuid4
 import pytest
 from dashboard_support import LOGIN, MARKUP, Visitor
 from gateway_support import Site, until
+from support.browser import chromium_page
 
 import raftq
 from raftq.backup.cluster import ClusterRequests
@@ -357,19 +357,8 @@ def test_cursor_lag_is_shown(site):
 
 @pytest.fixture
 def page():
-    from playwright.sync_api import sync_playwright
-
-    chromium = shutil.which("chromium") or shutil.which("chromium-browser")
-    if not chromium:
-        pytest.skip("needs chromium on PATH")
-    # Playwright turns off background networking, updates and sync itself.
-    flags = ["--disable-gpu", "--disable-quic", "--no-proxy-server"]
-    flags.append("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
-    with (
-        sync_playwright() as playwright,
-        closing(playwright.chromium.launch(executable_path=chromium, args=flags)) as browser,
-    ):
-        yield browser.new_page()
+    with chromium_page() as page:
+        yield page
 
 
 @pytest.fixture

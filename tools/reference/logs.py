@@ -36,7 +36,11 @@ def _messages(source: str) -> Iterator[tuple[str, str, list[str]]]:
             case ast.Call(func=ast.Attribute(value=logger, attr=level), args=[message, *_]) if (
                 level in LEVELS and ast.unparse(logger).endswith(("log", "logger"))
             ):
-                fields = [each.arg for each in node.keywords if each.arg and each.arg != "exc_info"]
+                fields = [
+                    each.arg
+                    for each in node.keywords
+                    if each.arg and each.arg not in {"exc_info", "extra"}
+                ]
                 yield from (
                     (LEVELS[level], text, fields) for text in _texts(message) if text != "..."
                 )
