@@ -166,4 +166,5 @@ nav:
       - 0041 Shared commits: decisions/0041-shared-commits.md
       - 0042 Removing messages: decisions/0042-removing-messages.md
       - 0043 Results before acks: decisions/0043-results-before-acks.md
+      - 0044 Waiting for messages: decisions/0044-waiting-for-messages.md
       - Differences from the Raft paper: decisions/raft-divergence.md

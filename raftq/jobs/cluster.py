@@ -44,7 +44,7 @@ _LOOK_SECONDS_MIN: Final = 2.0
 _LAST_LOOK_SECONDS: Final = 0.5
 """The time for finding out, after the timeout, what the job is doing."""
 
-_READS_MAX: Final = 32
+_READS_MAX: Final = 128
 """Thousands of jobs can end together. Reading all their results at once would hold up enqueues."""
 
 
@@ -107,7 +107,7 @@ class ClusterJob:
 
     async def wait(self, seconds: float | None) -> Ending:
         limit = None if seconds is None else max(seconds + _LAST_LOOK_SECONDS, _LOOK_SECONDS_MIN)
-        problem = "the cluster is unavailable"
+        problem = "the cluster is unavailable or slow, or this process is overloaded"
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 status = await self._status_after(seconds)
