@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 
 import pytest
 from django_shop import Shop
@@ -68,3 +69,21 @@ def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, r
     assert re.findall(r"the handler failed on shop\.unruly\.(\w+)", log) == list(failures)
     mail = "".join(each.read_text() for each in tmp_path.glob("mail/*"))
     assert sorted(re.findall(r"Subject:.*?unruly\.(\w+)", mail, re.DOTALL)) == sorted(failures)
+
+
+def test_a_soft_limit_leaves_no_subprocess(tmp_path, raftq_cluster, raftq_client):
+    shop = Shop(
+        tmp_path,
+        {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")},
+        url=raftq_cluster.url,
+        tasks={"shop.unruly.converts": {"soft_time_limit": 1, "delivery_limit": 1}},
+    )
+    with shop.worker("--processes=1", "--on-start=shop.unruly:start"):
+        shop.wait_for_log("consuming 'default'")
+        raftq_client.send("default", b'{"task": "shop.unruly.converts"}')
+        (pid,) = until(lambda: re.findall(r"converter (\d+)", shop.log.read_text()))
+        command = ["ps", "-o", "stat=", "-p", pid]
+        until(
+            lambda: subprocess.run(command, capture_output=True, check=False).stdout,
+            holds=lambda state: state.strip()[:1] in {b"", b"Z"},
+        )

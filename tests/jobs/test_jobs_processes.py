@@ -6,8 +6,7 @@ import subprocess
 import jobs_set_up_app
 import jobs_world as world
 import pytest
-
-from tests.support.waiting import until
+from support.waiting import until
 
 cluster, prefix = world.cluster, world.prefix
 

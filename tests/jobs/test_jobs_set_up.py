@@ -7,10 +7,10 @@ from contextvars import ContextVar
 
 import jobs_world as world
 import pytest
+from support.waiting import until
 
 import raftq
 from raftq.jobs import JobFailed, Jobs, Retry, current
-from tests.support.waiting import until
 
 cluster, prefix, create, jobs = world.cluster, world.prefix, world.create, world.jobs
 

@@ -13,11 +13,16 @@ from raftq.worker.handlers import HandlerRunner
 from raftq.worker.hooks import Hooks
 
 
+class FakeMessage(str):
+    __slots__ = ()
+    queue, partition, offset, failures = "jobs", 0, 0, 0
+
+
 def outcome(handler, *middleware, time_limit=None):
     async def scenario():
         runner = HandlerRunner(handler, 1, Hooks(middleware))
         try:
-            return await runner.start(Job("message", time_limit, bool))
+            return await runner.start(Job(FakeMessage("message"), time_limit, bool))
         finally:
             await runner.close(0)
 
@@ -180,7 +185,7 @@ def test_on_stop_follows_abandoned_handlers_and_is_not_awaited_for_ever(caplog):
 
         running, runner = asyncio.Event(), HandlerRunner(handle, 1, Hooks([connection], None, stop))
         await runner.run_on_start()
-        runner.start(Job("message", None, bool))
+        runner.start(Job(FakeMessage("message"), None, bool))
         await running.wait()
         await runner.close(0.3)
 

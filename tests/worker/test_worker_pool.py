@@ -15,6 +15,7 @@ from raftq.worker.recycling import ProcessLimits
 
 class Process:
     pid = 1
+    has_subprocesses = False
 
     def __init__(self):
         self.jobs, self.ended = [], asyncio.Event()
@@ -31,8 +32,8 @@ class Process:
         elif isinstance(item, channel.Exit):
             self.kill()
 
-    def note_subprocesses(self):
-        return False
+    def note_subprocesses(self, _known=()):
+        return self.has_subprocesses
 
     def kill(self):
         self.ended.set()
@@ -150,6 +151,26 @@ def test_a_suspect_on_its_last_attempt_gets_a_process_to_itself(monkeypatch):
             assert len(process.jobs) == running
             for _ in range(running):
                 process.receive(channel.Done(process.jobs.pop(0), None))
+        await pool.close(0)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("is_left", [False, True])
+def test_a_soft_limit_replaces_only_a_process_with_subprocesses(is_left, monkeypatch):
+    monkeypatch.setattr(channel.MessageCopy, "of", lambda message: message)
+
+    async def scenario():
+        old, new = Process(), Process()
+        pool = ProcessPool(channel.Setup(b"", 2, {}, False, False), 1, 0, iter([old, new]).__next__)
+        await pool.open(lambda: None, pytest.fail)
+        outcomes = [pool.start(job()), pool.start(job())]
+        old.receive(channel.SoftLimitExpired({2}))
+        old.has_subprocesses = is_left
+        for number in old.jobs:
+            assert not old.ended.is_set()
+            old.receive(channel.Done(number, None))
+        assert (old.ended.is_set(), await asyncio.gather(*outcomes)) == (is_left, [None, None])
         await pool.close(0)
 
     asyncio.run(scenario())

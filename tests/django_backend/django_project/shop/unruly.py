@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import subprocess
 import threading
 import time
 
@@ -63,3 +64,8 @@ def lingers():
         time.sleep(600)
     finally:
         os.write(1, b"cleaned up\n")
+
+
+@base.task
+def converts():
+    subprocess.run(["sh", "-c", "sleep 120 & echo converter $!; wait"], check=False)
