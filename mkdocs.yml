@@ -49,6 +49,7 @@ nav:
       - Keep jobs from piling up: guide/tasks/unique.md
       - Get a job's result: guide/tasks/results.md
       - Cancel a job: guide/tasks/cancelling.md
+      - Set up what tasks need: guide/tasks/set-up.md
       - Test tasks: guide/tasks/testing.md
       - Deploy tasks: guide/tasks/deploying.md
       - Run tasks with an embedded node: guide/tasks/embedded.md
