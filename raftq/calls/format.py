@@ -54,6 +54,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 _DECODER: Final = msgspec.json.Decoder(Call)
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 
 
 def encode(call: Call) -> bytes:

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from types import SimpleNamespace
+from uuid import UUID
 
 import jobs_world as world
 import pytest
@@ -154,6 +155,27 @@ def test_a_waiting_job_absorbs_calls_and_a_running_or_cancelled_one_does_not(app
     assert sync.enqueue(7).status().state == "ready"
 
 
+def test_a_job_that_may_have_no_attempt_left_absorbs_no_call(jobs, client, prefix):
+    task = jobs.task(name="sync", unique="all", delivery_limit=1)(lambda: None)
+    first = task.enqueue()
+    for is_absorbed in True, False:
+        client.nack(client.receive(f"{prefix}default", wait=30), count=False)
+        assert (task.enqueue().id == first.id) == is_absorbed
+
+
+def test_typed_arguments_pass_through_a_batch_of_remote_unique_calls(app):
+    @app.jobs.task(name="sync", unique="{customer}")
+    def sync(customer: UUID):
+        app.ran.append(customer)
+
+    remote = app.jobs.remote("sync", unique="{0}")
+    customers = [UUID(int=1), UUID(int=2)]
+    waiting = sync.enqueue(customers[0])
+    assert add_all(app.jobs.batch(), [(remote, each) for each in customers])[0].id == waiting.id
+    app.drain()
+    assert sorted(app.ran) == customers
+
+
 def test_racing_senders_make_one_job(create):
     tasks = [create().remote("sync", unique="{customer}") for _ in range(3)]
 
@@ -202,7 +224,9 @@ def test_a_job_expires_from_when_it_is_due(create, on_expiry, state, is_testing)
         raise Retry("2h")
 
     with jobs.testing() if is_testing else working(jobs) as recorded:
-        retried = task.using(deliver_at=time.time() - 3597).enqueue("retried")
+        retried = task.using(deliver_at=time.time() - (0 if is_testing else 3599)).enqueue(
+            "retried"
+        )
         late = task.using(deliver_at=time.time() - 3601).enqueue("late")
         if is_testing:
             task.using(delay="3h").enqueue("delayed")

@@ -113,6 +113,8 @@ class Declaration:
     def _render(
         self, template: Any, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> bytes | None:
+        if template is None:
+            return None
         value = template
         try:
             if callable(template):
@@ -163,9 +165,15 @@ def _fields(template: object, name: str) -> list[str]:
             f'{name} is text such as "order-{{order_id}}", or a function, not {shown(template)}'
         )
     try:
-        found = list(_replacement_fields(template))
+        return _arguments_in(template)
     except ValueError as error:
         raise InvalidArgument(f"{name} {shown(template)} is not valid: {error}") from None
+
+
+@lru_cache(1024)
+def _arguments_in(template: str) -> list[str]:
+    """Raises: ValueError."""
+    found = _replacement_fields(template)
     positions = itertools.count()
     return [re.split(r"[.\[]", field)[0] or str(next(positions)) for field in found]
 
