@@ -48,6 +48,7 @@ nav:
       - Enqueue many jobs, or after a commit: guide/tasks/batches.md
       - Keep jobs from piling up: guide/tasks/unique.md
       - Get a job's result: guide/tasks/results.md
+      - Find and mend failed jobs: guide/tasks/mending.md
       - Cancel a job: guide/tasks/cancelling.md
       - Set up what tasks need: guide/tasks/set-up.md
       - Test tasks: guide/tasks/testing.md

@@ -90,7 +90,8 @@ class Coverage:
         if self.open_legs is None or self.unreadable or self.stats.unavailable_partitions:
             return True
         counts = self.stats.subscriptions[DEFAULT_SUBSCRIPTION]
-        if not {"ready": counts.ready, "scheduled": counts.delayed}.get(state, True):
+        scheduled = counts.delayed - self.examined["delayed"]
+        if (state == "ready" and not counts.ready) or (state == "scheduled" and not scheduled):
             return False
         return any(state in leg.states for leg in self.open_legs)
 

@@ -135,9 +135,10 @@ class JobFinder:
             return None
         if parked := await self._first(legs, lambda job: job.id == job_id):
             return parked
-        if first is None or not first.call.id:
+        call_id = job_id.token if first is None else first.call.id
+        if not call_id:
             return None
-        return await self._search([job_id.queue], lambda job: job.call.id == first.call.id)
+        return await self._search([job_id.queue], lambda job: job.call.id == call_id)
 
     async def _search(self, names: list[str], matches: Callable[[SeenJob], bool]) -> SeenJob | None:
         """Look at failing jobs, then at backlogs, and then at the newest finished jobs."""

@@ -10,6 +10,7 @@ from raftq.client.held import Detail, Held
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Attempt, DeadLetter
+from raftq.failures import failures_before_death
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 """Those of a job that its queue still holds."""
@@ -151,8 +152,9 @@ def job_id_of(message: BaseMessage | DeadLetter) -> JobId | None:
 
 
 def cause_of_letter(letter: DeadLetter) -> str:
-    uncounted = sum(each.outcome == "released" for each in letter.attempts)
-    return cause_of_death(call_in(letter.body), letter.reason, letter.delivery_count - uncounted)
+    outcomes = [each.outcome for each in letter.attempts]
+    failures = failures_before_death(letter.delivery_count, outcomes)
+    return cause_of_death(call_in(letter.body), letter.reason, failures)
 
 
 def value_text(value: object) -> str:

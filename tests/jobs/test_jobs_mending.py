@@ -120,6 +120,20 @@ def test_failing_jobs_are_counted_behind_a_backlog_and_all_are_cancelled(world, 
     world.carry_out(scenario)
 
 
+def test_only_failures_since_the_last_retry_spend_attempts(world):
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", encode(Call(task="a", options={"delivery_limit": 2})))
+        for failures, cause in ((1, "attempts spent"), (0, "rejected")):
+            await fail(client, failures)
+            await client.nack(await client.receive("q", wait=5), count=False)
+            await fail(client, reject=True)
+            assert [job.cause for job in await listed(client)] == [cause]
+            await change_all(client, "retry", "a")
+
+    world.carry_out(scenario)
+
+
 def test_a_stale_id_reaches_no_other_message(world):
     async def scenario(client):
         for number in (0, 2):

@@ -52,6 +52,9 @@ async def overview(visit: Visit, params: Params) -> Context:
         for queue in {each.queue for each in tasks}
     }
     gaps = [each for each in census.coverage.values() if not each.is_complete]
+    partial_totals = set[str]().union(*partial.values())
+    if any(each.unreadable or not each.examined.total() for each in gaps):
+        partial_totals.update(STATES)  # Whole tasks may be missing.
     examined = sum(each.examined.total() for each in census.coverage.values())
     return _outcome(params) | {
         "queue_name": name,
@@ -61,7 +64,7 @@ async def overview(visit: Visit, params: Params) -> Context:
         "task_count": len(tasks),
         "totals": {state: sum(each.states[state] for each in tasks) for state in STATES},
         "partial": partial,
-        "partial_totals": set[str]().union(*partial.values()),
+        "partial_totals": partial_totals,
         "gaps": gaps,
         "hidden": sorted(hidden | (queues.keys() - {each.name for each in readable})),
         "is_live": examined <= _LIVE_MESSAGES_MAX,

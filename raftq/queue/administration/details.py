@@ -6,6 +6,7 @@ Messages that have been tried are listed from their own records, so a backlog in
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from raftq.failures import failures_before_death
 from raftq.queue.administration import queries
 from raftq.queue.administration.queries import DEAD, DELAYED, IN_FLIGHT, READY
 from raftq.queue.administration.statuses import statuses
@@ -96,14 +97,13 @@ def _tried(subscription: Subscription, state: str, start: int, stop: int) -> Ite
             yield _detail(span, IN_FLIGHT, flight.deadline)
     elif state == DEAD:
         for dead in subscription.dead.overlapping(start, stop):
-            # A dead letter does not store its failures. Deliveries that have left the history count as such.
-            uncounted = sum(each.outcome == "released" for each in dead.history)
+            outcomes = [each.outcome for each in dead.history]
             yield Detail(
                 start=dead.start,
                 stop=dead.stop,
                 state=DEAD,
                 delivery_count=dead.delivery_count,
-                failures=max(dead.delivery_count - uncounted, 0),
+                failures=failures_before_death(dead.delivery_count, outcomes),
                 reason=dead.reason,
                 error=dead.error or _last_error(dead.history),
                 attempts=dead.history,
