@@ -238,3 +238,16 @@ def test_a_worker_refuses_a_queue_that_cannot_take_the_calls(create, prefix, que
     declare(jobs, on={"queue": queue})
     with pytest.raises(InvalidArgument, match=text):
         jobs.worker(burst=True).run()
+
+
+def test_a_failure_after_an_early_ack_is_followed(jobs, caplog):
+    def ack_and_fail(order):
+        current().message.ack()
+        fail(order)
+
+    charge, noted = declare(jobs, ack_and_fail)
+    job = charge.enqueue(1)
+    with working(jobs):
+        until(lambda: noted == [1])
+    assert f"{job.id}, attempt 1 of 30) failed after its message was acknowledged" in caplog.text
+    assert not deaths(caplog)
