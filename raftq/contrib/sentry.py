@@ -21,7 +21,7 @@ try:
     import sentry_sdk
     from sentry_sdk.scope import add_global_event_processor
 except ImportError as missing:
-    missing.add_note("raftq.contrib.sentry needs the SDK: pip install 'raftq[sentry]'")
+    missing.add_note("raftq.contrib.sentry needs the SDK: pip install sentry-sdk")
     raise
 
 if TYPE_CHECKING:
