@@ -5,6 +5,7 @@ from typing import Any
 
 from raftq.cli.demo.audit import AuditOutcome
 from raftq.cli.demo.replay import ReplayOutcome
+from raftq.plurals import counted
 
 
 @dataclass(slots=True, kw_only=True)
@@ -52,7 +53,9 @@ class Verdict:
     def add_replay(self, replayed: ReplayOutcome) -> None:
         self.replay, self.replayed, self.replay_per_second = replayed
         if self.replay == "verified" and self.replayed != self.messages:
-            self.replay = f"failed: {self.replayed} of {self.messages} messages were replayed"
+            self.replay = (
+                f"failed: {self.replayed} of {counted(self.messages, 'message')} were replayed"
+            )
 
     def faults(self) -> list[str]:
         """A description of each failed check."""
@@ -60,13 +63,17 @@ class Verdict:
         for name in ("lost", "duplicated", "out_of_order", "phantom"):
             count = getattr(self, name)
             if count:
-                found.append(f"{count} messages {name.replace('_', ' ')}")
+                found.append(f"{counted(count, 'message')} {name.replace('_', ' ')}")
         if self.acknowledged != self.messages:
-            found.append(f"{self.messages - self.acknowledged} messages were not acknowledged")
+            found.append(
+                f"{counted(self.messages - self.acknowledged, 'message was', 'messages were')} not acknowledged"
+            )
         if self.consumed != self.messages:
-            found.append(f"{self.consumed} of {self.messages} messages were consumed")
+            found.append(f"{self.consumed} of {counted(self.messages, 'message')} were consumed")
         if self.files_identical != self.files:
-            found.append(f"{self.files - self.files_identical} files are not identical")
+            found.append(
+                f"{counted(self.files - self.files_identical, 'file is', 'files are')} not identical"
+            )
         if not self.replicas_identical:
             found.append("the replicas are not identical, or could not be compared")
         if self.failover_ms is None:
@@ -86,7 +93,10 @@ class Verdict:
         """The rows of the summary table."""
         millions = self.bytes / 1_000_000
         return [
-            ("input", f"{self.files:,} files, {self.lines:,} lines, {millions:.1f} MB"),
+            (
+                "input",
+                f"{counted(self.files, 'file', grouped=True)}, {counted(self.lines, 'line', grouped=True)}, {millions:.1f} MB",
+            ),
             ("messages", f"{self.messages:,}"),
             ("acknowledged", f"{self.acknowledged:,}"),
             ("consumed", f"{self.consumed:,}"),
@@ -113,7 +123,7 @@ class Verdict:
     def _replay_text(self) -> str:
         if self.replay != "verified":
             return self.replay
-        return f"{self.replayed:,} messages at {self.replay_per_second:,} messages/s, verified"
+        return f"{counted(self.replayed, 'message', grouped=True)} at {self.replay_per_second:,} messages/s, verified"
 
     def _audit_text(self) -> str:
         if self.audit_seconds is None:

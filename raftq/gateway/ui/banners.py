@@ -40,7 +40,8 @@ def banner(reason: Reason) -> Banner:
     code, facts = reason.code, reason.facts
     tone = "warn" if facts.get("growing") or facts.get("failing") else _TONES.get(code, "warn")
     title = _TITLES.get(code) or code.replace("_", " ").capitalize()
-    text = _ADVICE.sub("", reason.text)
+    quotes_an_error = code in {"failing", "delayed"}
+    text = reason.text if quotes_an_error else _ADVICE.sub("", reason.text)
     if code in _LIMITS:
         return Banner(
             tone, "At a limit", text.replace(f"{code}=", f"{OPTIONS[code].title} of ", 1), ("edit",)

@@ -7,5 +7,5 @@ moves        partition_moves, partition_export, partition_import, departures, mo
 inspection   status, describe, queue_stats, keys, message_details, message_states,
              message_status, why, reasons, log_export,
              log_lease_operations, moved_erasure
-in a group   group_operations, group_description, subscription_status
+in a group   group_operations, group_description, subscription_status, consumer_list
 """

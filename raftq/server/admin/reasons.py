@@ -429,7 +429,7 @@ def _moving(total: _Totals) -> Reason:
         f"{rates['settled']:g} settled and {rates['published']:g} published; {total.ready} "
         f"{'is' if total.ready == 1 else 'are'} ready"
     )
-    if total.settles_nothing:
+    if total.settles_nothing and not total.is_failing:
         text += (
             ". Deliveries time out or are requeued, and none is settled: check the consumers for "
             "errors, and that the visibility timeout is long enough"
