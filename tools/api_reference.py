@@ -27,7 +27,7 @@ SECTIONS = {
             f"raftq.jobs.{name}"
             for name in ("Jobs", "Task", "AsyncTask", "Job", "Retry", "current")
         ),
-        *(f"raftq.jobs.{name}" for name in ("Context", "Recorded", "RecordedCall")),
+        *(f"raftq.jobs.{name}" for name in ("Batch", "Context", "Recorded", "RecordedCall")),
     ],
     "Options": [f"raftq.client.options.{kind}Options" for kind in ("Queue", "Message", "Many")],
     "Sending and receiving": [

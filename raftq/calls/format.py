@@ -52,7 +52,6 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
         return self.dedup_id and f"{self.dedup_id}:{offset}"
 
 
-_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 _DECODER: Final = msgspec.json.Decoder(Call)
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 
