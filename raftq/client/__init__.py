@@ -5,7 +5,7 @@
 - `blocking/`: `Client`, which runs the asynchronous one on a private thread.
 - `producing/`, `consuming/`, `transactions/`, `administration/`: the operations.
 - `transport/`: URLs, connections, routing, retries and sessions.
-- `sharing`: concurrent calls share a request.
+- `sharing`: concurrent calls share a request. `variables`: sets a context variable for a block.
 - `message`, `options`, `results`: received messages, arguments and administrative results.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
 - `partitions`: batch-level access for connectors. `ports`: the clock, network and randomness.

@@ -15,6 +15,7 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     unique       lets a waiting job absorb later calls
     testing      records and runs them without one
     handler      runs them in a worker
+    draining     stands in for a worker in the testing mode
     core         what the Django backend uses too
     values       writes typed values as JSON, and reads them by annotations
 """

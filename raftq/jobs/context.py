@@ -1,7 +1,5 @@
 """What a running task can ask and tell its worker."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache
@@ -10,6 +8,7 @@ from typing import Final
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
+from raftq.client.variables import Assignment
 from raftq.errors import InvalidArgument
 from raftq.parsing import Duration
 from raftq.worker.logs import describe, log
@@ -72,13 +71,8 @@ def current() -> Context:
     return context
 
 
-@contextmanager
-def running(context: Context) -> Iterator[None]:
-    token = _running.set(context)
-    try:
-        yield
-    finally:
-        _running.reset(token)
+def running(context: Context) -> Assignment[Context]:
+    return Assignment(_running, context)
 
 
 def warn_if_waiting_in_task(awaited_task: str, seconds: float | None) -> None:

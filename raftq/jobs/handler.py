@@ -136,7 +136,7 @@ class JobHandler(SupervisedHandler):
                 )
 
     def job_options(self, message: BaseMessage) -> JobOptions:
-        return job_options(message, self._options_of)._replace(caps_queue_backoff=True)
+        return job_options(message, self._options_of, caps_queue_backoff=True)
 
     def _options_of(self, call: Call) -> TaskOptions:
         task = self._tasks.get(call.task)
@@ -234,6 +234,8 @@ class JobHandler(SupervisedHandler):
             self._wait_for_newer_worker(call, message, str(error))
             raise
         value = _call_task(task, call)
+        if value is None:
+            return None
         if inspect.isawaitable(value):
             return _await_value(attempt, value)
         refuse_generator(value)

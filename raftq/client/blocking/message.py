@@ -1,7 +1,7 @@
 """Messages whose ack, nack and extend block."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -11,6 +11,7 @@ from raftq.client.blocking.bridge import Bridge
 from raftq.client.blocking.wrappers import documented_by
 from raftq.client.consuming.settle import SettlerProxy
 from raftq.client.message import BaseMessage, Message, Settler
+from raftq.client.variables import Assignment
 from raftq.parsing import Duration
 
 
@@ -26,15 +27,9 @@ class Settlement:
 _watched: Final = ContextVar[Settlement | None]("raftq_settlement", default=None)
 
 
-@contextmanager
-def watching_settlement(message: BaseMessage) -> Iterator[Settlement]:
+def watching_settlement(message: BaseMessage) -> Assignment[Settlement]:
     """Note this thread's calls of the message's `ack` and `nack`."""
-    settlement = Settlement(message)
-    token = _watched.set(settlement)
-    try:
-        yield settlement
-    finally:
-        _watched.reset(token)
+    return Assignment(_watched, Settlement(message))
 
 
 class BlockingMessage(BaseMessage):

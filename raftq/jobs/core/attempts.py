@@ -28,11 +28,16 @@ def call_or_reject(message: BlockingMessage) -> Call:
         raise
 
 
-def job_options(message: BaseMessage, options_of: Callable[[Call], TaskOptions]) -> JobOptions:
+def job_options(
+    message: BaseMessage,
+    options_of: Callable[[Call], TaskOptions],
+    *,
+    caps_queue_backoff: bool = False,
+) -> JobOptions:
     try:
         call = decode(message.body)
     except MalformedTask:
-        return JobOptions()
+        return JobOptions(caps_queue_backoff=caps_queue_backoff)
     options = options_of(call)
     return JobOptions(
         name=call.task,
@@ -40,6 +45,7 @@ def job_options(message: BaseMessage, options_of: Callable[[Call], TaskOptions])
         backoff=options.backoff,
         delivery_limit=options.delivery_limit,
         is_last_attempt=is_last_attempt(message, options.delivery_limit),
+        caps_queue_backoff=caps_queue_backoff,
         is_lost=_has_no_attempt_left(message, options.delivery_limit),
     )
 

@@ -1,0 +1,23 @@
+"""Sets a context variable for the length of a block."""
+
+from contextvars import ContextVar
+from typing import Any, Generic, TypeVar
+
+Value = TypeVar("Value")
+
+
+class Assignment(Generic[Value]):
+    """A context manager that yields the value. Each job enters two, and a generator is much slower."""
+
+    __slots__ = ("_token", "_value", "_variable")
+
+    def __init__(self, variable: ContextVar[Any], value: Value) -> None:
+        self._variable = variable
+        self._value = value
+
+    def __enter__(self) -> Value:
+        self._token = self._variable.set(self._value)
+        return self._value
+
+    def __exit__(self, *_error: object) -> None:
+        self._variable.reset(self._token)
