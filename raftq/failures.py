@@ -1,15 +1,32 @@
 """Estimates the failures of a dead letter, which stores only its deliveries and the outcomes of the last ones."""
 
 from collections.abc import Sequence
+from typing import Protocol
 
 
-def failures_before_death(delivery_count: int, outcomes: Sequence[str]) -> int:
+class EndedDelivery(Protocol):
+    """An attempt, as a node or a client has it."""
+
+    @property
+    def outcome(self) -> str: ...
+
+    @property
+    def error(self) -> str: ...
+
+
+def is_failure(attempt: EndedDelivery) -> bool:
+    """A worker gives an error with each failure, and none when it returns a message that it has prefetched."""
+    is_returned = attempt.outcome == "nacked" and not attempt.error
+    return not is_returned and attempt.outcome != "released"
+
+
+def failures_before_death(delivery_count: int, attempts: Sequence[EndedDelivery]) -> int:
     """Deliveries that have left the history count as failures."""
-    failures = max(delivery_count - len(outcomes), 0)
+    failures = max(delivery_count - len(attempts), 0)
     previous = ""
-    for outcome in outcomes:
+    for attempt in attempts:
         if previous == "rejected":  # It was redriven, which gave it all its attempts again.
             failures = 0
-        failures += outcome != "released"
-        previous = outcome
+        failures += is_failure(attempt)
+        previous = attempt.outcome
     return failures

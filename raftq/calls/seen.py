@@ -10,7 +10,7 @@ from raftq.client.held import Detail, Held
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Attempt, DeadLetter
-from raftq.failures import failures_before_death
+from raftq.failures import failures_before_death, is_failure
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 """Those of a job that its queue still holds."""
@@ -24,7 +24,6 @@ _OUTCOMES: Final = {
     "nacked": "failed",
     "rejected": "failed",
     "expired": "timed out",
-    "released": "requeued",
 }
 
 
@@ -95,7 +94,11 @@ class SeenJob(NamedTuple):
         ended = self.detail.delivery_count - (self.state == "running")
         first = max(ended - len(attempts), 0) + 1
         return [
-            (number, _OUTCOMES.get(each.outcome, each.outcome), each)
+            (
+                number,
+                _OUTCOMES.get(each.outcome, each.outcome) if is_failure(each) else "requeued",
+                each,
+            )
             for number, each in enumerate(attempts, first)
         ]
 
@@ -152,8 +155,7 @@ def job_id_of(message: BaseMessage | DeadLetter) -> JobId | None:
 
 
 def cause_of_letter(letter: DeadLetter) -> str:
-    outcomes = [each.outcome for each in letter.attempts]
-    failures = failures_before_death(letter.delivery_count, outcomes)
+    failures = failures_before_death(letter.delivery_count, letter.attempts)
     return cause_of_death(call_in(letter.body), letter.reason, failures)
 
 

@@ -23,6 +23,7 @@ from support.standby_world import Site, sync
 from raftq import AsyncClient, batch
 from raftq.backup.create import create
 from raftq.backup.restore import restore
+from raftq.client.held import HeldMessages
 from raftq.errors import TransactionAborted
 from raftq.limits import FEATURE_LEVEL
 from raftq.metadata import commands, encode
@@ -113,6 +114,7 @@ async def use_queues(client):
         await call(ops.MESSAGE_STATES(name="q", subscription="other", partition=partition, start=0))
     await call(ops.OFFSETS_AT(name="q", time=1))
     await client.message_status("q", [(0, 0)])
+    await (await HeldMessages.open(client, "q")).detail_at(0, 0)
     await call(ops.AWAIT_MESSAGES(**at, subscription="default", id=99, offsets=bytes(8), wait_us=0))
     await call(ops.HOLDS_BATCH(**at, base_offset=0, sent_to=1, checksum=0))
     await call(ops.FIND_ORIGINAL(**at, dedup_hash=bytes(16)))

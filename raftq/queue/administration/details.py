@@ -97,13 +97,12 @@ def _tried(subscription: Subscription, state: str, start: int, stop: int) -> Ite
             yield _detail(span, IN_FLIGHT, flight.deadline)
     elif state == DEAD:
         for dead in subscription.dead.overlapping(start, stop):
-            outcomes = [each.outcome for each in dead.history]
             yield Detail(
                 start=dead.start,
                 stop=dead.stop,
                 state=DEAD,
                 delivery_count=dead.delivery_count,
-                failures=failures_before_death(dead.delivery_count, outcomes),
+                failures=failures_before_death(dead.delivery_count, dead.history),
                 reason=dead.reason,
                 error=dead.error or _last_error(dead.history),
                 attempts=dead.history,
