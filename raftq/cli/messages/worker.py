@@ -196,10 +196,7 @@ def worker(
     """
     names = [name.strip() for names in queue or () for name in names.split(",")]
     _check_work(handler, app, names)
-    survive_hangup()
-    buffer_output(as_json=log_json)
-    if log_json:
-        choose_json()
+    _prepare_output(log_json=log_json)
     function = partial(_usage, parse_function, is_needed_here=processes is None)
     # With --app, the worker must see whether `on_start` is async, and imports the application anyway.
     start_hook = partial(
@@ -231,6 +228,13 @@ def worker(
         running.run_as_command(report, is_raftq_command=True)
     if running.stats.abandoned:
         raise typer.Exit(1)
+
+
+def _prepare_output(*, log_json: bool) -> None:
+    survive_hangup()
+    buffer_output(as_json=log_json)
+    if log_json:
+        choose_json()
 
 
 def _check_work(handler: str | None, app: str | None, queues: list[str]) -> None:
