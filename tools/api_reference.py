@@ -77,6 +77,7 @@ WITHOUT_MEMBERS = {
 """Classes whose members are listed under another class, such as their asynchronous form."""
 
 RETURNED_ONLY = {
+    "Batch",
     "ClusterAdmin",
     "Consumer",
     "FederatedConsumer",
