@@ -17,6 +17,7 @@ from raftq.client.administration.stats import QueueStats
 from raftq.client.held import HeldMessages
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import RaftqError
+from raftq.tasks import together
 
 MESSAGES_MAX: Final = 20_000
 """For each queue and kind of leg."""
@@ -123,7 +124,7 @@ class Census:
                 messages = await HeldMessages.open(self._scan.client, queue.stats.name)
             queue.open_legs = legs_of(messages, STATES)
         urgent = [leg for leg in queue.open_legs or () if _is_urgent(queue, leg)]
-        await asyncio.gather(*(self._count(queue, leg) for leg in urgent))
+        await together(self._count(queue, leg) for leg in urgent)
 
     async def _count(self, queue: Coverage, leg: Leg) -> None:
         """A leg that fails or is cut short stays open."""
@@ -170,6 +171,5 @@ def _is_urgent(queue: Coverage, leg: Leg) -> bool:
 
 async def _within(seconds: float, work: Sequence[Coroutine[Any, Any, None]]) -> None:
     with suppress(TimeoutError):
-        async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
-            for each in work:
-                group.create_task(each)
+        async with asyncio.timeout(seconds):
+            await together(work)

@@ -4,7 +4,6 @@ import re
 from contextlib import suppress
 from hashlib import blake2b
 from typing import Final, NamedTuple
-from uuid import UUID
 
 from raftq.calls.ids import JobId
 from raftq.errors import InvalidArgument, JobNotFound
@@ -63,4 +62,8 @@ def parse_name(text: str) -> Name:
 def sqs_id_at(queue: str, partition: object, offset: object) -> str:
     """`queue` has the queue's name, id and time of creation, separated by spaces."""
     position = f"{queue} {partition} {offset}".encode()
-    return str(UUID(bytes=blake2b(position, digest_size=16).digest(), version=4))
+    digest = bytearray(blake2b(position, digest_size=16).digest())
+    digest[6] = digest[6] & 0x0F | 0x40  # The version and the variant of a random UUID.
+    digest[8] = digest[8] & 0x3F | 0x80
+    parts = digest[:4], digest[4:6], digest[6:8], digest[8:10], digest[10:]
+    return "-".join(part.hex() for part in parts)

@@ -2,6 +2,8 @@
 
 import asyncio
 from collections import Counter
+from hashlib import blake2b
+from uuid import UUID
 
 import pytest
 from support.secured_world import SecuredWorld
@@ -10,7 +12,7 @@ from support.server_world import World
 from raftq.calls import census
 from raftq.calls.format import Call, encode
 from raftq.calls.mending import Mending
-from raftq.calls.names import NamedPosition, parse_name
+from raftq.calls.names import NamedPosition, parse_name, sqs_id_at
 from raftq.calls.reading import task_name
 from raftq.calls.resolving import find_job, find_message
 from raftq.calls.scan import JobScan, Listing, Selection
@@ -234,3 +236,23 @@ def test_the_names_of_a_position():
 )
 def test_the_task_of_a_message(stored, name):
     assert task_name(stored) == name
+
+
+def test_an_sqs_id_is_the_uuid_of_a_position():
+    for offset in range(100):
+        digest = blake2b(b"q 1 9 0 %d" % offset, digest_size=16).digest()
+        assert sqs_id_at("q 1 9", 0, offset) == str(UUID(bytes=digest, version=4))
+
+
+def test_a_count_without_a_leader_ends_in_time_and_claims_nothing(world):
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send("q", body("a", 0))
+        count = census.Census(JobScan(client), await client.queue_stats("q"))
+        world.kill("n1")
+        async with asyncio.timeout(5):
+            await count.take()
+        assert count.coverage["q"].uncounted == 1
+        assert count.coverage["q"].lacks("dead")
+
+    world.carry_out(scenario)
