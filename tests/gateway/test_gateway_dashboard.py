@@ -2,6 +2,7 @@
 
 import asyncio
 import html
+import os
 import re
 from contextlib import closing
 from urllib.parse import urlencode, urlsplit
@@ -280,7 +281,7 @@ def test_a_stuck_queue_shows_the_reason_and_the_consumer(site):
     site.admin.send("stuck", b"x")
     until(lambda: "<b>No consumer</b>" in site.visitor.get("/ui/queues/stuck").text)
     [message] = site.admin.receive("stuck", wait=20)
-    until(lambda: "<td>127.0.0.1:" in site.visitor.get("/ui/queues/stuck").text)
+    until(lambda: f"(pid {os.getpid()})</td>" in site.visitor.get("/ui/queues/stuck").text)
     message.ack()
 
 
