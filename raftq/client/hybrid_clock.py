@@ -49,6 +49,10 @@ class HybridClock:
         self._last = max(wall, last + 1)
         return self._last
 
+    def wall(self) -> int:
+        """The time of the wall clock alone."""
+        return self._clock.wall()
+
     def saw(self, *times: int) -> None:
         """Advance the clock to the times of received messages."""
         if (latest := max(times)) > self._last:

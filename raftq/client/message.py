@@ -96,6 +96,7 @@ class Source:
         "failures",
         "log_time",
         "partition",
+        "received_us",
         "settler",
         "start",
         "stop",
@@ -128,6 +129,8 @@ class Source:
         self.stop = stop
         self.suspicion = 0
         """Above 0 if an earlier consumer crashed or hung while it held these messages."""
+        self.received_us = 0
+        """When its delivery arrived, by this machine's wall clock."""
         self._keys: list[bytes | None] | None = None
         self._headers: list[dict[str, HeaderValue]] | None = None
         self._times: Sequence[int] | None = None
@@ -182,6 +185,7 @@ class SinglesSource(Source):
         self.delivery, self.delivery_count = delivery, delivery_count
         self.failures = delivery_count and delivery_count - 1
         self.start, self.stop, self.suspicion = start, stop, 0
+        self.received_us = 0
         self.duplicates = ()
         self._decoded: dict[Offset, dict[str, HeaderValue]] = {}
 
@@ -353,6 +357,7 @@ def delivered_messages(
     """
     opened = _open(fields_of(reply.batches), target.queue_id, times)
     found: list[AnyMessage] = []
+    received_us = times.wall()
     source: Source
     for partition, delivery, _, ranges, suspicions, failures in reply.deliveries:
         runs = opened.get(partition, [])
@@ -374,6 +379,7 @@ def delivered_messages(
                     unread.setdefault(held, []).append(Item(partition, delivery, at, until))
                     continue
                 source.suspicion = suspicions[number] if suspicions else 0
+                source.received_us = received_us
                 if failures:
                     source.failures = failures[number]
                 found += map(kind, bodies, range(at, until), repeat(source))

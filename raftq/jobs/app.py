@@ -357,6 +357,8 @@ class Jobs:
         schedules = [each for task in self._tasks if (each := task.schedule(self._settings))]
         has_processes = worker_options.get("processes") is not None
         plan = WorkerPlan(names, schedules, self._reduction() if has_processes else None)
+        if queues is None:
+            plan = plan._replace(omitted_queues=self._omitted_queues(names))
         connection = {
             name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()
         }
@@ -372,7 +374,7 @@ class Jobs:
         )
 
     def _queue_names(self, given: str | Sequence[str] | None) -> list[str]:
-        declared = sorted({task.queue_name for task in self._tasks})
+        declared = sorted(self._tasks.own_queues())
         if given is None:
             return declared or ["default"]
         names = (
@@ -389,6 +391,16 @@ class Jobs:
                     f"name a queue without its prefix: {name!r}, not {in_cluster!r}"
                 )
         return list(dict.fromkeys(names))
+
+    def _omitted_queues(self, consumed: Sequence[str]) -> list[str]:
+        """The queues that only the settings name. They may have tasks that this process has not imported."""
+        settings = self._settings
+        all_options = [settings.queue_options, *settings.queues.values()]
+        dead_letter_queues = {options.get("dead_letter_queue") for options in all_options}
+        names = settings.queues.keys() - {*consumed, *self._tasks.named_queues(), RESULTS_LOG}
+        return sorted(
+            name for name in names if settings.queue_prefix + name not in dead_letter_queues
+        )
 
     def _reduction(self) -> Reduction:
         """A handler process imports the tasks' modules, and finds this object as a global of one."""

@@ -14,6 +14,7 @@ from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.attempts import EXPIRES
 from raftq.jobs.core.binding import result_hint
 from raftq.jobs.core.calls import PRIORITY_MAX, Call, encode
 from raftq.jobs.core.queues import APPLICATION_LABEL, Outgoing
@@ -101,6 +102,8 @@ class Definition(Declaration):
         options = self.options.for_worker()
         if self.keep_result:
             options[_KEEP_RESULT] = True
+        if self.expires is not None:
+            options[EXPIRES] = self.expires
         return options or None
 
     @cached_property
@@ -188,6 +191,12 @@ class Registry:
     def named_queues(self) -> set[str]:
         """The queues that a task is declared for, also a remote one."""
         return {task.queue_name for task in [*self, *self._senders.values()]}
+
+    def own_queues(self) -> set[str]:
+        """The queues of the tasks that can run here, and those that `using` has named for them so far."""
+        others = {queue for (queue, _), task in list(self._senders.items()) if not task.is_remote}
+        remote = {task.queue_name for task in list(self._senders.values()) if task.is_remote}
+        return {task.queue_name for task in self} | (others - remote)
 
     def check_declared(self, queue_name: object) -> None:
         """Raises: InvalidArgument, because a misspelled name would create a queue without a worker."""

@@ -62,6 +62,8 @@ class WorkerPlan(NamedTuple):
     queue_names: Sequence[str] = ()
     schedules: Sequence[TaskSchedule] = ()
     reduction: Reduction | None = None
+    omitted_queues: Sequence[str] = ()
+    """`using` can send to these, but a worker does not consume them by default."""
 
 
 @dataclass(slots=True)
@@ -126,10 +128,20 @@ class JobHandler(SupervisedHandler):
         if with_results:
             await prepare_results(self._results, settings, with_results)
         await warn_of_abandoned_queues(client, settings, self._tasks, work.queue_names)
-        for name in work.queue_names:
+        self._log_queues()
+
+    def _log_queues(self) -> None:
+        for name in self._plan.omitted_queues:
+            log.warning(
+                "this worker leaves out %r, which only Jobs(queues=...) names; its jobs need a "
+                "worker with `--queue %s`",
+                name,
+                name,
+            )
+        for name in self._plan.queue_names:
             if names := sorted(task.name for task in self._tasks.on(name)):
                 log.info("the queue %r has the tasks %s", name, ", ".join(names))
-            elif name not in settings.queues:  # `using` may send to such a queue.
+            elif name not in self._settings.queues:  # `using` may send to such a queue.
                 log.warning(
                     "no task is declared for the queue %r; check its name, and import the tasks' modules",
                     name,

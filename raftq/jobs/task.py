@@ -106,8 +106,8 @@ class Task(Generic[Arguments, Result]):
             deliver_at: In place of `delay`: an aware `datetime`, or seconds since 1970.
             priority: Replaces the task's.
             key: Replaces the task's. It is used as it is, and not as a template.
-            queue: Replaces the task's. It is the queue of another task, or one in `Jobs(queues=...)`,
-                which a worker consumes only if it is given that name.
+            queue: Replaces the task's. It is the queue of another task, or one in `Jobs(queues=...)`.
+                A worker consumes that by default only if this call has run at import.
 
         Raises:
             InvalidArgument: An option is not valid.

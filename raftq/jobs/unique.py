@@ -10,13 +10,17 @@ Rules:
 2. A job absorbs a call only if it starts after the call has begun; otherwise it may have read old
    data. Either it is seen waiting, or its token is newer than the call. So two sends always suffice.
 3. A token is replaced on the condition that it is still the newest, so racing senders make one job.
+4. A token serves for half of the queue's `message_ttl`. Otherwise a job could absorb a call just before
+   it expires.
 """
 
+import time
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from raftq.client.client import BaseClient
+from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Conflict, QueueNotFound
 from raftq.jobs.core.calls import encode
@@ -37,6 +41,7 @@ class _Token(NamedTuple):
 
     text: str | None
     version: int | None
+    written_at: float = 0.0
 
 
 class UniqueSender:
@@ -62,7 +67,7 @@ class UniqueSender:
         await self._results.provide([outgoing.queue_name])
         key = f"unique:{outgoing.unique}".encode()
         token = await self._read(key)
-        if token.text is not None:
+        if token.text is not None and not await self._is_too_old(token, outgoing.queue_name):
             sent = await self._send_with(outgoing, token.text)
             if not sent.receipt.duplicate or await self._will_start(sent):
                 return sent
@@ -71,8 +76,16 @@ class UniqueSender:
 
     async def _read(self, key: bytes) -> _Token:
         history = await self._client.read_key(self._results.name, key, limit=1, reverse=True)
-        text = history.messages[0].body.decode() if history.messages else None
-        return _Token(text, history.version)
+        if not history.messages:
+            return _Token(None, history.version)
+        newest = history.messages[0]
+        return _Token(newest.body.decode(), history.version, newest.timestamp)
+
+    async def _is_too_old(self, token: _Token, queue_name: str) -> bool:
+        """Apply rule 4."""
+        queue = await self._queues.summary(queue_name)
+        ttl: float = (queue.config.get("message_ttl_us") or 0) / SECOND_US
+        return ttl > 0 and time.time() - token.written_at > ttl / 2
 
     async def _replace(self, key: bytes, old: _Token, proposal: str) -> str:
         """Return a token that was written after `old` was read: the proposal, or another sender's."""
@@ -97,9 +110,10 @@ class UniqueSender:
         return Sent(outgoing, await self._queues.send(outgoing))
 
     async def _will_start(self, sent: Sent) -> bool:
-        """A job whose last attempt has died with its worker waits too, but only to be dead-lettered.
+        """Whether the job waits, and has an attempt left.
 
-        It has more deliveries than its task's limit. That of a remote task may be as low as 1.
+        A job whose last attempt has died with its worker waits only to be dead-lettered. It has more
+        deliveries than its task's limit. A remote task's limit is unknown, and counts as 1.
         """
         queue = self._queues.settings.queue(sent.outgoing.queue_name)
         [status] = await self._client.message_status(queue, sent.receipt)

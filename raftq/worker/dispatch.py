@@ -368,6 +368,12 @@ class JobDispatcher:
             loss = ProcessDied("its worker died during its last attempt")
             outcome.set_result(Killed.by(loss))
             failures.log_loss(job.label, loss)
+        elif options.has_expired:
+            job.confirm = None
+            job.time_limit = None
+            job.report.retry_delay = 1 / SECOND_US  # The queue's timers run before it can return.
+            outcome = self._loop.create_future()
+            outcome.set_result(NOT_STARTED)
         elif self._runner.is_isolated or not confirm:
             outcome = self._runner.start(job)
         self._running.add(self._loop.create_task(self._handle(consumer, job, outcome)))

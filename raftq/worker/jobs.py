@@ -40,6 +40,8 @@ class JobOptions(NamedTuple):
     """A failure makes the message a dead letter."""
     is_lost: bool = False
     """Its last attempt has ended with a worker, so it fails without running again."""
+    has_expired: bool = False
+    """Its time to live has ended in the worker's buffer, so it goes back for its queue to expire it."""
     caps_queue_backoff: bool = False
     """The queue's `backoff` doubles only up to the worker's `max_backoff`."""
     delivery_limit: int | None = None

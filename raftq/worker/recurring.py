@@ -246,12 +246,16 @@ class _TickSender:
     async def _send(self, tick: int) -> None:
         schedule = self._schedule
         time = schedule.local_time(tick)
-        ttl = None
+        # `send` subtracts a test's offset.
+        deliver_at: float | None = (tick + mocked_offset()) / SECOND_US
+        delay = ttl = None
         if schedule.expires_us is not None:
             ttl = (tick + schedule.expires_us - self._now()) / SECOND_US
             if ttl <= 0:
                 log.info("schedule %r: the tick of %s has expired", schedule.name, time.isoformat())
-                return
+                # The queue's `on_expiry` applies. The delay keeps it from being ready meanwhile.
+                delay = ttl = 1 / SECOND_US
+                deliver_at = None
         headers = {"raftq-schedule": schedule.name, "raftq-scheduled-at": time.isoformat()}
         # Workers of different releases must agree on this text.
         dedup_id = f"{schedule.name}@{time.astimezone(UTC).isoformat()}"
@@ -262,7 +266,8 @@ class _TickSender:
             headers=schedule.headers | headers,
             priority=schedule.priority,
             timestamp=time,
-            deliver_at=(tick + mocked_offset()) / SECOND_US,  # `send` subtracts a test's offset.
+            delay=delay,
+            deliver_at=deliver_at,
             ttl=ttl,
             dedup_id=dedup_id,
             acks="quorum",

@@ -248,7 +248,7 @@ def test_ticks_expire_behind_a_failing_one(jobs, client, prefix):
         until(lambda: client.describe_queue(f"{prefix}default").dead >= 3)
 
 
-def test_a_worker_catches_up_with_a_tick_that_has_not_expired(jobs):
+def test_a_worker_catches_up_with_a_tick_that_has_not_expired(jobs, client, prefix):
     ran = []
     last_tick = time.time() - 7200
     every = last_tick / (last_tick // 86_400)  # About a day.
@@ -262,6 +262,40 @@ def test_a_worker_catches_up_with_a_tick_that_has_not_expired(jobs):
         jobs.task(name=name, every=every, **own)(lambda: ran.append(current().task))
     jobs.worker(burst=True).run()
     assert sorted(ran) == ["b", "d"]
+    until(lambda: client.describe_queue(f"{prefix}default").dead == 1)
+
+
+def test_a_job_expires_in_a_workers_buffer_and_runs_after_a_redrive(jobs, client, prefix):
+    ran = []
+    slow = jobs.task(name="slow", key="one")(lambda: time.sleep(3.2))
+    late = jobs.task(name="late", key="one", expires=3)(lambda: ran.append("late"))
+    last = jobs.task(name="last", key="one")(lambda: ran.append("last"))
+    sent = add_all(jobs.batch(), [(slow,), (late,), (last,)])
+    with working(jobs, concurrency=4, prefetch=10):
+        with pytest.raises(JobFailed, match="expired"):
+            sent[1].result(60)
+        sent[2].result(60)
+        client.redrive(f"{prefix}default")
+        sent[1].result(60)
+    assert ran == ["last", "late"]
+
+
+def test_a_job_near_its_message_ttl_absorbs_no_call(create, monkeypatch):
+    task = create(queue_options={"message_ttl": "1h"}).remote("sync", unique="all")
+    first = task.enqueue()
+    assert task.enqueue().id == first.id
+    later = SimpleNamespace(time=lambda: time.time() + 1900)
+    monkeypatch.setattr("raftq.jobs.unique.time", later)
+    assert task.enqueue().id != first.id
+
+
+def test_the_default_worker_follows_using_and_names_what_it_leaves_out(create, prefix, caplog):
+    jobs = create(queues={"bulk": {"dead_letter_queue": f"{prefix}dead"}, "dead": {}, "rare": {}})
+    job = jobs.task(name="task")(lambda: None).using(queue="bulk").enqueue()
+    jobs.worker(burst=True).run()
+    assert job.status().state == "acked"
+    [warning] = [text for text in caplog.messages if "leaves out" in text]
+    assert "--queue rare" in warning
 
 
 @pytest.mark.parametrize(

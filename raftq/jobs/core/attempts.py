@@ -11,10 +11,14 @@ from typing import Final
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
+from raftq.env.clock import mocked_offset
 from raftq.jobs.core.calls import Call, MalformedTask, decode, is_tick
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
 from raftq.worker.logs import escape, log
+
+EXPIRES: Final = "expires"
+"""The key of a call's `options` that has its time to live, in seconds."""
 
 _UNKNOWN_DELAY_MAX: Final = 30.0
 
@@ -47,7 +51,18 @@ def job_options(
         is_last_attempt=is_last_attempt(message, options.delivery_limit),
         caps_queue_backoff=caps_queue_backoff,
         is_lost=_has_no_attempt_left(message, options.delivery_limit),
+        has_expired=_has_expired_in_buffer(call, message),
     )
+
+
+def _has_expired_in_buffer(call: Call, message: BaseMessage) -> bool:
+    """A job that was delivered after its time must run: it was redriven, or this clock is ahead."""
+    seconds = (call.options or {}).get(EXPIRES)
+    if not isinstance(seconds, float):
+        return False
+    expires_at = (call.run_after or message.timestamp) + seconds
+    received_at = (message.source.received_us + mocked_offset()) / SECOND_US
+    return received_at < expires_at <= time.time()
 
 
 def _has_no_attempt_left(message: BaseMessage, delivery_limit: int | None) -> bool:
