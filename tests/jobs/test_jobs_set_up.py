@@ -154,6 +154,23 @@ def test_middleware_sees_each_kind_of_timeout(create, kind, limit):
     assert events == [("a", TimeoutError)]
 
 
+def test_a_timeout_in_async_middleware_fails_a_plain_task_once_that_returns(create):
+    expired = threading.Event()
+
+    @asynccontextmanager
+    async def deadline(_message):
+        try:
+            async with asyncio.timeout(0.05):
+                yield
+        finally:
+            expired.set()
+
+    jobs = create(middleware=[deadline])
+    task = declare(jobs, lambda: expired.wait(60), is_async=False, delivery_limit=1)
+    with world.working(jobs), pytest.raises(JobFailed, match="TimeoutError"):
+        task.enqueue().result(60)
+
+
 def test_an_abandoned_plain_task_leaves_its_async_middleware_before_on_stop(create):
     events, release = [], threading.Event()
 
