@@ -123,6 +123,7 @@ class Verdict:
     def _replay_text(self) -> str:
         if self.replay != "verified":
             return self.replay
+        assert self.replayed is not None
         return f"{counted(self.replayed, 'message', grouped=True)} at {self.replay_per_second:,} messages/s, verified"
 
     def _audit_text(self) -> str:

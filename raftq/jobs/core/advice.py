@@ -60,7 +60,7 @@ def _would_accept(queue: QueueSummary, changes: Mapping[str, Any]) -> bool:
 def _commands(queue: QueueSummary, changes: Mapping[str, Any]) -> Iterator[list[str]]:
     if target := changes.get("dead_letter_queue"):
         options = {**queue.options, **changes}
-        inherited = {
+        inherited: dict[str, Any] = {
             name: options[name] for name in ("max_message_bytes", "encrypted") if name in options
         }
         yield ["raftq", "queue", "create", target, "--exist-ok", *_flags(inherited)]

@@ -13,7 +13,8 @@ class _Formatter(Formatter):
         has_parts = isinstance(value, dict | list | tuple | set | frozenset) or is_record(
             type(value)
         )
-        has_own_text = type(value).__format__ is not object.__format__
+        format_method: object = type(value).__format__
+        has_own_text = format_method is not object.__format__
         if has_parts and not has_own_text and kind_of(value) == TYPED:
             return _contents(value)
         return super().convert_field(value, conversion)
