@@ -1,12 +1,12 @@
 """A small shop. It charges orders, mails receipts and exports reports in the background.
 
-    raftq dev &
+    raftq dev --gateway &
     export RAFTQ_URL=raftq://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402
     raftq worker --app examples/fastapi_jobs.py --concurrency 8 &
     uvicorn --app-dir examples fastapi_jobs:app
 
 Open http://127.0.0.1:8000, break the bank, and place some orders. Look for their jobs in the worker's
-log, in `raftq job list shop.default`, and on the dashboard's Jobs page. Then mend the bank.
+log, in `raftq job list shop.default`, and at http://127.0.0.1:9324/ui/jobs. Then mend the bank.
 
     down      Charges are retried, and succeed by themselves once it is up.
     locked    Charges die at once. Run `raftq job retry --queue shop.default` once it is up.

@@ -2,7 +2,7 @@
 
 Rules:
 1. A position counts only if the message there has the id's token. Positions are reused.
-2. A record is shown only to a user who may receive from the job's queue, whoever may read its log.
+2. While a job's queue exists, its record needs the right to receive from that queue, as well as from the log.
 """
 
 from collections.abc import Callable, Iterable
@@ -61,14 +61,14 @@ class JobFinder:
         with suppress(QueueNotFound, InvalidQueueName):
             messages = await HeldMessages.open(self._client, queue)
             stored = await read_stored(self._client, queue, partition=partition, offset=offset)
-            if stored is not None and partition < messages.partitions:
+            if stored is not None and not stored.is_removed and partition < messages.partitions:
                 detail = await messages.detail_at(partition, offset)
                 held = Held(stored.message, detail, stored.receipt.sent_batch)
                 return await self._scan.job_in(held)
         return None
 
     async def at_id(self, job_id: JobId) -> SeenJob | None:
-        """Apply rule 1. The job may have moved on from there."""
+        """The job at the id's own position, by rule 1. It may since have gone to a dead-letter queue."""
         job = await self.at(_place_of(job_id))
         return job if job and in_own_queue(job.call, job.held).id == job_id else None
 
@@ -147,12 +147,13 @@ class JobFinder:
         legs = [leg for messages in queues for leg in legs_of(messages, STATES)]
         if is_named:
             legs = await self._scan.forwarded_legs(names[0]) + legs
-        legs.sort(key=lambda leg: leg.tried is None)
+        legs.sort(key=lambda leg: leg.tried is None)  # Backlogs come last.
         job = await self._first(legs, matches, skips_foreign=not is_named)
         for messages in queues:
             job = job or await self._among_newest(messages, matches)
         if job is None:
             return None
+        # A scan gives no attempts, so the job is read again.
         message = job.held.message
         return await self.at(Place(message.queue, message.partition, message.offset))
 
@@ -161,14 +162,13 @@ class JobFinder:
         queues = []
         stats = await self._client.queue_stats(names[0] if is_named else None)
         for each in sorted(stats, key=lambda each: bool(each.dead_letter_sources)):
-            may_have_jobs = DEFAULT_SUBSCRIPTION in each.subscriptions and each.published
-            if each.name.endswith(RESULTS_LOG) or not (
-                may_have_jobs or each.unavailable_partitions
-            ):
+            is_used = DEFAULT_SUBSCRIPTION in each.subscriptions and each.published
+            may_have_jobs = is_used or each.unavailable_partitions
+            if not may_have_jobs or each.name.endswith(RESULTS_LOG):
                 continue
             try:
                 messages = await HeldMessages.open(self._client, each.name)
-                await messages.detail_at(0, 0)
+                await messages.detail_at(0, 0)  # This checks the right to receive.
             except (AccessDenied, QueueNotFound):
                 if is_named:
                     raise

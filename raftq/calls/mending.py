@@ -40,6 +40,8 @@ class Mending:
     """Jobs that were running, or whose state changed before the request arrived."""
     by_task: Counter[str] = field(default_factory=Counter)
     """The jobs that were selected."""
+    seen_tasks: set[str] = field(default_factory=set)
+    """The tasks of all the jobs that were examined, selected or not."""
 
     async def change_all(self, selection: Selection) -> None:
         scan = JobScan(self.client)
@@ -59,6 +61,7 @@ class Mending:
         for leg in await self._up_to_now(legs):
             async for found in scan.walk(leg):
                 unreadable += found.unreadable
+                self.seen_tasks.update(job.call.task for job in found.jobs)
                 await self.change(list(filter(selection.has, found.jobs)))
         if unreadable:
             raise AccessDenied(

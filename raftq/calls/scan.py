@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftq.calls.reading import call_in
-from raftq.calls.seen import SeenJob, forwarded, in_own_queue, origin_of, state_of
+from raftq.calls.seen import RESULTS_LOG, SeenJob, forwarded, in_own_queue, origin_of, state_of
 from raftq.client.client import AsyncClient
 from raftq.client.held import Detail, Held, HeldMessages
 from raftq.client.options import OFFSET_MAX
@@ -61,6 +61,8 @@ class Listing:
     jobs: list[SeenJob] = field(default_factory=list)
     examined: int = 0
     unreadable: int = 0
+    seen_tasks: set[str] = field(default_factory=set)
+    """The tasks of all the jobs that were examined, selected or not."""
 
 
 def legs_of(messages: HeldMessages, states: Collection[str]) -> list[Leg]:
@@ -104,7 +106,7 @@ class JobScan:
             return []
         try:
             messages = await HeldMessages.open(self.client, target)
-            await messages.detail_at(0, 0)
+            await messages.detail_at(0, 0)  # This checks the right to receive.
         except QueueNotFound:
             return []
         except AccessDenied:
@@ -123,7 +125,7 @@ class JobScan:
 
     async def job_in(self, held: Held) -> SeenJob | None:
         call = call_in(held.message.body)
-        if call is None:
+        if call is None or held.message.queue.endswith(RESULTS_LOG):  # A result looks like a call.
             return None
         origin = origin_of(held.message)
         is_parked = origin is not None and state_of(held.detail) == "ready"
@@ -141,6 +143,7 @@ class JobScan:
             async for found in self.walk(legs[number]._replace(offsets=range(offset, OFFSET_MAX))):
                 listing.examined += found.examined
                 listing.unreadable += found.unreadable
+                listing.seen_tasks.update(job.call.task for job in found.jobs)
                 for job in filter(selection.has, found.jobs):
                     if len(listing.jobs) == limit:
                         listing.next = Cursor(number, job.held.message.offset)

@@ -8,7 +8,7 @@ from raftq.client.message import BaseMessage, Source, messages_of
 from raftq.client.producing.outgoing import stored_batch
 from raftq.client.producing.receipts import Receipt, receipt_at
 from raftq.client.reading.partition import reader_target
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.requests import QueueReads, removed_in
 from raftq.ids import Offset, Partition
 
 
@@ -17,6 +17,8 @@ class StoredMessage(NamedTuple):
 
     message: BaseMessage
     receipt: Receipt
+    is_removed: bool
+    """Readers no longer get it, as after `delete_key`. It still has a status, but must not be shown."""
 
 
 async def read_stored(
@@ -45,4 +47,5 @@ async def read_stored(
     if (decrypt := await reads.opener()) is not None:
         message.body = decrypt(message.body)
     identity = stored_batch(router.cluster, data, number, stored.base_offset)
-    return StoredMessage(message, receipt_at(partition, offset, identity))
+    is_removed = removed_in(reply).offsets.first_from(offset) != offset
+    return StoredMessage(message, receipt_at(partition, offset, identity), is_removed)

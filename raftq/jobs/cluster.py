@@ -33,7 +33,7 @@ from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Registry
 from raftq.jobs.ids import JobId, not_found
 from raftq.jobs.job import Result
-from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome
+from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome, success_of_copy
 from raftq.jobs.unique import Sent, UniqueSender
 
 _RETRY_SECONDS: Final = Backoff(first=0.005, limit=0.5)
@@ -93,6 +93,8 @@ class ClusterJob:
 
     async def status(self) -> MessageStatus:
         status = await self._queues_status()
+        if status.reason == "forwarded":
+            return (await self._ending(status)).status
         if status.state == "unknown" and (outcome := await self._outcome(status)) is not None:
             return outcome.status()
         return status
@@ -143,11 +145,14 @@ class ClusterJob:
     async def _ending(self, status: MessageStatus) -> Ending:
         """The record is read after the status, because a worker writes it before it settles."""
         try:
-            return Ending(status, await self._outcome(status))
+            outcome = await self._outcome(status)
         except RaftqError:
             if status.state != "dead":
                 raise
-            return Ending(status, None)  # The record would only add a traceback.
+            return Ending(status, None)  # The queue's status must do without the record.
+        if outcome is not None and outcome.id != self.id:  # A copy of the job has succeeded.
+            status = outcome.status()
+        return Ending(status, outcome)
 
     async def _queues_status(self) -> MessageStatus:
         if self._receipt is None:
@@ -172,7 +177,11 @@ class ClusterJob:
             if own is None and status.state == "unknown" and await self._is_queue_gone():
                 return None  # The job may never have run, and the records are of other queues.
             self._call_id = own.call_id if own else await self._original_call_id()
-        return latest_outcome(records, self.id, self._call_id)
+        outcome = latest_outcome(records, self.id, self._call_id)
+        is_forgotten_death = status.state == "unknown" and outcome and outcome.state == "dead"
+        if self._call_id and (status.reason == "forwarded" or is_forgotten_death):
+            return success_of_copy(records, self.id, self._call_id) or outcome
+        return outcome
 
     async def _is_queue_gone(self) -> bool:
         """A restored queue that has only forgotten the job must still lead to its result."""

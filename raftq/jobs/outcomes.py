@@ -9,6 +9,8 @@ Rules:
 4. With a dedup id, a job can have the id of one in a deleted queue. A reader that knows its call ignores the
    records of other calls. The sender of a duplicate learns the call from its own queue's record or message.
    Any other reader takes those of the call that was sent last.
+5. A retry from a dead-letter queue sends a copy, of which the job's own position knows nothing. So the record of
+   that copy's success decides.
 """
 
 import json
@@ -114,7 +116,12 @@ class Ending(NamedTuple):
 
 
 def trace_of(error: BaseException) -> str:
-    return "".join(traceback.format_exception(error))[-_TEXT_LENGTH_MAX:]
+    """The traceback from the application's first frame on, or all of it if there is none."""
+    first = error.__traceback__
+    while first and str(first.tb_frame.f_globals.get("__name__")).startswith("raftq."):
+        first = first.tb_next
+    lines = traceback.format_exception(type(error), error, first or error.__traceback__)
+    return "".join(lines)[-_TEXT_LENGTH_MAX:]
 
 
 def decode_outcome(record: bytes) -> Outcome:
@@ -136,6 +143,17 @@ def latest_outcome(
                 and queue_id in (None, outcome.queue_id)
                 and (latest is None or _replaces(outcome, latest))
             ):
+                latest = outcome
+    return latest
+
+
+def success_of_copy(records: Iterable[bytes], job_id: str, call_id: str) -> Outcome | None:
+    """Apply rule 5: the last success of the same call at another position."""
+    latest = None
+    for record in records:
+        with suppress(ValueError, RecursionError):  # Another program has written it.
+            outcome = decode_outcome(record)
+            if outcome.state == "acked" and outcome.call_id == call_id and outcome.id != job_id:
                 latest = outcome
     return latest
 

@@ -62,6 +62,8 @@ def test_the_commands_show_retry_and_cancel(shop):
     shown = command("job", "show", shop.dead.id)
     for part in ("dead (attempts spent)", 'arguments: ("Müller', "Traceback", "failed"):
         assert part in shown
+    assert "handler.py" not in shown
+    assert f"queue history {shop.queue} 0/2" in command("job", "show", shop.done.id)
     assert "dead (rejected)" in command("job", "show", shop.rejected.id)
     assert command("job", "show", shop.done.id, "--json")["result"] == 42
     listed = command("job", "list", shop.queue, "--state", "retrying", "--json")
@@ -75,6 +77,15 @@ def test_the_commands_show_retry_and_cancel(shop):
     assert command("job", "retry", shop.dead.id, shop.dead.id, "--json")["retried"] == 1
     states = [job.status().state for job in (shop.dead, shop.rejected, shop.retrying)]
     assert states == ["ready", "dead", "discarded"]
+
+
+def test_a_task_without_its_module_or_misspelled_gets_a_suggestion(site, shop):
+    site.admin.send_many(shop.queue, [b'{"task": "shop.export"}'] * 2)
+    site.admin.nack(site.admin.receive(shop.queue, max_messages=1, wait=20), reject=True)
+    for words in (["list"], ["retry", "--queue"], ["cancel", "--queue"]):
+        for task in ("export", "shop.exprot", "shop.mail"):
+            output = shop.command("job", *words, shop.queue, "--task", task)
+            assert ("did you mean 'shop.export'?" in output) == (task != "shop.mail")
 
 
 def test_the_pages_lead_to_a_job_and_mend_it(site, shop):

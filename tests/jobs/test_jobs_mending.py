@@ -14,7 +14,7 @@ from raftq.calls.format import Call, encode
 from raftq.calls.mending import Mending
 from raftq.calls.names import NamedPosition, parse_name, sqs_id_at
 from raftq.calls.reading import task_name
-from raftq.calls.resolving import find_job, find_message
+from raftq.calls.resolving import find_job, find_message, find_past_position
 from raftq.calls.scan import JobScan, Listing, Selection
 from raftq.calls.seen import STATES, WAITING
 from raftq.client.held import HeldMessages
@@ -254,5 +254,44 @@ def test_a_count_without_a_leader_ends_in_time_and_claims_nothing(world):
             await count.take()
         assert count.coverage["q"].uncounted == 1
         assert count.coverage["q"].lacks("dead")
+
+    world.carry_out(scenario)
+
+
+def test_no_name_leads_to_the_arguments_of_a_deleted_key(world):
+    async def scenario(client):
+        await client.create_queue("q", index_keys=True)
+        await client.send_many("q", [body("a", 0), body("a", 1)], keys=[b"erased", b"kept"])
+        await fail(client, 2, reject=True)
+        await client.delete_key("q", b"erased", dead_letters=True)
+        for name in (id_of(0), "q:0:0", f"{0:032x}"):
+            with pytest.raises(JobNotFound):
+                await find_job(client, name, None)
+        assert await find_past_position(client, "q", parse_name(id_of(0))) == (0, 0)
+        assert (await find_job(client, id_of(1), None)).call.args == [1]
+
+    world.carry_out(scenario)
+
+
+def test_a_result_is_no_job(world):
+    async def scenario(client):
+        await client.create_queue("raftq-results", index_keys=True)
+        await client.send("raftq-results", Outcome(task="a", id=id_of(0)).encode(), key=b"0")
+        assert await listed(client, queue="raftq-results") == []
+
+    world.carry_out(scenario)
+
+
+def test_an_old_dead_job_is_retried_after_those_around_it_are_forgotten(world):
+    async def scenario(client):
+        await client.create_queue("q", audit_retention=0)
+        for number in range(3):
+            await client.send("q", body("a", number))
+        await client.ack(await client.receive("q", max_messages=1))
+        await fail(client, reject=True)
+        await client.ack(await client.receive("q"))
+        await asyncio.sleep(120)
+        assert (await find_job(client, id_of(1), None)).state == "dead"
+        assert (await change_all(client, "retry", "a")).changed == 1
 
     world.carry_out(scenario)

@@ -174,6 +174,25 @@ def test_a_dead_job_keeps_its_error_when_the_queue_does_not(create, client, pref
     assert jobs.get(job.id).status() == raftq.MessageStatus("dead", reason, failure.error)
 
 
+def test_a_job_gets_its_result_after_a_retry_from_a_dead_letter_queue(
+    create, cluster, client, prefix
+):
+    jobs = create(queue_options={"dead_letter_queue": f"{prefix}dead"})
+    divisors = [2, 0]
+    job = jobs.task(name="divide", keep_result=True, delivery_limit=1)(
+        lambda: 6 // divisors.pop()
+    ).enqueue()
+    with working(jobs):
+        until(lambda: job.status().reason == "forwarded")
+        retried = CliRunner().invoke(command_line, ["job", "retry", job.id, "--url", cluster.url])
+        assert "retried 1 job" in retried.output
+        until(lambda: job.status().state == "acked")
+    assert job.result(timeout=WAIT) == jobs.get(job.id).result(timeout=WAIT) == 3
+    client.delete_queue(f"{prefix}default", force=True)
+    assert jobs.get(job.id).status().state == "acked"
+    assert jobs.get(job.id).result(timeout=WAIT) == 3
+
+
 def test_a_redriven_job_gets_its_result(jobs, client, prefix):
     outcomes = iter([ValueError(), "repaired"])
 

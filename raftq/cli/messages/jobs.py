@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import asdict
+from difflib import get_close_matches
 from typing import Annotated, Any, Final
 
 import typer
@@ -29,6 +30,8 @@ from raftq.plurals import counted
 app = App(help="Show, list, retry and cancel the jobs of raftq.jobs and Django.")
 
 _CELL_LENGTH: Final = 100
+_SIMILARITY_MIN: Final = 0.9
+"""It is high, because the tasks of one module share much of their names."""
 _DONE: Final = {"retry": "retried", "cancel": "cancelled"}
 _ALIASES: Final = {"delayed": "scheduled", "in_flight": "running"}
 """The names that `raftq queue status` has for these states."""
@@ -40,7 +43,9 @@ QueueOption = Annotated[
     str | None,
     typer.Option("--queue", "-q", help="The queue's name, with the application's prefix."),
 ]
-TaskOption = Annotated[str | None, typer.Option("--task", help="Only the jobs of this task.")]
+TaskOption = Annotated[
+    str | None, typer.Option("--task", help="Only this task, by its full name, like shop.charge.")
+]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Count the jobs and change nothing.")]
 
 
@@ -120,6 +125,7 @@ def list_jobs(
         omissions.append(f"these are the first {limit}; --limit 0 lists all")
     for text in omissions:
         print_warning(text, as_json=as_json)
+    _suggest_task(task, listing.seen_tasks, as_json=as_json)
 
 
 @app.command()
@@ -219,6 +225,8 @@ def _mend(
         return mending
 
     mending = with_client(servers, change)
+    if isinstance(chosen, Selection):
+        _suggest_task(chosen.task, mending.seen_tasks, as_json=as_json)
     if as_json:
         counts = {
             _DONE[action]: mending.changed,
@@ -226,7 +234,12 @@ def _mend(
             "by_task": mending.by_task,
         }
         print_json({**counts, "skipped": skipped, "new_ids": new_ids, "dry_run": dry_run})
-        return
+    else:
+        _print_mending(mending, skipped, new_ids)
+
+
+def _print_mending(mending: Mending, skipped: dict[str, str], new_ids: dict[str, str]) -> None:
+    action = mending.action
     print_text(_summary(mending))
     if mending.missed:
         print_text(f"left {counted(mending.missed, 'job')} that a worker or someone else had taken")
@@ -237,6 +250,20 @@ def _mend(
         print_text(f"{old} has left the dead-letter queue, and is now {new}")
     if action == "retry" and not mending.changed:
         print_text("only dead jobs are redriven; a retrying job runs again when its backoff ends")
+    if action == "cancel" and "dead" in skipped.values():
+        print_text(
+            "a dead job does not run again; `raftq dead purge` discards all those of a queue"
+        )
+
+
+def _suggest_task(task: str | None, seen_tasks: set[str], *, as_json: bool) -> None:
+    """Warn of a name that lacks its module or is misspelled, which would look like a task without jobs."""
+    if task is None or task in seen_tasks:
+        return
+    with_module = sorted(name for name in seen_tasks if name.endswith(f".{task}"))
+    if similar := with_module or get_close_matches(task, seen_tasks, cutoff=_SIMILARITY_MIN):
+        names = " or ".join(map(repr, similar))
+        print_warning(f"found no job of the task {task!r}; did you mean {names}?", as_json=as_json)
 
 
 def _summary(mending: Mending) -> str:
@@ -291,6 +318,9 @@ def _print_story(story: Story) -> None:
             for number, outcome, each in job.numbered_attempts()
         ]
         print_table(("attempt", "started", "outcome", "error"), rows)
+    elif job is not None and story.state in {"succeeded", "dead"}:
+        queue, partition, offset = job.place
+        print_text(f"attempts: see `raftq queue history {queue} {partition}/{offset}`")
     if record is not None and record.trace:
         print_text("")
         for line in record.trace.rstrip().split("\n"):

@@ -5,6 +5,7 @@ import { updateCharts } from "./charts.js";
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 30_000;
 const STALE_MS = 10_000;
+const BUSY = "form[aria-busy]";
 const stale = document.getElementById("stale");
 const pause = document.getElementById("pause");
 let paused = false;
@@ -38,7 +39,7 @@ function showStale(reason) {
 
 // Keeps the keyboard focus and the horizontal scroll position of tables.
 function replace(old, fresh) {
-  if (!fresh || old.isEqualNode(fresh)) return;
+  if (!fresh || old.isEqualNode(fresh) || old.querySelector(BUSY)) return;
   const cards = (root) => [root, ...root.querySelectorAll(".card")];
   const scrolled = cards(old).map((card) => card.scrollLeft);
   const focused = old.contains(document.activeElement) && document.activeElement.href;
@@ -87,9 +88,19 @@ document.addEventListener("visibilitychange", () => {
   if (!pause.hidden && stale.hidden && Date.now() - updated > STALE_MS) showStale("updating.");
 });
 
+// A change of many messages takes long, and a second click would start it again.
 document.addEventListener("submit", (event) => {
-  const question = event.target.dataset.confirm;
-  if (question && !confirm(question)) event.preventDefault();
+  const form = event.target;
+  const question = form.dataset.confirm;
+  if (question === undefined) return;
+  if (form.matches(BUSY) || (question && !confirm(question))) return event.preventDefault();
+  form.setAttribute("aria-busy", "true");
+  if (event.submitter) event.submitter.textContent = "Working…";
+});
+
+// The Back button can restore a page as it was left.
+window.addEventListener("pageshow", (event) => {
+  if (event.persisted && document.querySelector(BUSY)) location.reload();
 });
 
 pause.addEventListener("click", () => {
