@@ -8,7 +8,7 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     batch        the public `Batch`: collects calls
     context      `current` and `Retry`, which a running task uses
     definitions  checks what a task declares
-    ids          the id of a job
+    ids          another import path of `raftq.calls.ids`
     outcomes     the record of a job's end, and what `result` makes of it
     cluster      sends and tracks jobs through a cluster
     bulk         sends the calls of a batch

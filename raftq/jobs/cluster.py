@@ -8,6 +8,8 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from raftq.backoff import Backoff
+from raftq.calls.format import MalformedTask, decode
+from raftq.calls.ids import JobId, not_found
 from raftq.client.administration.message_status import UNKNOWN
 from raftq.client.client import BaseClient
 from raftq.client.producing.receipts import Receipt
@@ -25,13 +27,11 @@ from raftq.errors import (
     Timeout,
 )
 from raftq.jobs.bulk import BulkSend
-from raftq.jobs.core.calls import MalformedTask, decode
 from raftq.jobs.core.client_thread import ClientThread
 from raftq.jobs.core.queues import NOT_ORDERED_BY_KEY, Outgoing, TaskQueues, uses_keys
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Registry
-from raftq.jobs.ids import JobId, not_found
 from raftq.jobs.job import Result
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, latest_outcome, success_of_copy
 from raftq.jobs.unique import Sent, UniqueSender

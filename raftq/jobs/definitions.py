@@ -9,14 +9,13 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftq.calls.format import scoped_dedup_id
+from raftq.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
 from raftq.client.options import duration_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.core.arguments import misfit_before_call
 from raftq.jobs.core.attempts import EXPIRES
 from raftq.jobs.core.binding import result_hint
-from raftq.jobs.core.calls import PRIORITY_MAX, Call, encode
 from raftq.jobs.core.queues import APPLICATION_LABEL, Outgoing
 from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
 from raftq.jobs.core.startup import TaskSchedule

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftq.calls.format import Call, MalformedTask, UnknownTask, decode
+from raftq.calls.ids import JobId
 from raftq.client.api import QueueClient
 from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
 from raftq.client.client import BaseClient
@@ -26,7 +28,6 @@ from raftq.jobs.core.attempts import (
     refuse_generator,
     wait_for_newer_worker,
 )
-from raftq.jobs.core.calls import Call, MalformedTask, UnknownTask, decode
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
@@ -34,7 +35,6 @@ from raftq.jobs.core.startup import TaskSchedule, Workload, prepare_queues, prep
 from raftq.jobs.core.task_options import TaskOptions, sent_options
 from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread
 from raftq.jobs.definitions import Definition, OnFailure, Registry
-from raftq.jobs.ids import JobId
 from raftq.jobs.on_failure import FailureSender, failure_call
 from raftq.jobs.outcomes import Outcome, trace_of
 from raftq.jobs.values.hints import ANY
@@ -140,7 +140,7 @@ class JobHandler(SupervisedHandler):
             )
         for name in self._plan.queue_names:
             if names := sorted(task.name for task in self._tasks.on(name)):
-                log.info("the queue %r has the tasks %s", name, ", ".join(names))
+                log.info("the queue %r has the tasks %s", settings.queue(name), ", ".join(names))
             elif name not in self._settings.queues:  # `using` may send to such a queue.
                 log.warning(
                     "no task is declared for the queue %r; check its name, and import the tasks' modules",

@@ -21,10 +21,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq.calls.ids import not_found
 from raftq.client.administration.message_status import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.client.results import MessageStatus
 from raftq.errors import JobFailed, JobNotFound, RaftqError
-from raftq.jobs.ids import not_found
 from raftq.jobs.values.hints import ANY, Hint
 from raftq.jobs.values.reading import read
 from raftq.jobs.values.results import may_name_class, write_result

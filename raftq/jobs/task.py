@@ -9,11 +9,11 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
+from raftq.calls.format import Call, encode
 from raftq.client.options import Moment, duration_us, moment_us, shown
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
 from raftq.errors import InvalidArgument, InvalidCall
-from raftq.jobs.core.calls import Call, encode
 from raftq.jobs.core.queues import Outgoing
 from raftq.jobs.core.task_options import key_bytes
 from raftq.jobs.definitions import Definition, OnFailure, Registry, check_priority

@@ -7,6 +7,8 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+from raftq.calls.format import decode
+from raftq.calls.ids import JobId, not_found
 from raftq.client.message import Nack
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
@@ -15,12 +17,10 @@ from raftq.errors import InvalidArgument, RaftqError, Timeout
 from raftq.ids import Offset
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.attempts import refuse_generator
-from raftq.jobs.core.calls import decode
 from raftq.jobs.core.queues import Outgoing, check_size
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import Definition, Registry, promises_result
 from raftq.jobs.draining import DrainLoop, RecordedMessage, RecordedSource, call_on_this_loop
-from raftq.jobs.ids import JobId, not_found
 from raftq.jobs.on_failure import failure_call
 from raftq.jobs.outcomes import UNFINISHED, Ending, Outcome, decode_outcome, trace_of
 from raftq.worker.hooks import Hooks

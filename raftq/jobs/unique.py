@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from raftq.calls.format import encode
 from raftq.client.client import BaseClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Conflict, QueueNotFound
-from raftq.jobs.core.calls import encode
 from raftq.jobs.core.queues import Outgoing, TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import Registry

@@ -24,11 +24,11 @@ from django_shop import BACKEND
 from support.waiting import until
 
 import raftq
+from raftq.calls.format import level_of
 from raftq.contrib.django import RaftqBackend
 from raftq.contrib.django.api import InvalidTask, base, signals, task_backends
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.embedded import Node
-from raftq.jobs.core.calls import level_of
 from raftq.launcher.processes import Processes
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured

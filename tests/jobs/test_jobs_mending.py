@@ -11,6 +11,7 @@ from support.server_world import World
 
 from raftq.calls import census
 from raftq.calls.format import Call, encode
+from raftq.calls.ids import JobId
 from raftq.calls.mending import Mending
 from raftq.calls.names import NamedPosition, parse_name, sqs_id_at
 from raftq.calls.reading import task_name
@@ -19,6 +20,8 @@ from raftq.calls.scan import JobScan, Listing, Selection
 from raftq.calls.seen import STATES, WAITING
 from raftq.client.held import HeldMessages
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound
+from raftq.jobs import ids as released_ids
+from raftq.jobs.core import calls as released_calls
 from raftq.jobs.outcomes import Outcome
 from raftq.queue.administration import details
 
@@ -271,6 +274,11 @@ def test_no_name_leads_to_the_arguments_of_a_deleted_key(world):
         assert (await find_job(client, id_of(1), None)).call.args == [1]
 
     world.carry_out(scenario)
+
+
+def test_the_released_import_paths_work():
+    assert released_calls.Call is Call
+    assert released_ids.JobId is JobId
 
 
 def test_a_result_is_no_job(world):

@@ -14,12 +14,12 @@ import pytest
 from msgspec.structs import replace
 from support.server_world import CLIENT_PORT, World
 
+from raftq.calls.format import encode
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.errors import JobFailed, RaftqError
 from raftq.jobs import Jobs, Retry, current
 from raftq.jobs.cluster import ClusterJobs
-from raftq.jobs.core.calls import encode
 from raftq.jobs.handler import JobHandler, WorkerPlan
 from raftq.jobs.outcomes import result_of
 from raftq.sim.environment.hardware import Hardware

@@ -8,6 +8,7 @@ from typing import Any
 
 from django.utils import timezone
 
+from raftq.calls.format import Call, call_id, is_tick
 from raftq.client.blocking.message import Settlement
 from raftq.client.message import BaseMessage
 from raftq.contrib.django.api import base, normalize_json, signals
@@ -17,7 +18,6 @@ from raftq.contrib.django.fates import position_of
 from raftq.contrib.django.messages import from_seconds
 from raftq.contrib.django.records import record_of, task_error
 from raftq.jobs.core.attempts import unknown_task_delay
-from raftq.jobs.core.calls import Call, call_id, is_tick
 from raftq.worker.jobs import JobReport, is_last_attempt
 
 

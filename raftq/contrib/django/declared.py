@@ -15,14 +15,14 @@ from typing import Any
 
 from django.utils.module_loading import autodiscover_modules
 
+from raftq.calls import format as call_format
 from raftq.contrib.django.api import base
-from raftq.jobs.core import calls
 
 _validated: dict[str, Any] = {}
 """By their functions' paths, which do not lead to a task such as `later = task(function)`."""
 
 
-class UnknownTask(calls.UnknownTask):
+class UnknownTask(call_format.UnknownTask):
     """Stored results name an error by its module, and a site with an older release imports that."""
 
 

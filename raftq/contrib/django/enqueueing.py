@@ -6,6 +6,7 @@ from typing import Any
 
 from django.utils import timezone
 
+from raftq.calls.format import Call, encode
 from raftq.client.options import read_options
 from raftq.client.ports import SECOND_US
 from raftq.contrib.django.api import InvalidTask, base
@@ -13,7 +14,6 @@ from raftq.contrib.django.messages import to_seconds
 from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import ResultStore
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.jobs.core.calls import Call, encode
 from raftq.jobs.core.task_options import Declaration
 
 

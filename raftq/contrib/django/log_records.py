@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftq.calls.format import call_id, decode
 from raftq.client.message import BaseMessage
 from raftq.contrib.django.api import base
 from raftq.contrib.django.queues import BackendQueues
@@ -23,7 +24,6 @@ from raftq.contrib.django.records import (
     task_error,
 )
 from raftq.errors import MessageTooLarge, RaftqError
-from raftq.jobs.core.calls import call_id, decode
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.worker.jobs import JobReport

@@ -9,12 +9,12 @@ from typing import Any, Final
 
 from django.apps import apps
 
+from raftq.calls.format import Call
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, tasks_of
 from raftq.contrib.django.options import Options
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
-from raftq.jobs.core.calls import Call
 from raftq.jobs.core.client_thread import ClientThread
 from raftq.jobs.core.queues import (
     Outgoing,

@@ -13,10 +13,10 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
+from raftq.calls.format import Call
 from raftq.contrib.django.api import base, normalize_json
 from raftq.contrib.django.fates import Position
 from raftq.contrib.django.messages import to_seconds
-from raftq.jobs.core.calls import Call
 from raftq.worker.jobs import JobReport
 
 WAIT_SECONDS: Final = 1.0

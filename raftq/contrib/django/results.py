@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from raftq.calls.format import Call
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import MessageStatus
 from raftq.contrib.django.api import TaskResultDoesNotExist, base
@@ -28,7 +29,6 @@ from raftq.contrib.django.fates import FORGOTTEN, Position, TaskEnded
 from raftq.contrib.django.messages import from_seconds
 from raftq.contrib.django.options import Options
 from raftq.contrib.django.records import TIMES, Record, RecordStore, record_of, task_error
-from raftq.jobs.core.calls import Call
 
 _FINAL_STATUSES: Final = {
     "acked": str(base.TaskResultStatus.SUCCESSFUL),

@@ -19,6 +19,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.apps import apps
 
+from raftq.calls.format import Call, MalformedTask, call_id, decode
 from raftq.client.api import QueueClient
 from raftq.client.blocking.message import BlockingMessage, Settlement, watching_settlement
 from raftq.client.client import BaseClient
@@ -39,7 +40,6 @@ from raftq.jobs.core.attempts import (
     refuse_generator,
     wait_for_newer_worker,
 )
-from raftq.jobs.core.calls import Call, MalformedTask, call_id, decode
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
 from raftq.worker.flags import parse_function

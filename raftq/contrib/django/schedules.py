@@ -2,12 +2,12 @@
 
 from typing import Any
 
+from raftq.calls.format import Call, encode
 from raftq.client.options import read_queue_options
 from raftq.contrib.django.api import InvalidTask, normalize_json
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.options import Options
 from raftq.errors import InvalidArgument
-from raftq.jobs.core.calls import Call, encode
 from raftq.jobs.core.startup import TaskSchedule
 from raftq.worker import Schedule
 from raftq.worker.loading import signature_of

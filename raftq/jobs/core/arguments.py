@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from raftq.jobs.core.calls import Call
+from raftq.calls.format import Call
 from raftq.jobs.core.task_options import Declaration
 from raftq.worker.loading import signature_of
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Final
 
+from raftq.calls.format import Call, MalformedTask, decode, is_tick
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.env.clock import mocked_offset
-from raftq.jobs.core.calls import Call, MalformedTask, decode, is_tick
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
 from raftq.worker.logs import escape, log

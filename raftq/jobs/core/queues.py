@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from raftq.calls.format import Call, level_of
 from raftq.client.api import QueueClient
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
-from raftq.jobs.core.calls import Call, level_of
 from raftq.jobs.core.settings import Settings
 from raftq.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX
 from raftq.parsing import Size, parse_size

@@ -11,12 +11,12 @@ from string import Formatter
 from typing import Any, Final, Self
 from uuid import UUID
 
+from raftq.calls.format import Call, scoped_dedup_id
 from raftq.client.options import check_names, duration_us, shown, text_bytes
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.many import check_extras
 from raftq.errors import InvalidArgument
 from raftq.jobs.core.binding import named_values
-from raftq.jobs.core.calls import Call, scoped_dedup_id
 from raftq.limits import MAX_DELIVERY_LIMIT
 from raftq.queue_options import OPTIONS
 from raftq.worker.loading import signature_of

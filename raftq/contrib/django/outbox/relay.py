@@ -16,13 +16,13 @@ from typing import Any, Final
 from django import db
 
 from raftq.backoff import Backoff
+from raftq.calls.format import decode
 from raftq.contrib.django.outbox.records import record_of_row
 from raftq.contrib.django.outbox.rows import UNSENDABLE, OutboxRows
 from raftq.contrib.django.outbox.sending import RELAY_AFTER_SECONDS, Outages, QueueUnavailable
 from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import ResultStore
 from raftq.errors import QueueFull, RaftqError
-from raftq.jobs.core.calls import decode
 
 log: Final = logging.getLogger("raftq.django")
 
