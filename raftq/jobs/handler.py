@@ -140,7 +140,9 @@ class JobHandler(SupervisedHandler):
             )
         for name in self._plan.queue_names:
             if names := sorted(task.name for task in self._tasks.on(name)):
-                log.info("the queue %r has the tasks %s", settings.queue(name), ", ".join(names))
+                log.info(
+                    "the queue %r has the tasks %s", self._settings.queue(name), ", ".join(names)
+                )
             elif name not in self._settings.queues:  # `using` may send to such a queue.
                 log.warning(
                     "no task is declared for the queue %r; check its name, and import the tasks' modules",

@@ -1,6 +1,7 @@
 """`raftq job` takes the ids that a Django application holds."""
 
 import json
+import os
 
 import django_in_process as here
 import pytest
@@ -17,6 +18,10 @@ cluster, client, prefix, configured = here.cluster, here.client, here.prefix, he
 
 def divide_function(number):
     return 10 // number
+
+
+def divide_by_variable():
+    return 10 // int(os.environ["DIVISOR"])
 
 
 @pytest.mark.parametrize("has_results", [True, False])
@@ -46,3 +51,22 @@ def test_a_task_is_shown_retried_and_cancelled(
         assert job("retry", bad.id)["retried"] == 1
         assert job("list", f"{prefix}default", "--state", "ready")["call_id"] == bad.id
         assert job("cancel", bad.id)["cancelled"] == 1
+
+
+def test_a_result_follows_a_retry_from_a_dead_letter_queue(
+    configured, cluster, client, prefix, monkeypatch
+):
+    monkeypatch.setattr(declared, "_validated", dict(declared._validated))
+    monkeypatch.setenv("DIVISOR", "0")
+    client.create_queue(f"{prefix}dead")
+    client.create_queue(f"{prefix}default", dead_letter_queue=f"{prefix}dead", delivery_limit=2)
+    divide = base.task(divide_by_variable)
+    with configured(results=True), working("--backoff=0"):
+        result = divide.enqueue()
+        until(lambda: client.message_status(f"{prefix}default", [(0, 0)])[0].reason == "forwarded")
+        monkeypatch.setenv("DIVISOR", "5")
+        retried = CliRunner().invoke(app, ["job", "retry", result.id, "--url", cluster.url])
+        assert "retried 1 job" in retried.output
+        until(lambda: client.describe_queue(f"{prefix}default").depth == 0)
+        result.refresh()
+        assert result.return_value == 2
