@@ -44,13 +44,10 @@ def _candidates(queues: list[QueueSummary], prefix: str) -> list[QueueSummary]:
         for queue in queues
         if queue.name.startswith(prefix) and queue.name not in dead_letter_queues
     ]
-    return [queue for label in (prefix, None) for queue in possible if _may_be_of(queue, label)]
-
-
-def _may_be_of(queue: QueueSummary, label: str | None) -> bool:
-    """Every release gives a queue of tasks a `dedup_window`, which rules out most other queues."""
-    has_sign = label is not None or bool(queue.config.get("dedup_window_us"))
-    return has_sign and application_of(queue) == label
+    labeled = [queue for queue in possible if application_of(queue) == prefix]
+    unlabeled = [queue for queue in possible if application_of(queue) is None]
+    # Every release gives a queue of tasks a `dedup_window`, which rules out most other queues.
+    return labeled + [queue for queue in unlabeled if queue.config.get("dedup_window_us")]
 
 
 async def _check(
@@ -62,8 +59,8 @@ async def _check(
             return
         if application_of(queue) is not None or await _has_own_call(client, tasks, described):
             log.warning(
-                "no task names the queue %r, which still holds jobs (%d); run a worker with "
-                "`--queue %s` until it is empty",
+                "no task names the queue %r, which still holds jobs (%d); unless it is another "
+                "service's, run a worker that has their tasks with `--queue %s` until it is empty",
                 queue.name,
                 described.depth,
                 settings.queue_name(queue.name),

@@ -65,7 +65,15 @@ class Outcome(msgspec.Struct, kw_only=True):
             with suppress(Exception):  # A plain result is not searched for typed values.
                 return msgspec.structs.replace(self, value=value).encode()
         try:
-            data, is_typed = write_result(value, returns)
+            data, is_typed, misfit = write_result(value, returns)
+            if misfit is not None:
+                log.warning(
+                    "the result of the job %s of %s is stored as plain JSON; correct the task's "
+                    "return annotation, which does not fit it: %s",
+                    self.id,
+                    escape(self.task),
+                    escape(describe(misfit)),
+                )
             return msgspec.structs.replace(self, value=data, is_typed=is_typed).encode()
         except Exception as error:
             return self._without_value(error).encode()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict
 
 from raftq.jobs import Jobs
 
@@ -15,6 +15,10 @@ if TYPE_CHECKING:
     from _typeshed import StrPath
 
 jobs = Jobs(queue_prefix="typed.")
+
+
+class Priced(TypedDict):
+    price: decimal.Decimal
 
 
 @dataclass

@@ -216,13 +216,18 @@ def test_what_json_holds_is_accepted_under_any_annotation(annotation, value, exp
     assert repr(echoed(annotation, value)) == repr((expected, expected))
 
 
-LOSSES = [
-    (User, User(userId=ID, password="hunter2"), "field password"),
-    (User, User(userId=ID, hidden=1), "field hidden"),
+MISFITS = [
     (User, Admin(userId=ID), "as User, not Admin"),
     (Box[UUID], Parcel(ID), "unknown field"),
     (date, AMBIGUOUS, "expected date"),
     (float, Decimal(1), "expected float"),
+    (dict[str, int], {"sum": Decimal(1)}, "expected int"),
+    (User, {"user_id": ID}, "as User, not dict"),
+    ("Missing", ID, "'Missing' cannot be evaluated"),
+]
+LOSSES = [
+    (User, User(userId=ID, password="hunter2"), "field password"),
+    (User, User(userId=ID, hidden=1), "field hidden"),
     (Any, User(userId=ID, password="hunter2"), "as dict"),
     (Any, b"x", "not bytes"),
     (dict[Any, UUID], {1: ID, "1": UUID(int=8)}, "equal"),
@@ -233,8 +238,8 @@ LOSSES = [
     ("annotation", "value", "problem"),
     [
         *LOSSES,
+        *MISFITS,
         (object, ID, "as str, not UUID"),
-        ("Missing", ID, "as str, not UUID"),
         (Box[Any], Box(ID), "field item"),
         (User, User(userId=ID, seen=AMBIGUOUS), "time zone"),
         (datetime, AMBIGUOUS.replace(tzinfo=None), "fold"),
@@ -254,6 +259,38 @@ def test_a_result_that_would_change_is_reported(annotation, value, caplog):
         returned(annotation, value)
     assert failed.value.reason == "unstorable_result"
     assert "cannot be stored" in caplog.text
+
+
+@pytest.mark.parametrize(("annotation", "value"), [misfit[:2] for misfit in MISFITS])
+def test_a_wrong_annotation_loses_no_result(annotation, value, caplog):
+    assert returned(annotation, value) == returned(Any, value)
+    assert caplog.text.count("is stored as plain JSON") == 1
+
+
+@pytest.mark.parametrize(("base", "args"), [(UUID, [ID.hex]), (datetime, [2030, 1, 2])])
+def test_a_subclass_that_adds_no_state_arrives_as_its_standard_base(base, args):
+    value = type("OfLibrary", (base,), {})(*args)
+    assert repr(echoed(base, value)) == repr((base(*args), base(*args)))
+    vars(value)["tenant"] = "acme"
+    with pytest.raises(InvalidCall, match="not OfLibrary"):
+        echoed(base, value)
+
+
+def test_a_typed_dict_inherits_annotations_from_another_module():
+    class Line(jobs_typed_app.Priced):
+        id: UUID
+
+    line = Line(id=ID, price=Decimal(1))
+    assert echoed(Line, line) == (line, line)
+
+
+def test_a_field_waits_for_a_worker_that_can_evaluate_its_annotation(create):
+    sender, worker, seen = create(), create(), []
+    echo_task(worker, Box["Missing"], seen)
+    job = echo_task(sender, Box[UUID], seen).enqueue(Box(ID))
+    worker.worker(burst=True).run()
+    assert not seen
+    assert "'Missing' cannot be evaluated" in job.status().error
 
 
 @pytest.mark.parametrize(

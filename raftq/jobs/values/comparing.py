@@ -54,7 +54,7 @@ def check_without_annotation(value: Any) -> None:
         for part in _parts(value):
             check_without_annotation(part)
     else:
-        check_same(value, read(write(value), Hint(_public_type(value))))
+        check_same(value, read(write(value), Hint(_standard_type(value))))
 
 
 def check_no_field_dropped(sent: Any, kept: Any) -> None:
@@ -79,15 +79,19 @@ def _has_same_type(sent: Any, received: Any, *, is_in_record: bool) -> bool:
         return isinstance(sent, set | frozenset)
     # pydantic makes `Page[int]` a subclass of `Page`, and their instances are equal.
     generic = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")
-    return _public_type(sent) in (cls, generic)
+    return type(sent) in (cls, generic) or _standard_type(sent) is cls
 
 
-def _public_type(value: object) -> type:
-    """Asyncpg returns a UUID as a subclass of its own, which adds nothing."""
-    cls = type(value)
-    if cls.__module__.startswith("asyncpg."):
-        return next((base for base in WRITTEN_AS_TEXT if isinstance(value, base)), cls)
-    return cls
+def _standard_type(value: object) -> type:
+    """The class of a value, or its standard base if it has no attributes of its own.
+
+    Libraries such as asyncpg return UUIDs and times as subclasses.
+    """
+    if not getattr(value, "__dict__", None):
+        for base in (datetime, *WRITTEN_AS_TEXT):  # A `datetime` is also a `date`.
+            if isinstance(value, base):
+                return base
+    return type(value)
 
 
 def _is_readable_form(sent: Any, received: Any) -> bool:

@@ -34,15 +34,27 @@ class Hint:
         return [self._with(argument) for argument in get_args(self.annotation)]
 
     def resolved(self) -> "Hint":
-        """The type behind text, aliases and qualifiers. What cannot be evaluated is `Any`."""
+        """The type behind text, aliases and qualifiers.
+
+        Raises:
+            TypeError: It cannot be evaluated. With `Any` in its place, a worker that lacks an import
+                would give its task text for a value.
+        """
         annotation, origin = self.annotation, self.origin
         if isinstance(annotation, str):
             try:
                 inner = self._with(_evaluate(annotation, self.owner))
-            except Exception:
-                inner = ANY
+            except Exception as error:
+                raise TypeError(
+                    f"the annotation {annotation!r} cannot be evaluated ({error}); "
+                    "import or define its names at the top of its module"
+                ) from error
         elif isinstance(annotation, ForwardRef):
-            inner = self._with(annotation.__forward_arg__)
+            # A TypedDict copies the fields of its bases, which may be in other modules.
+            module = sys.modules.get(annotation.__forward_module__ or "")
+            is_foreign = module is not None and module is not inspect.getmodule(self.owner)
+            owner = module if is_foreign else self.owner
+            inner = Hint(annotation.__forward_arg__, owner, self.variables)
         elif isinstance(annotation, TypeVar):
             inner = self.variables.get(annotation) or self._with(annotation.__bound__ or Any)
         elif isinstance(annotation, typing.NewType):
@@ -89,7 +101,7 @@ def _own_annotations(cls: type) -> dict[str, Any]:
 @lru_cache(4096)
 def _evaluate(text: str, owner: Any) -> Any:
     """The text comes from the application's source, and never from a message."""
-    module = getattr(owner, "__globals__", None) or vars(sys.modules[owner.__module__])
+    module = getattr(owner, "__globals__", None) or vars(inspect.getmodule(owner) or builtins)
     names = vars(builtins) | module | _local_names(owner)
     code = compile(text, "<annotation>", "eval")
     for name, statement in _imports_for_type_checkers(module.get("__file__", "")):

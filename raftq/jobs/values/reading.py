@@ -43,7 +43,12 @@ def read(data: Any, hint: Hint) -> Any:
     Raises:
         Exception: It does not fit. The application's constructors and validators can raise anything.
     """
-    hint = hint.resolved()
+    try:
+        hint = hint.resolved()
+    except TypeError:
+        if data is None:  # An optional field may name a package that is not installed.
+            return None
+        raise
     origin = hint.origin
     if origin in (Union, UnionType):
         members = [each for each in hint.arguments() if each.annotation is not NoneType]

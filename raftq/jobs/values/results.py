@@ -25,6 +25,8 @@ class WrittenResult(NamedTuple):
 
     data: Any
     is_typed: bool
+    misfit: Exception | None = None
+    """Why the annotation could not bring the value back, so that it stays in its JSON form."""
 
 
 @lru_cache(1024)
@@ -34,7 +36,7 @@ def may_name_class(hint: Hint) -> bool:
 
 
 def write_result(value: Any, hint: Hint) -> WrittenResult:
-    """Raises: Exception if the value contradicts its annotation, or JSON would lose a part of it."""
+    """Raises: Exception if JSON would lose a part of the value."""
     kind = kind_of(value, key_types=_PLAIN_KEYS)
     if kind == PLAIN:
         return WrittenResult(value, is_typed=False)
@@ -49,5 +51,9 @@ def write_result(value: Any, hint: Hint) -> WrittenResult:
     if kind != TYPED:
         return WrittenResult(value, is_typed=False)
     data = write(value, is_exact=False)
-    check_same(value, read(data, hint), is_exact=False)
+    try:
+        check_same(value, read(data, hint), is_exact=False)
+    except Exception as misfit:  # Such as a database's `Decimal` under `-> float`.
+        check_same(value, data, is_exact=False)
+        return WrittenResult(data, is_typed=False, misfit=misfit)
     return WrittenResult(data, is_typed=True)

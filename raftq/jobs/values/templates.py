@@ -10,9 +10,8 @@ from raftq.jobs.values.writing import write
 
 class _Formatter(Formatter):
     def convert_field(self, value: Any, conversion: str | None) -> Any:
-        has_parts = isinstance(value, dict | list | tuple | set | frozenset) or is_record(
-            type(value)
-        )
+        is_collection = isinstance(value, dict | list | tuple | set | frozenset)
+        has_parts = is_collection or is_record(type(value))
         format_method: object = type(value).__format__
         has_own_text = format_method is not object.__format__
         if has_parts and not has_own_text and kind_of(value) == TYPED:
