@@ -1,7 +1,10 @@
 """Estimates the failures of a dead letter, which stores only its deliveries and the outcomes of the last ones."""
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Final, Protocol
+
+UNKNOWN_TASK: Final = "UnknownTask: "
+"""Begins the error of a job that waits for a worker that knows its task. Waiting uses up no attempt."""
 
 
 class EndedDelivery(Protocol):

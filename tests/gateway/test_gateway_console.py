@@ -19,6 +19,7 @@ from raftq.env.entropy import RealEntropy
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui import pages, single_redrive
 from raftq.gateway.ui.routes import Dashboard
+from raftq.jobs import Jobs
 from raftq.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.queue.administration import details
 
@@ -297,11 +298,21 @@ def test_addresses_follow_the_public_url(site, name):
     assert f'value="arn:aws:sqs:us-east-1:111111111111:{name}"' in page
 
 
+def jobs_to_change(site, queue):
+    """The ids of a dead and a waiting job, by the path of the action that would change each."""
+    with closing(Jobs(site.url, queue_prefix="", **LOGIN)) as jobs:
+        task = jobs.task(name="mail", queue=queue)(lambda: None)
+        dead = task.enqueue()
+        [message] = site.admin.receive(queue, wait=5)
+        message.nack(reject=True)
+        return {"/ui/jobs/job/retry": dead.id, "/ui/jobs/job/cancel": task.enqueue().id}
+
+
 def test_every_action_needs_its_token_and_a_permission(site, name):
     url = create(site.client, name)
     send(site.client, url, "kept")
     site.admin.create_user(name)
-    visitor, before = member(site, ["receive"], name), site.admin.get_queue(name).config
+    visitor, before = member(site, ["receive"], f"{name}*"), site.admin.get_queue(name).config
     token, key = site.admin.create_token(name), site.admin.create_access_key(name)
     fields = {"confirm": name, "queue": "new", "user": "new", "body": "x", "delay": "1", "all": 1}
     fields |= {
@@ -310,10 +321,11 @@ def test_every_action_needs_its_token_and_a_permission(site, name):
         "permission": "send",
         "queues": "*",
     }
+    job_ids = jobs_to_change(site, f"{name}-jobs")
     routes = Dashboard(Settings(url=site.url), None).routes()
     paths = [each.path for each in routes if "POST" in getattr(each, "methods", ())]
     for path in (each.format(name=name) for each in paths):
-        fields["id"] = key.id if "keys" in path else token.id
+        fields["id"] = key.id if "keys" in path else job_ids.get(path, token.id)
         assert site.visitor.post(path, csrf="", **fields).status == 403, path
         if path not in {"/ui/login", "/ui/logout"}:
             assert visitor.post(path, **fields).status in {400, 403}, path

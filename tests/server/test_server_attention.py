@@ -74,7 +74,7 @@ def test_schedules_postponements_and_a_few_errors_raise_nothing(world):
         await client.send_many("q", [b"x"] * 50, delay=300)
         await client.send_many("q", [b"x"] * 42)
         messages = await take(client, 42)
-        await client.nack(messages[:20], delay=300, count=False, reason="UnknownTask")
+        await client.nack(messages[:20], delay=300, count=False, reason="not before noon")
         assert not (await client.why("q"))[0].facts["failing"]
         await client.nack(messages[20:40], reason=ERROR)
         await client.nack(await take(client, 20), delay=300, count=False)
@@ -95,6 +95,38 @@ def test_a_few_messages_that_fail_again_and_again_need_attention(world, options)
         for expected in (False, False, True):
             await client.nack(await take(client, 3))
             assert await verdict(client) == (3, expected)
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("ending", ["redrive", "time"])
+def test_deaths_without_a_retry_need_attention(world, monkeypatch, ending):
+    monkeypatch.setattr("raftq.server.stats.failures.DIED_WITHIN_MINUTES", 0.25)
+
+    async def scenario(client):
+        await client.create_queue("q", partitions=2)
+        await client.send_many("q", [b"x"] * 20, keys=[bytes([n]) for n in range(20)])
+        messages = await take(client, 20)
+        await client.ack(messages[1::2])
+        await client.nack(messages[2::2], reject=True, reason=ERROR)
+        assert await verdict(client) == (0, False)
+        await messages[0].nack(reject=True, reason=ERROR)
+        assert await verdict(client) == (0, True)
+        failing, _ = await client.why("q")
+        assert failing.text.startswith("at least 10 messages were dead-lettered")
+        assert failing.facts["errors"] == [{"error": ERROR, "messages": 10}]
+        await (client.redrive("q") if ending == "redrive" else asyncio.sleep(16))
+        assert await verdict(client) == (0, False)
+
+    world.carry_out(scenario)
+
+
+def test_jobs_of_an_unknown_task_are_retrying(world):
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.send_many("q", [b"x"] * 10)
+        await client.nack(await take(client, 10), delay=60, count=False, reason="UnknownTask: mail")
+        assert await verdict(client) == (10, True)
 
     world.carry_out(scenario)
 

@@ -48,12 +48,13 @@ class Failing(NamedTuple):
     queue: str
     subscription: str
     retrying: int
+    dead: int
 
 
 def failing(queues: Iterable[QueueStats]) -> list[Failing]:
     """The failing subscriptions, those with the most retries first."""
     found = [
-        Failing(queue.name, name, subscription.retrying or 0)
+        Failing(queue.name, name, subscription.retrying or 0, subscription.dead)
         for queue in queues
         for name, subscription in queue.subscriptions.items()
         if subscription.is_failing and not queue.is_standby

@@ -51,7 +51,8 @@ def banner(reason: Reason) -> Banner:
 
 def _actions(reason: Reason) -> tuple[str, ...]:
     if reason.code == "failing":
-        return ("retries",)
+        counts = {"retries": reason.facts.get("retrying"), "dead": reason.facts.get("died")}
+        return tuple(action for action, count in counts.items() if count)
     if reason.code == "paused":
         return ("resume",)
     if reason.code in {"no_leader", "partition_moving", "replica_damaged", "disk_full"}:

@@ -13,6 +13,7 @@ from raftq.client.blocking.message import BlockingMessage
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.env.clock import mocked_offset
+from raftq.failures import UNKNOWN_TASK
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.worker.jobs import JobOptions, Postponed, is_last_attempt
 from raftq.worker.logs import escape, log
@@ -84,7 +85,7 @@ def wait_for_newer_worker(
     delay = unknown_task_delay(call, message, timeout)
     if delay is not None:
         _warn_of_unknown(problem, time.monotonic() // 60)
-        requeue = partial(message.nack, delay=delay, count=False, reason=f"UnknownTask: {problem}")
+        requeue = partial(message.nack, delay=delay, count=False, reason=f"{UNKNOWN_TASK}{problem}")
         if asyncio._get_running_loop() is not None:  # noqa: SLF001 - the form that does not raise.
             raise Postponed(requeue=requeue)
         requeue()

@@ -82,6 +82,9 @@ class DeadLetters:
     def __iter__(self) -> Iterator[DeadSpan]:
         return _spans(self._rows)
 
+    def __reversed__(self) -> Iterator[DeadSpan]:
+        return _spans(self._rows.descending())
+
     def add(self, span: DeadSpan) -> None:
         self._rows.add([_row(span)])
         self.messages = self._rows.messages

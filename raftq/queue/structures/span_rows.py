@@ -191,6 +191,13 @@ class SpanRows(PackedRows):
                 return
             yield row
 
+    def descending(self) -> Iterator[Row]:
+        """The rows from the highest offset down. Each costs a search."""
+        key = _KEY.pack((1 << 64) - 1)
+        while (row := self.before(key)) is not None:
+            yield row
+            key = row[0][: _KEY.size]
+
     def reach(self, start: int, stop: int, most: int) -> int:
         """The highest end, at most `stop`, of a range from `start` that overlaps at most `most` spans."""
         if len(self) <= most:

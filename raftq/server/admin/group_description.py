@@ -74,7 +74,7 @@ class GroupDescription:
         statuses = self._statuses(call.group, narrowed)
         group, queue = call.group.group, partitions[0].queue
         states = hosted(call.machine, queue, [stats.partition for stats in partitions])
-        failures = failures_of(states, name)
+        failures = failures_of(states, name, call.group.raft.log_time())
         owners = self.stats.session_owners(group)
         receivers = [
             each.name for each in self.stats.receivers() if each.receives_from((group, queue, name))
@@ -87,6 +87,7 @@ class GroupDescription:
             "failures": {
                 "retrying": failures.retrying,
                 "repeating": failures.repeating,
+                "died": failures.died,
                 "postponed": failures.postponed,
                 "errors": failures.errors.most_common(_ERRORS_MAX),
             },

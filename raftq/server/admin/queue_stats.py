@@ -80,7 +80,10 @@ class QueueStatsOperation:
             consumers.fill(queue.queue, sample)
             for part in sample.subscriptions.values():
                 part.is_failing = is_failing(
-                    retrying=part.retrying, repeating=part.repeating, settle_rate=part.settle_rate
+                    retrying=part.retrying,
+                    repeating=part.repeating,
+                    died=part.died,
+                    settle_rate=part.settle_rate,
                 )
             missing = max(len(queue.groups) - sample.partitions, 0)
             backup = call.context.metadata.restoring_from(queue)

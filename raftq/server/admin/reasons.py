@@ -10,7 +10,7 @@ table, and may be a few seconds old. Each reason has a stable code, advice, and 
     rejects publishes         disk_full
     dead letters are stuck    not_forwarded
     held by an option         paused, or the names of delivery limits (see limit_reasons.py)
-    many retries              failing, after any reason why ready messages are not delivered
+    many retries or deaths    failing, after any reason why ready messages are not delivered
     delivering                moving, and key_blocked if a key is hot
     ready but not delivered   key_blocked, handing_out, consumers_unknown, no_consumer, no_credit
     not ready                 in_flight, delayed, empty
@@ -34,7 +34,7 @@ from raftq.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.queue.ordering.per_key import WINDOW
 from raftq.queue.state.throttle import PAUSED
 from raftq.server.admin.limit_reasons import limit_reasons
-from raftq.server.stats.failures import REPEATED_FAILURES, Failures, is_failing
+from raftq.server.stats.failures import DIED_WITHIN_MINUTES, REPEATED_FAILURES, Failures, is_failing
 from raftq.server.stats.lease_clients import RECENT_MICROS
 from raftq.server.stats.rates import WINDOW_SECONDS
 from raftq.wire import operations as ops
@@ -93,7 +93,7 @@ class Connected(NamedTuple):
     consumers: int
     waiting: int
     idle: Mapping[tuple[int, int], Consumer]
-    """A sample of the consumers without a pending receive, by group and session."""
+    """A sample of the consumers, by group and session; see `Consumers.idle`."""
     unreported: tuple[str, ...]
     """Reachable nodes without a recent status report. They may have consumers."""
     unreachable: tuple[str, ...]
@@ -217,6 +217,7 @@ class _Totals:
         self.is_failing = is_failing(
             retrying=self.failures.retrying,
             repeating=self.failures.repeating,
+            died=self.failures.died,
             settle_rate=self.rates["settled"],
         )
 
@@ -286,6 +287,8 @@ def _moving_or_not(state: Situation, total: _Totals) -> Iterator[Reason]:
         if undelivered.code == "no_credit":
             yield from failing
             return  # Its text already lists the in-flight messages.
+    if not total.ready + total.in_flight + total.delayed and not (state.leaderless or state.fenced):
+        yield _empty(state, total)
     yield from failing
     if total.in_flight:
         yield Reason(
@@ -297,14 +300,21 @@ def _moving_or_not(state: Situation, total: _Totals) -> Iterator[Reason]:
         )
     if total.delayed:
         yield _delayed(total)
-    if not total.ready + total.in_flight + total.delayed and not (state.leaderless or state.fenced):
-        yield _empty(state, total)
 
 
 def _failing(queue: str, failures: Failures) -> Reason:
-    text = f"{_messages(failures.retrying)} being retried after a failure"
+    clauses = []
+    if failures.retrying:
+        clauses.append(f"{_messages(failures.retrying)} being retried after a failure")
     if failures.repeating:
-        text += f", and {counted(failures.repeating, 'has', 'have')} failed at least {REPEATED_FAILURES} times"
+        subject = counted(failures.repeating, "has", "have")
+        clauses.append(f"{subject} failed at least {REPEATED_FAILURES} times")
+    if failures.died:
+        subject = counted(failures.died, "message was", "messages were")
+        clauses.append(
+            f"at least {subject} dead-lettered in the last {DIED_WITHIN_MINUTES} minutes"
+        )
+    text = ", and ".join(clauses)
     if failures.errors:
         text += _commonest_error(failures)
     else:
@@ -315,6 +325,7 @@ def _failing(queue: str, failures: Failures) -> Reason:
     facts = {
         "retrying": failures.retrying,
         "repeating": failures.repeating,
+        "died": failures.died,
         "errors": [{"error": error, "messages": count} for error, count in commonest],
     }
     return Reason("failing", text, facts)

@@ -77,6 +77,7 @@ def _failures(parts: Iterable[ops.GroupPart]) -> Failures:
         if (failures := part.get("failures")) is not None:
             total.retrying += failures["retrying"]
             total.repeating += failures["repeating"]
+            total.died += failures["died"]
             total.postponed += failures["postponed"]
             total.errors.update(dict(failures["errors"]))
     return total

@@ -1,4 +1,4 @@
-"""Counts the messages of a subscription that are being retried, and decides whether that needs attention.
+"""Counts the messages of a subscription that are being retried or have just died, and decides whether that needs attention.
 
 The figures come from the replicated state and not from rates. So they last through a long backoff and a
 change of leader, and end with the last retry. Only a bounded sample of spans is read.
@@ -10,7 +10,10 @@ from dataclasses import dataclass, field
 from itertools import chain, islice, pairwise
 from typing import Final
 
+from raftq.failures import UNKNOWN_TASK
+from raftq.limits import SECOND
 from raftq.queue.consuming.settle import NACKED
+from raftq.queue.state.dead_letters import DELIVERY_LIMIT, REJECTED, DeadLetters
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.spans import Span
@@ -23,6 +26,10 @@ RETRYING_SHARE_MIN: Final = 0.05
 REPEATED_FAILURES: Final = 3
 REPEATING_MIN: Final = 3
 
+# The alert RaftqDeadLetters covers these.
+DIED_MIN: Final = 10
+DIED_WITHIN_MINUTES: Final = 5
+
 ERROR_LENGTH_MAX: Final = 200
 _SPANS_PER_GROUP: Final = 256
 _SPANS_PER_PARTITION_MIN: Final = 8
@@ -31,13 +38,15 @@ _STRATA: Final = 4
 
 @dataclass
 class Failures:
-    """Messages that have failed, and are neither settled nor dead yet."""
+    """Messages that have failed, and are not settled."""
 
     retrying: int = 0
     repeating: int = 0
     """Those among them with at least `REPEATED_FAILURES` failures."""
+    died: int = 0
+    """Recent dead letters. Counting stops once there are `DIED_MIN`."""
     errors: Counter[str] = field(default_factory=Counter)
-    """Those among them with an error, by the last one."""
+    """The retries and recent dead letters that have an error, by the last one."""
     postponed: int = 0
     """Other messages, which a consumer has put off without a failure."""
 
@@ -51,27 +60,42 @@ class Failures:
             if error := next((each.error for each in reversed(span.history) if each.error), ""):
                 self.errors[error[:ERROR_LENGTH_MAX]] += round(scale * _messages([span]))
 
+    def add_deaths(self, dead: DeadLetters, since: int) -> None:
+        """Count the last dead letters, as long as consumers have failed them from the time `since` on."""
+        for span in reversed(dead):
+            is_failure = span.reason in {DELIVERY_LIMIT, REJECTED}
+            if self.died >= DIED_MIN or span.died_at < since or not is_failure:
+                return
+            self.died += span.stop - span.start
+            if span.error:
+                self.errors[span.error[:ERROR_LENGTH_MAX]] += span.stop - span.start
 
-def is_failing(*, retrying: int, repeating: int, settle_rate: float) -> bool:
-    """Whether many messages are failing, or several fail again and again.
+
+def is_failing(*, retrying: int, repeating: int, settle_rate: float, died: int = 0) -> bool:
+    """Whether many messages are failing or dying, or several fail again and again.
 
     The share keeps a busy queue's passing errors from counting as many. A task that always fails
-    in such a queue is caught by its repeated failures.
+    in such a queue is caught by its repeated failures, or else by its deaths.
     """
     many = max(RETRYING_MIN, RETRYING_SHARE_MIN * settle_rate * WINDOW_SECONDS)
-    return retrying >= many or repeating >= REPEATING_MIN
+    return retrying >= many or repeating >= REPEATING_MIN or died >= DIED_MIN
 
 
-def failures_of(partitions: Sequence[Partition], name: str) -> Failures:
-    """The failures of the subscription `name` in these partitions of one group."""
+def failures_of(partitions: Sequence[Partition], name: str, now: int) -> Failures:
+    """The failures of the subscription `name` in these partitions of one group, at the log time `now`."""
     failures = Failures()
     for partition in partitions:
         subscription = partition.subscriptions.get(name)
-        if subscription is not None and subscription.unfinished:
+        if subscription is None:
+            continue
+        if subscription.dead.messages:
+            failures.add_deaths(subscription.dead, now - DIED_WITHIN_MINUTES * 60 * SECOND)
+        if subscription.unfinished:
             most = max(_SPANS_PER_GROUP // len(partitions), _SPANS_PER_PARTITION_MIN)
-            before = failures.retrying
+            retrying_elsewhere = failures.retrying
             _add_delayed(failures, subscription, partition.next_offset, most)
-            failures.postponed += subscription.delayed.messages - (failures.retrying - before)
+            delayed_retries = failures.retrying - retrying_elsewhere
+            failures.postponed += subscription.delayed.messages - delayed_retries
             failures.add(_due_spans(partition, subscription, most // 2))
     return failures
 
@@ -112,9 +136,12 @@ def _due_spans(partition: Partition, subscription: Subscription, most: int) -> I
 
 def _is_retry(span: Span) -> bool:
     """Whether it has failed, and was not postponed since. A postponement is a nack that did not count."""
-    if not span.failures or not span.history:
+    if not span.history:
         return False
     last = span.history[-1]
+    if not span.failures:
+        # Unlike other postponed messages, such a job dies unless somebody acts.
+        return last.outcome == NACKED and last.error.startswith(UNKNOWN_TASK)
     is_postponed = last.outcome == NACKED and not last.error and _nacks(span) > span.failures
     return not is_postponed
 

@@ -47,6 +47,7 @@ class SubscriptionSample(Struct, gc=False):
     """It is the "default" of a log, has never received, and has no consumer."""
     retrying: int = 0
     repeating: int = 0
+    died: int = 0
     is_failing: bool = False
     """Set only in the sum over a whole queue."""
 
@@ -68,6 +69,7 @@ class SubscriptionSample(Struct, gc=False):
         self.is_unused &= other.is_unused
         self.retrying += other.retrying
         self.repeating += other.repeating
+        self.died += other.died
 
 
 class QueueSample(Struct):
@@ -168,8 +170,9 @@ def sample_queue(
     for name, sample in total.subscriptions.items():
         sample.consumers = busy_clients(partitions, name, activity) if sample.in_flight else 0
         sample.is_polled = activity.is_recent(queue, name)
-        if sample.ready or sample.in_flight or sample.delayed:
-            failures = failures_of(partitions, name)
+        if sample.ready or sample.in_flight or sample.delayed or sample.dead:
+            failures = failures_of(partitions, name, group.raft.log_time())
+            sample.died = failures.died
             sample.retrying = failures.retrying
             sample.repeating = failures.repeating
     return total

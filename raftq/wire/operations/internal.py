@@ -83,6 +83,7 @@ class GroupFailures(TypedDict):
 
     retrying: int
     repeating: int
+    died: int
     postponed: int
     errors: list[Annotated[tuple[str, int], "error, messages"]]
 

@@ -218,7 +218,7 @@ class SubscriptionSample(Counts):
     `SubscriptionStatus`. `limit` is "paused", an option that holds ready messages back, or "".
     `is_unused` marks the subscription "default" of a log, while it has no consumer and has never received.
     `retrying` estimates the unsettled messages that have failed, and `repeating` those that did three times.
-    `is_failing` says that they need attention.
+    `died` is a lower bound of the dead letters of the last five minutes. `is_failing` says that these need attention.
     """
 
     oldest_age_us: int
@@ -232,6 +232,7 @@ class SubscriptionSample(Counts):
     is_unused: NotRequired[bool]
     retrying: NotRequired[int]
     repeating: NotRequired[int]
+    died: NotRequired[int]
     is_failing: NotRequired[bool]
 
 
