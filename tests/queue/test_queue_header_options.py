@@ -20,6 +20,8 @@ QUEUES = (
     {"priorities": 3, "message_ttl": 20},
     {"priorities": 3, "delay": 2},
     {"retain_seconds": 3_600},
+    {"retain_seconds": 5, "retain_bytes": 3_000, "priorities": 2},
+    {"max_in_flight": 20, "priorities": 4, "message_ttl": 5, "delay": 2},
 )
 SMALL_LIMITS = {
     "raftq.queue.structures.schedule._CLEARED_MIN": 16,
@@ -101,8 +103,9 @@ def test_runs_leave_the_same_snapshots_as_single_publishes(options, seed, monkey
 
     monkeypatch.setattr(header_options, "apply_together", counted)
     draw = Random(seed)
-    world = World(**options)
+    world = World(configure=False)
     world.apply(encode_activate_level())
+    world.configure(**options)
     traffic = Traffic(world, draw)
     fast = QueueMachine()
     for line in world.log:
