@@ -7,6 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final, TypeVar, Unpack
 
@@ -20,7 +21,7 @@ from raftq.worker.async_steps import AsyncSteps
 from raftq.worker.dispatch import NOT_STARTED, Job, Outcome
 from raftq.worker.failures import log_error
 from raftq.worker.hooks import Hooks, Lifespan
-from raftq.worker.jobs import Postponed, SupervisedHandler, allows_async_middleware, around_job
+from raftq.worker.jobs import Postponed, allows_async_middleware, around_job, as_supervised
 from raftq.worker.loading import Handler, is_async
 from raftq.worker.logs import describe, enable_loggers, escape, log
 from raftq.worker.shutdown import flush_output
@@ -60,12 +61,16 @@ class HandlerRunner:
         self.free = concurrency
         """Constant, because the dispatcher counts the running handlers."""
         self._handler = handler
-        self._supervised = handler if isinstance(handler, SupervisedHandler) else None
-        self._layers = [hooks or Hooks()]
+        self._supervised = as_supervised(handler)
+        worker_hooks = hooks or Hooks()
+        self._layers = [worker_hooks]
         if self._supervised is not None:
             self._layers.insert(0, self._supervised.hooks)
         self._middleware = Hooks([each for layer in self._layers for each in layer.middleware])
-        self._middleware_may_block = self._middleware.may_block
+        self._middleware_may_block = self._middleware.may_block or worker_hooks.has_plain_form
+        """Released programs rely on it that a worker's middleware with both forms runs as a plain one."""
+        self._thread_context = copy_context() if submit else Context()
+        """What a job on a thread starts with. Only the main thread has the variables set at import."""
         self._allows_async_middleware = allows_async_middleware(handler)
         self._lifespan: Lifespan | None = None
         self._process = os.getpid()
@@ -174,11 +179,14 @@ class HandlerRunner:
 
     def _start_task(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
         if not outcome.cancelled():
-            task = self._tasks[outcome] = self._loop.create_task(self._run_async(job, outcome))
+            # Otherwise async tasks would share mutable values, such as the precision of decimals.
+            context = None if self._is_async else self._thread_context.copy()
+            task = self._loop.create_task(self._run_async(job, outcome), context=context)
+            self._tasks[outcome] = task
             task.add_done_callback(partial(self._task_ended, outcome))
 
     async def _run_async(self, job: Job, outcome: asyncio.Future[Outcome]) -> None:
-        self._report(outcome, await self._call_async(job))
+        self._report(outcome, await self._call_async(job, outcome))
 
     def _task_ended(self, outcome: asyncio.Future[Outcome], task: asyncio.Task[None]) -> None:
         del self._tasks[outcome]
@@ -232,6 +240,8 @@ class HandlerRunner:
                         self._call_in_middleware(job)
                     else:
                         self._call_plain(job, None)
+        except Postponed as postponed:
+            return self._requeue(job, postponed)
         except BaseException as error:
             return self._outcome(job, error)
         finally:
@@ -260,7 +270,7 @@ class HandlerRunner:
     def _async_steps(self, job: Job) -> AsyncSteps:
         return AsyncSteps(lambda: self._loop, self._awaited, limit=partial(self._limited, job))
 
-    async def _call_async(self, job: Job) -> Outcome:
+    async def _call_async(self, job: Job, outcome: asyncio.Future[Outcome]) -> Outcome:
         try:
             with _span(job.message) as span, around_job(self._handler, job.message, job.report):
                 if span is not None:
@@ -270,18 +280,20 @@ class HandlerRunner:
                 async with AsyncExitStack() as stack:
                     await self._limited(job, self._enter_and_call(stack, job))
         except Postponed as postponed:
-            return await self._requeue(job, postponed)
+            if postponed.requeue is None:
+                return self._outcome(job, postponed)
+            return await run_on_thread(partial(self._requeue, job, postponed), name="raftq-requeue")
         except BaseException as error:
-            task = asyncio.current_task(self._loop)
-            if isinstance(error, asyncio.CancelledError) and task and task.cancelling():
+            if isinstance(error, asyncio.CancelledError) and outcome.cancelled():
                 return describe(error)  # It was abandoned, which the dispatcher has logged.
             return self._outcome(job, error)
         return self._outcome(job, None)
 
-    async def _requeue(self, job: Job, postponed: Postponed) -> Outcome:
+    def _requeue(self, job: Job, postponed: Postponed) -> Outcome:
+        """This blocks. Plain jobs need it too: under gevent, their thread has a running loop."""
         try:
             if postponed.requeue is not None:
-                await run_on_thread(postponed.requeue, name="raftq-requeue")
+                postponed.requeue()
         except Exception as error:
             return self._outcome(job, error)
         return self._outcome(job, postponed)

@@ -70,10 +70,15 @@ class Hooks:
 
     @property
     def may_block(self) -> bool:
-        """Whether any middleware may be plain, and so could hold up an event loop."""
+        """Whether any middleware may lack an async form, and so could hold up an event loop."""
         return not all(
             hasattr(each, "__aenter__") or _is_only_async(each) for each in self.middleware
         )
+
+    @property
+    def has_plain_form(self) -> bool:
+        """Whether any middleware may be plain, also if it can be async as well."""
+        return not all(map(_is_only_async, self.middleware))
 
     def enter(
         self, stack: ExitStack, message: object, enter_async: EnterAsync | None = None

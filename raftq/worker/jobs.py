@@ -134,10 +134,14 @@ class SupervisedHandler(ABC):
         """
 
 
+def as_supervised(handler: object) -> SupervisedHandler | None:
+    return handler if isinstance(handler, SupervisedHandler) else None
+
+
 def allows_async_middleware(handler: Handler) -> bool:
     """A handler that is only named is checked again once it is imported."""
-    if isinstance(handler, SupervisedHandler):
-        return handler.allows_async_middleware
+    if supervised := as_supervised(handler):
+        return supervised.allows_async_middleware
     return isinstance(handler, NamedHandler) or is_async(handler)
 
 

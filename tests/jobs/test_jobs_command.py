@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import jobs_app
@@ -155,5 +156,10 @@ def test_each_user_needs_only_its_own_rights_over_tls(app, prefix, tmp_path):
             job.result()
         asyncio.run(grant("site", "receive"))
         assert job.result() == 2
+        with closing(Jobs(url_of("worker"), queue_prefix=prefix, tls_ca=nodes.tls_ca)) as jobs:
+            note = jobs.task(name="note", queue="children")(lambda: None)
+            jobs.task(name="charge", queue="children", on_failure=note)(lambda: None)
+            with pytest.raises(raftq.AccessDenied, match=f"worker send --queues {prefix}children"):
+                jobs.worker(burst=True).run()
     finally:
         nodes.kill_all()

@@ -251,3 +251,15 @@ def test_a_failure_after_an_early_ack_is_followed(jobs, caplog):
         until(lambda: noted == [1])
     assert f"{job.id}, attempt 1 of 30) failed after its message was acknowledged" in caplog.text
     assert not deaths(caplog)
+
+
+@pytest.mark.parametrize("how", [{"delay": 5}, {"delay": -1}, {"reason": 7}])
+def test_an_invalid_nack_fails_only_its_job(jobs, caplog, how):
+    charge, noted = declare(
+        jobs, lambda order: current().message.nack(reject=True, **how), delivery_limit=1
+    )
+    charge.enqueue(1)
+    with working(jobs):
+        until(lambda: noted)
+    [death] = deaths(caplog)
+    assert death.error.startswith("InvalidArgument")

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 
 import jobs_world as world
@@ -279,3 +279,54 @@ def test_waiting_for_a_result_inside_a_task_warns_once(jobs, caplog, is_async):
         parent.enqueue().result(60)
         parent.enqueue().result(60)
     assert caplog.text.count("can stop the worker") == 1
+
+
+def test_a_plain_job_whose_thread_has_a_running_loop_waits_for_a_newer_worker(create):
+    """That is so under gevent, and with Playwright's blocking API."""
+
+    @contextmanager
+    def running_loop(_message):
+        with asyncio.Runner() as runner:
+            asyncio._set_running_loop(runner.get_loop())
+            try:
+                yield
+            finally:
+                asyncio._set_running_loop(None)
+
+    jobs = create(middleware=[running_loop])
+    job = jobs.remote("newer", queue="default").enqueue()
+    with world.working(jobs):
+        status = until(job.status, holds=lambda status: status.state == "delayed")
+    assert status.error.startswith("UnknownTask")
+
+
+def test_a_task_that_cancels_itself_is_logged_with_its_traceback(jobs, caplog):
+    @jobs.task(name="task", delivery_limit=1)
+    async def gives_up():
+        asyncio.current_task().cancel()
+        await asyncio.sleep(600)
+
+    with world.working(jobs), pytest.raises(JobFailed):
+        gives_up.enqueue().result(60)
+    assert "in gives_up" in caplog.text
+
+
+@both_tasks
+def test_concurrent_jobs_inherit_no_context_variables(jobs, is_async):
+    job = declare(jobs, lambda: path.get(), is_async=is_async).enqueue()  # noqa: PLW0108
+    token = path.set("main")
+    try:
+        jobs.worker(burst=True, concurrency=2).run()
+    finally:
+        path.reset(token)
+    assert job.result(60) == ""
+
+
+def test_a_workers_middleware_with_both_forms_runs_as_a_plain_one(jobs):
+    class Both(nullcontext):
+        def __enter__(self):
+            path.set("plain")
+
+    task = declare(jobs, path.get, is_async=True)
+    with world.working(jobs, middleware=[Both]):
+        assert task.enqueue().result(60) == "plain"

@@ -260,7 +260,7 @@ def _load_app(name: str, servers: ServerOptions, context: typer.Context) -> Any:
             f"--app is MODULE or MODULE:NAME, such as tasks:jobs, not {name!r}"
         )
     module = _as_imported(given.strip())
-    jobs = NamedHandler(module, attribute.strip() or _only_app(module, Jobs)).load()
+    jobs: Any = NamedHandler(module, attribute.strip() or _only_app(module, Jobs)).load()
     if not isinstance(jobs, Jobs):
         raise InvalidArgument(f"--app names a raftq.jobs.Jobs, but {name} is {type(jobs).__name__}")
     jobs.app_module = module
