@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, ExitStack
 from typing import Any, TypeVar
 
 from raftq.client.blocking.message import BlockingMessage
+from raftq.client.consuming.settle import check_nack
 from raftq.client.message import Nack, Source, Target
 from raftq.client.ports import SECOND_US
 from raftq.client.results import DEFAULT_SUBSCRIPTION
@@ -58,6 +59,7 @@ class RecordedMessage(BlockingMessage):
     def nack(
         self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False
     ) -> None:
+        check_nack(delay=delay, reason=reason, reject=reject)
         if not self.is_acked:
             self.nacked = Nack(delay=delay, reason=reason, count=count, reject=reject)
 

@@ -12,6 +12,7 @@ from raftq.backoff import Backoff
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.scheduler import Scheduler
+from raftq.client.consuming.settle import check_nack
 from raftq.client.message import BaseMessage, Nack
 from raftq.client.options import duration_us
 from raftq.client.ports import SECOND_US
@@ -477,7 +478,6 @@ class JobDispatcher:
                 await self._prepare_death(consumer, job, is_stuck=is_stuck)
         nack = job.own_nack
         if nack is not None and consumer.is_unsettled(job.message):
-            # The application's reason may be of any type, and must not end the worker.
             await consumer.settle_nack([job.message], **(nack | {"reason": _reason_of(nack)}))
         else:
             await self._settle(consumer, job, report, reason)
@@ -489,6 +489,8 @@ class JobDispatcher:
             return False
         assert job.supervised is not None
         consumer = self._queues[message.queue]
+        # Raise in the job. At the job's end, an invalid nack would stop the worker.
+        check_nack(delay=how["delay"], reason=how["reason"], reject=how["reject"])
         delay = duration_us(how["delay"], "delay") / SECOND_US
         if job.own_nack is None:
             job.own_nack = how
@@ -607,11 +609,14 @@ def _is_fatal(consumer: PolledConsumer, job: Job, nack: Nack) -> bool:
 
 
 def _reason_of(nack: Nack) -> str:
-    return str(nack["reason"]) or "the application has nacked its message"
+    return nack["reason"] or "the application has nacked its message"
 
 
 def _log_ending(consumer: PolledConsumer, job: Job, report: JobReport, reason: Outcome) -> bool:
-    """Return whether the job has failed for good. Trackers already know of an error that it has raised."""
+    """Log a death or a late failure, and return whether the job has failed for good.
+
+    Trackers are told only of a death without an error, because they already know of the others.
+    """
     if job.own_nack is not None:
         is_final = _is_fatal(consumer, job, job.own_nack)
         if is_final and reason is None:

@@ -240,12 +240,7 @@ class Settling:
         count: bool,
         reject: bool,
     ) -> None:
-        if reject and delay:
-            raise InvalidArgument(
-                "reject cannot be combined with delay: a rejected message is not redelivered"
-            )
-        if not isinstance(reason, str):
-            raise InvalidArgument(f"reason must be text, not {reason!r:.100}")
+        check_nack(delay=delay, reason=reason, reject=reject)
         delay_us = duration_us(delay, "delay")
         failed = list(_checked(messages))
         ranges = ranges_of(failed)
@@ -389,3 +384,13 @@ class SettlerProxy:
 
     def ack_nowait(self, message: BaseMessage) -> bool:
         return self.settler.ack_nowait(message)
+
+
+def check_nack(*, delay: Duration, reason: object, reject: bool) -> None:
+    """Raises: InvalidArgument."""
+    if reject and delay:
+        raise InvalidArgument(
+            "reject cannot be combined with delay: a rejected message is not redelivered"
+        )
+    if not isinstance(reason, str):
+        raise InvalidArgument(f"reason must be text, not {reason!r:.100}")
