@@ -50,3 +50,23 @@ def test_each_failure_has_the_id_and_one_event(tmp_path, raftq_cluster):
         ("shop.unruly.dies", dies, "ProcessDied"),
         ("shop.unruly.raises", raises, "ValueError"),
     ]
+
+
+def test_deaths_by_time_limits_and_errors_are_logged_once(tmp_path, raftq_cluster):
+    shop = Shop(
+        tmp_path,
+        {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")},
+        url=raftq_cluster.url,
+        queue_options={"delivery_limit": 1},
+        tasks={
+            "shop.unruly.hangs": {"max_handling_time": 0.2},
+            "shop.unruly.waits": {"soft_time_limit": 0.2},
+            "shop.unruly.lingers": {"soft_time_limit": 0.2},
+        },
+    )
+    names = "hangs, waits, lingers, raises"
+    enqueue = f"from shop.unruly import {names}; print('ids', *[t.enqueue().id for t in ({names})])"
+    ids = shop.manage("shell", "-c", enqueue).partition("ids ")[2].split()[:4]
+    output = shop.manage("raftq_worker", "--burst", "--processes=1")
+    deaths = [line for line in output.splitlines() if " is dead" in line]
+    assert [sum(each in line for line in deaths) for each in ids] == [1] * 4
