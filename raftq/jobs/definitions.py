@@ -209,6 +209,14 @@ class Registry:
     def on(self, queue_name: str) -> list[Definition]:
         return [task for task in self if task.queue_name == queue_name]
 
+    def sent_to(self, queue_name: str) -> list[Definition]:
+        """The queue's own tasks, and those that `using` has named it for so far."""
+        return [
+            task
+            for task in self
+            if task.queue_name == queue_name or (queue_name, task.name) in self._senders
+        ]
+
     def why_unknown(self, name: str) -> str:
         """A module that is imported under two names gives its tasks two names."""
         function_name = name.rpartition(".")[2]

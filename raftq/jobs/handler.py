@@ -116,9 +116,8 @@ class JobHandler(SupervisedHandler):
         )
         sender = ClusterJobs(client, settings, self._tasks)
         self._on_failure = FailureSender(client, queues, sender.send)
-        await self._on_failure.prepare(
-            task for task in self._tasks if task.queue_name in work.queue_names
-        )
+        for name in work.queue_names:
+            await self._on_failure.prepare(name, self._tasks.sent_to(name))
         self._results = ResultLog(client, queues)
         with_results = [
             name

@@ -119,16 +119,16 @@ class FailureSender:
         self._queues = queues
         self._send = send
 
-    async def prepare(self, tasks: Iterable[Definition]) -> None:
-        """Create the queues. Raises: RaftqError if the worker could not send a call."""
+    async def prepare(self, queue_name: str, tasks: Iterable[Definition]) -> None:
+        """Create the targets of this queue's tasks. Raises: RaftqError if the worker could not send a call."""
         for task in tasks:
-            await through_outage(partial(self._check, task))
+            await through_outage(partial(self._check, queue_name, task))
 
-    async def _check(self, task: Definition) -> None:
+    async def _check(self, queue_name: str, task: Definition) -> None:
         if task.on_failure is None:
             return
         other = task.on_failure.task
-        source = await self._queues.summary(task.queue_name)
+        source = await self._queues.summary(queue_name)
         target = await self._queues.summary(task.on_failure.queue_name)
         if problem := _exposure(source, target) or _lack_of_room(source, target):
             raise InvalidArgument(f"{task.name} cannot have {other.name} as on_failure: {problem}")

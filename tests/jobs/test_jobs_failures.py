@@ -240,6 +240,14 @@ def test_a_worker_refuses_a_queue_that_cannot_take_the_calls(create, prefix, que
         jobs.worker(burst=True).run()
 
 
+def test_a_worker_also_checks_a_queue_that_using_has_named(create):
+    jobs = create(queues={"bulk": {"max_message_bytes": "2MiB"}})
+    charge, _ = declare(jobs)
+    charge.using(queue="bulk")
+    with pytest.raises(InvalidArgument, match="takes smaller messages"):
+        jobs.worker("bulk", burst=True).run()
+
+
 def test_a_failure_after_an_early_ack_is_followed(jobs, caplog):
     def ack_and_fail(order):
         current().message.ack()
