@@ -126,3 +126,16 @@ def test_a_successful_cancel_is_audited(tmp_path):
             return [(r["queue"], r["outcome"]) for r in records if r["action"] == "cancel"]
 
         until(lambda: cancels() == [("q", "ok")])
+
+
+def test_deaths_without_a_retry_need_attention(site):
+    client = site.client
+    client.create_queue("refunds", partitions=1)
+    client.send_many("refunds", [b"x"] * 10)
+    messages = client.receive("refunds", max_messages=10, wait=5)
+    client.nack(messages, reject=True, reason="no bank")
+    assert "refunds is failing: 10 messages are dead." in site.visitor.read("/ui")
+    page = site.visitor.read("/ui/queues/refunds")
+    assert re.search(r"Failing At least 10 messages .*no bank\W+ Show dead letters", page)
+    client.purge_dead("refunds")
+    assert "refunds is failing" not in site.visitor.read("/ui")
