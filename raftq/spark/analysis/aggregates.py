@@ -5,9 +5,12 @@ Times are seconds since 1970, and durations are seconds.
 A *wait* runs from when a message is due until it is delivered, or until it is removed or the analysis
 ends if it never is. A wait *misses* the SLO if it is longer. A *bad period* is a stretch of time during
 which some message of a subscription was in a wait that missed.
+
+A message is *late* if more than the SLO passes from when it is first due until it succeeds or dies, or
+until the analysis ends. Unlike a wait, that includes retries and the time in a consumer's buffer.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -57,6 +60,9 @@ class Totals:
     """Of the waits that ended in a delivery."""
     in_flight: Percentiles = field(default_factory=Percentiles)
     """Of the attempts that ended, and were not given back."""
+    completion: Percentiles = field(default_factory=Percentiles)
+    """From when a message was first due to its success."""
+    late: int = 0
     met: int = 0
     """Messages that were delivered, and none of whose waits missed the SLO."""
     missed: int = 0
@@ -174,6 +180,36 @@ class KeyLoad(NamedTuple):
     """Of the subscription's time in flight."""
 
 
+class Stretch(NamedTuple):
+    """A stretch of time."""
+
+    start: float
+    stop: float
+
+
+class LateMinute(NamedTuple):
+    """The late messages of one task that were first due in one minute. An unknown task is ""."""
+
+    task: str
+    start: float
+    """When the first of them was due."""
+    stop: float
+    """When the last of them finished."""
+    late: int
+    is_ongoing: bool = False
+
+
+class CloseUp(NamedTuple):
+    """A subscription in fine steps, from well before some messages were late until after."""
+
+    timeline: Sequence[Bucket]
+    tasks: Mapping[str, Sequence[Bucket]]
+    keys: Mapping[bytes, Sequence[int]]
+    """For the keys with the most late messages, how many of those were first due in each step."""
+    errors: Mapping[str, Sequence[int]]
+    """For the largest groups of errors, the failures in each step."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Details:
     """The lists begin with the worst item."""
@@ -182,6 +218,11 @@ class Details:
     periods: Sequence[BadPeriod] = ()
     errors: Sequence[ErrorGroup] = ()
     keys: Sequence[KeyLoad] = ()
+    tasks: Sequence[Totals] = ()
+    """The `name` of each is that of a task."""
+    late_minutes: Sequence[LateMinute] = ()
+    pauses: Sequence[Stretch] = ()
+    close_ups: Sequence[CloseUp] = ()
 
 
 class SubscriptionAggregates(NamedTuple):
@@ -203,3 +244,5 @@ class Aggregates:
     omitted: int = 0
     """The number of subscriptions beyond `SUBSCRIPTIONS_MAX`."""
     gaps: Sequence[str] = ()
+    outages: Sequence[Stretch] = ()
+    """The silences in a group's log that ended with a new leader."""
