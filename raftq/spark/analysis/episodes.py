@@ -1,0 +1,95 @@
+"""Finds the *episodes* of a subscription: the stretches of time in which unusually many messages were late.
+
+They come from counts by the minute, so a short one shows in a month as it does in an hour.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from raftq.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.spark.analysis.aggregates import BadPeriod, Details, LateMinute, Stretch, Totals
+
+EPISODES_MAX: Final = 10
+
+_MINUTE: Final = 60
+_LATE_MIN: Final = 3
+_STRAY_SHARE: Final = 0.02
+"""In a busy queue, passing errors make a message late in every minute. Those must not form one episode."""
+_UNUSUAL_FACTOR: Final = 3
+_ROUTINE_SHARE: Final = 0.2
+_PARTS: Final = 8
+"""The span is cut into this many parts. What is usual happens in all of them but one."""
+
+
+class Episode(NamedTuple):
+    """`periods` are those of the subscription's worst bad periods that lie in it."""
+
+    stretch: Stretch
+    late: int = 0
+    is_ongoing: bool = False
+    periods: tuple[BadPeriod, ...] = ()
+
+
+def needs_no_consumer(totals: Totals) -> bool:
+    """Every log has a default subscription, even one that is only read by offset, as results are."""
+    return totals.is_log and totals.subscription == DEFAULT_SUBSCRIPTION and not totals.attempts
+
+
+def episodes_of(totals: Totals, details: Details, slo_seconds: float) -> list[Episode]:
+    """The episodes of the worst bad periods, and then those with the most late messages."""
+    if needs_no_consumer(totals):
+        return []
+    pieces = [
+        Episode(Stretch(period.start, period.stop), is_ongoing=period.is_ongoing, periods=(period,))
+        for period in details.periods
+    ]
+    pieces += _unusual_minutes(totals, details)
+    episodes: list[Episode] = []
+    for piece in sorted(pieces, key=lambda each: each.stretch):
+        if episodes and piece.stretch.start <= episodes[-1].stretch.stop + slo_seconds:
+            episodes[-1] = _joined(episodes[-1], piece)
+        else:
+            episodes.append(piece)
+    episodes = [each for each in episodes if each.periods or each.late >= _LATE_MIN]
+    return sorted(episodes, key=lambda each: (not each.periods, -each.late))[:EPISODES_MAX]
+
+
+def _joined(earlier: Episode, later: Episode) -> Episode:
+    return Episode(
+        Stretch(earlier.stretch.start, max(earlier.stretch.stop, later.stretch.stop)),
+        late=earlier.late + later.late,
+        is_ongoing=earlier.is_ongoing or later.is_ongoing,
+        periods=earlier.periods + later.periods,
+    )
+
+
+def _unusual_minutes(totals: Totals, details: Details) -> Iterator[Episode]:
+    by_task = defaultdict(list)
+    for minute in details.late_minutes:
+        by_task[minute.task].append(minute)
+    tasks = {task.name: task for task in details.tasks}
+    for name, minutes in by_task.items():
+        span = Stretch(details.timeline[0].start, details.timeline[-1].stop)
+        task = tasks.get(name, totals)
+        usual = _usually_late(minutes, span)
+        tolerated = _STRAY_SHARE * task.messages + _UNUSUAL_FACTOR * usual
+        for minute in minutes:
+            if usual > _ROUTINE_SHARE * task.messages:
+                # A long job is always late. It is news only when it takes much longer than it usually does.
+                longest = minute.stop - minute.start - _MINUTE
+                is_unusual = longest > _UNUSUAL_FACTOR * (task.completion.p50 or 0)
+            else:
+                is_unusual = minute.late > tolerated * min(_MINUTE / span.seconds, 1)
+            if is_unusual:
+                stretch = Stretch(max(minute.start, span.start), max(minute.stop, span.start))
+                yield Episode(stretch, minute.late, minute.is_ongoing)
+
+
+def _usually_late(minutes: Sequence[LateMinute], span: Stretch) -> int:
+    """How many of a task's messages would have been late in the span without any incident."""
+    parts = [0] * _PARTS
+    for minute in minutes:
+        part = int(_PARTS * (minute.start - span.start) / span.seconds)
+        parts[min(max(part, 0), _PARTS - 1)] += minute.late
+    return _PARTS * sorted(parts)[1]
