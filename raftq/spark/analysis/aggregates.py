@@ -47,6 +47,8 @@ class Totals:
 
     name: str
     subscription: str
+    is_log: bool = False
+    """Whether the queue has `retain="log"`."""
     messages: int = 0
     attempts: int = 0
     outcomes: dict[str, int] = field(default_factory=dict)
@@ -107,6 +109,14 @@ class Bucket(NamedTuple):
     """The mean number of messages in flight."""
     sessions: float = 0.0
     """The mean number of consumers' sessions, each counted from its first activity to its last."""
+    raised: int = 0
+    """The failures that a handler reported. Only close-ups have this field and the following ones."""
+    missed: int = 0
+    """The waits that began in the bucket and missed the SLO."""
+    late: int = 0
+    """The late messages that were first due in the bucket."""
+    late_seconds: float = 0.0
+    """The sum of the times that they took."""
 
     @property
     def stop(self) -> float:
@@ -186,6 +196,17 @@ class Stretch(NamedTuple):
     start: float
     stop: float
 
+    @property
+    def seconds(self) -> float:
+        return self.stop - self.start
+
+    def overlap(self, other: "Stretch") -> float:
+        return max(min(self.stop, other.stop) - max(self.start, other.start), 0)
+
+    def of(self, timeline: Sequence[Bucket]) -> list[Bucket]:
+        """The buckets that it touches."""
+        return [each for each in timeline if each.stop > self.start and each.start <= self.stop]
+
 
 class LateMinute(NamedTuple):
     """The late messages of one task that were first due in one minute. An unknown task is ""."""
@@ -204,10 +225,10 @@ class CloseUp(NamedTuple):
 
     timeline: Sequence[Bucket]
     tasks: Mapping[str, Sequence[Bucket]]
-    keys: Mapping[bytes, Sequence[int]]
-    """For the keys with the most late messages, how many of those were first due in each step."""
-    errors: Mapping[str, Sequence[int]]
-    """For the largest groups of errors, the failures in each step."""
+    keys: Mapping[bytes, Sequence[Bucket]]
+    """The keys with the most late messages. Their buckets have only `arrived`, `late` and `raised`."""
+    errors: Mapping[str, Sequence[Bucket]]
+    """The largest groups of errors. Their buckets have only `raised`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -223,6 +244,7 @@ class Details:
     late_minutes: Sequence[LateMinute] = ()
     pauses: Sequence[Stretch] = ()
     close_ups: Sequence[CloseUp] = ()
+    """One for each of the subscription's `episodes`, in their order."""
 
 
 class SubscriptionAggregates(NamedTuple):

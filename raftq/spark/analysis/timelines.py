@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from raftq.limits import SECOND
-from raftq.spark.analysis.aggregates import BadPeriod, Bucket
+from raftq.spark.analysis.aggregates import Bucket, Stretch
 
 BUCKETS: Final = 120
 BEFORE_WINDOW: Final = -1
@@ -17,7 +17,7 @@ BEFORE_WINDOW: Final = -1
 COUNTS: Final = ("arrived", "retried", "delivered", "handled", "failed", "timed")
 LEVELS: Final = ("backlog", "in_flight", "sessions")
 
-_LEAD_SLOS: Final = 6
+_LEAD_SLOS: Final = 20
 
 
 class Window(NamedTuple):
@@ -37,7 +37,7 @@ def window_over(since: float, until: float) -> Window:
     return Window(start=start, step=(round(until * SECOND) - start) // BUCKETS + 1)
 
 
-def close_up(period: BadPeriod, *, since: float, until: float, slo_seconds: float) -> Window:
+def close_up(period: Stretch, *, since: float, until: float, slo_seconds: float) -> Window:
     """A window around the period, with enough time before it to show what was normal.
 
     In a month's timeline a step is six hours, in which an outage of ten minutes would not show.
