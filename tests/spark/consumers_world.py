@@ -37,6 +37,8 @@ class Workload:
     load: float = 0.6
     messages: int = 150
     burst: int = 50
+    slowdown: float = 1
+    """The factor on the handling times after the first third of the messages."""
 
 
 class Truth(NamedTuple):
@@ -62,6 +64,8 @@ def record(workload, directory, seed=1):
     async def slot(consumer, client):
         async for message in consumer:
             handling = float(message.body)
+            if len(truth) > workload.messages // 3:
+                handling *= workload.slowdown
             truth[message.partition, message.offset] = Truth(
                 sent=message.timestamp, started=client.wall_us() / SECOND, handling=handling
             )

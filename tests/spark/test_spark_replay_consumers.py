@@ -303,6 +303,25 @@ def test_a_gap_at_the_end_of_a_partition_is_reported(made_up, tmp_path):
     assert f"{lost.name} is missing" in note
 
 
+def test_a_doubtful_estimate_is_reported_in_text_and_json(cluster, made_up):
+    name = cluster.queue(2)
+    made_up.add(name)
+    command = ["replay", cluster.data, "--to", cluster.url, "-q", name, "--speed", "max"]
+    assert run(*command, "--recorded-consumers", 2).exit_code == 2
+    with pytest.raises(raftq.InvalidArgument, match="recorded_consumers must be a whole number"):
+        copy(cluster, name, recorded_consumers=0)
+    command += ["--consumers", 2]
+    assert "doubtful" not in run(*command, "--prefix", "a-").output
+    made_up.subscriptions[0] = made_up.subscriptions[0]._replace(is_doubtful=True)
+    shown = run(*command, "--prefix", "b-")
+    assert "doubtful" in shown.stdout
+    assert "--recorded-consumers" in shown.output
+    report = json.loads(run(*command, "--prefix", "c-", "--recorded-consumers", 7, "--json").stdout)
+    assert report["recorded_consumers"] == 7
+    assert report["subscriptions"][0]["estimate_is_doubtful"]
+    assert "better than 7" in report["notes"][0]
+
+
 def test_commands(made_up, tmp_path):
     with live_cluster(tmp_path / "data") as cluster:
         made_up.cluster = cluster
@@ -356,7 +375,15 @@ def test_recorded_consumers_are_played_on_spark(cluster, spark, kind, tmp_path):
         kind
     ]
     report = copy(
-        cluster, name, crashed, source=source, speed=100, consumers=2, spark=spark, **span
+        cluster,
+        name,
+        crashed,
+        source=source,
+        speed=100,
+        consumers=2,
+        recorded_consumers=3,
+        spark=spark,
+        **span,
     )
     assert (report.verified, report.messages) == (True, 10)
     assert dead_bodies(cluster, f"copy-{name}") == dead_bodies(cluster, name) == [0, 3, 6]
@@ -366,6 +393,7 @@ def test_recorded_consumers_are_played_on_spark(cluster, spark, kind, tmp_path):
     expired = reports[f"copy-{crashed}", "default"]
     assert (expired.replayed.dead, expired.assumed, expired.handling_seconds) == (1, 1, None)
     assert (default.recorded.attempts, default.replayed.attempts, default.assumed) == (11, 11, 0)
+    assert (default.recorded.slots, default.estimate_is_doubtful) == (3, False)
     assert default.handling_seconds["p90"] >= 0.015
     assert (audit.recorded.attempts, audit.replayed.attempts, audit.assumed) == (2, 2, 7)
     assert client.describe_queue(f"copy-{name}", subscription="audit").settled == 9

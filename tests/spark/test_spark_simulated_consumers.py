@@ -76,6 +76,7 @@ WORKLOADS = {
     "default prefetch": Workload(0.05, slots=4),
     "processes": Workload(0.2, processes=3, prefetch=1),
     "large prefetch": Workload(0.2, is_constant=True, slots=4, prefetch=20),
+    "slowdown": Workload(1.1, is_constant=True, slots=10, prefetch=20, slowdown=2),
     "quick handler": Workload(0.002, messages=600, burst=500, load=0.3),
 }
 
@@ -128,6 +129,9 @@ def test_the_wait_behind_messages_of_other_groups_is_mostly_taken_off(tmp_path):
     handling_us = fmean(one.handling for one in truth.values()) * SECOND
     assert fmean(in_flight) > 4 * handling_us
     assert fmean(estimated) == pytest.approx(handling_us, rel=0.5)
+    assert fmean(one.is_doubtful for one in estimate(attempts)) > 0.5
+    with_known_slots = [one.handling for one in estimate(attempts, 1) if one.outcome == "acked"]
+    assert fmean(with_known_slots) == pytest.approx(handling_us, rel=0.15)
 
 
 @pytest.mark.parametrize(

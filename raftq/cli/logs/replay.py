@@ -39,6 +39,15 @@ Consumers = Annotated[
         help="Also play the recorded consumers, with N slots for each subscription, and compare the waits.",
     ),
 ]
+RecordedConsumers = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        max=MAX_RECEIVE_MESSAGES,
+        metavar="N",
+        help="With --consumers: the slots that each subscription had in the recording. Default: an estimate.",
+    ),
+]
 Plot = Annotated[
     Path | None,
     typer.Option(**FILE, help="Plot the measurements to a .png, .svg or .pdf file."),
@@ -52,6 +61,7 @@ def replay(
         str, typer.Option(metavar="FACTOR|max", help="1 is the recorded pace; max does not wait.")
     ] = "1",
     consumers: Consumers = None,
+    recorded_consumers: RecordedConsumers = None,
     queues: spark_jobs.QueuesOption = None,
     since: spark_jobs.SinceOption = None,
     until: spark_jobs.UntilOption = None,
@@ -91,6 +101,7 @@ def replay(
 
         try:
             pipeline.parse_speed(speed)
+            pipeline.check_consumers(consumers, recorded_consumers)
             parse_url(to)
         except InvalidArgument as error:
             raise typer.BadParameter(str(error)) from error
@@ -99,6 +110,7 @@ def replay(
             connection.Connection.resolve(to, timeout=timeout),
             speed=speed,
             consumers=consumers,
+            recorded_consumers=recorded_consumers,
             queues=queues or (),
             since=since,
             until=until,
@@ -201,7 +213,11 @@ def _show_subscriptions(report: "ReplayReport") -> None:
             print_text(
                 f"{counted(subscription.assumed, 'attempt has', 'attempts have', grouped=True)} no recorded handling time, and took the mean."
             )
+        if subscription.estimate_is_doubtful:
+            print_text("These waits rest on a doubtful estimate of the handling times.")
+    estimates = "the recorded slots, and the time in a prefetch buffer, are estimates"
+    if report.recorded_consumers is not None:
+        estimates = "the recorded time in a prefetch buffer is an estimate"
     print_note(
-        "a wait lasts until a handler has the message, so it includes prefetching; "
-        "the recorded slots, and the time in a prefetch buffer, are estimates"
+        f"a wait lasts until a handler has the message, so it includes prefetching; {estimates}"
     )

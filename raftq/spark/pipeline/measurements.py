@@ -107,7 +107,7 @@ class ConsumerFigures:
     """How a subscription fared, in the recording or in the replay.
 
     Attributes:
-        slots: The slots that were played. For the recording, an estimate of those that it had.
+        slots: The slots that were played. For the recording, `recorded_consumers` or an estimate.
         attempts: Those that reached a handler in the recording.
         dead: The messages that ended as dead letters.
         wait_seconds: Percentiles and the mean of the time from being due to reaching a handler, for those
@@ -133,6 +133,8 @@ class SubscriptionReport:
         messages: Those that the replay gave the subscription.
         assumed: Attempts without a recorded handling time, which took the subscription's mean.
         handling_seconds: Percentiles of the estimated handling times.
+        estimate_is_doubtful: Whether the log also fits very different handling times, so that the waits
+            on both sides may be far off. The report's `notes` say what to do.
     """
 
     queue: str
@@ -142,6 +144,7 @@ class SubscriptionReport:
     handling_seconds: dict[str, float] | None
     recorded: ConsumerFigures
     replayed: ConsumerFigures
+    estimate_is_doubtful: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -160,8 +163,10 @@ class ReplayReport:
         verified: Whether the target holds what the source held, and its consumers have got the
             messages or can get them; None if that was not checked.
         mismatches: What the check found.
-        notes: Settings of target queues that change when, or in which order, they deliver.
+        notes: Settings of target queues that change when, or in which order, they deliver, and
+            reasons to doubt the figures.
         consumers: The slots that were played for each subscription; None if there were none.
+        recorded_consumers: The slots that the recording had, if they were given.
         subscriptions: The waits and the backlog of each played subscription, beside the recorded ones.
 
     """
@@ -187,6 +192,7 @@ class ReplayReport:
     timeline: list[dict[str, float]]
     notes: list[str] = field(default_factory=list)
     consumers: int | None = None
+    recorded_consumers: int | None = None
     subscriptions: list[SubscriptionReport] = field(default_factory=list)
 
     def to_map(self) -> dict[str, Any]:

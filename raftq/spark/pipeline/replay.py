@@ -51,6 +51,7 @@ class _Settings:
     connection: Connection
     span: TimeSpan
     speed: float | None
+    recorded_consumers: int | None
     column: str
     prefix: str
     verify: bool
@@ -66,6 +67,7 @@ def replay(
     *,
     speed: float | str = 1,
     consumers: int | None = None,
+    recorded_consumers: int | None = None,
     queues: Sequence[str] = (),
     since: Moment | None = None,
     until: Moment | None = None,
@@ -86,6 +88,8 @@ def replay(
         speed: A multiple of the recorded pace of the arrivals, or "max".
         consumers: Also play the consumers, with this many slots for each subscription. A slot holds a
             message for its recorded handling time, and fails where the recording did.
+        recorded_consumers: With `consumers`, the slots that each subscription had in the recording: the
+            sum of its workers' concurrency. By default they are estimated.
         queues: The queues to replay; all if empty.
         since: For a log archive, the earliest log time of a message: a datetime, ISO 8601, seconds since
             1970, or a duration before now such as "24h".
@@ -110,10 +114,11 @@ def replay(
     spark_tasks.refuse_connect(spark, master, "a replay")
     if tasks is not None and tasks < 1:
         raise InvalidArgument(f"tasks must be at least 1, not {tasks}")
-    check_consumers(consumers)
+    check_consumers(consumers, recorded_consumers)
     settings = _Settings(
         span=TimeSpan.parse(since, until),
         speed=parse_speed(speed),
+        recorded_consumers=recorded_consumers,
         column=parse_choice(timing, ("log_time", "timestamp"), "timing"),
         connection=to if isinstance(to, Connection) else Connection.resolve(to),
         prefix=prefix,
@@ -160,7 +165,9 @@ def _replay_with_consumers(
     settings.progress("starting Spark", 0, None)
     with spark_tasks.executors(settings.spark, settings.master, "raftq replay") as executors:
         settings.progress("reading the recorded attempts", 0, None)
-        with recorded.read_attempts(executors, source, recording, settings.span) as attempts:
+        with recorded.read_attempts(
+            executors, source, recording, settings.span, settings.recorded_consumers
+        ) as attempts:
             subscriptions = attempts.subscriptions
             if not subscriptions:
                 raise InvalidArgument(
@@ -207,11 +214,17 @@ def _play_consumers(
         target, [report for result in results for report in result.subscriptions], dead_before
     )
     report = _report(recording, target, played, [], settings.speed, consumed=weights.keys())
-    notes = [*report.notes, *attempts.notes]
+    notes = [*report.notes, *attempts.notes, *_doubts(subscriptions, settings.recorded_consumers)]
     notes += [note for result in results for note in result.notes]
     if unconsumed := recording.queues.keys() - weights.keys():
         notes.append(f"no consumers were played for {_listed(unconsumed)}, which had no deliveries")
-    report = replace(report, consumers=fleet.slots, subscriptions=subscriptions, notes=notes)
+    report = replace(
+        report,
+        consumers=fleet.slots,
+        recorded_consumers=settings.recorded_consumers,
+        subscriptions=subscriptions,
+        notes=notes,
+    )
     if not settings.verify:
         return report
     settings.progress("verifying the target", 0, None)
@@ -219,6 +232,24 @@ def _play_consumers(
     mismatches += [problem for result in results for problem in result.problems]
     mismatches += _other_dead_letters(subscriptions)
     return replace(report, verified=not mismatches, mismatches=mismatches)
+
+
+def _doubts(subscriptions: list[SubscriptionReport], recorded_consumers: int | None) -> list[str]:
+    if recorded_consumers is None:
+        reason = (
+            "the log fits several numbers of slots; give the real one with --recorded-consumers"
+        )
+    else:
+        reason = (
+            f"the log fits another number of slots better than {recorded_consumers:,}; check that "
+            "--recorded-consumers is the sum of this subscription's workers' concurrency"
+        )
+    return [
+        f"queue {report.queue!r}: the estimated handling times and waits of subscription "
+        f"{report.subscription!r} are doubtful, because {reason}"
+        for report in subscriptions
+        if report.estimate_is_doubtful
+    ]
 
 
 def _other_dead_letters(subscriptions: list[SubscriptionReport]) -> list[str]:
@@ -237,12 +268,15 @@ def _listed(queues: Collection[str]) -> str:
     return f"queue {names}" if len(queues) == 1 else f"queues {names}"
 
 
-def check_consumers(consumers: int | None) -> None:
+def check_consumers(consumers: int | None, recorded_consumers: int | None = None) -> None:
     """Raises: InvalidArgument."""
-    if consumers is not None and not (type(consumers) is int and 1 <= consumers <= SLOTS_MAX):
-        raise InvalidArgument(
-            f"consumers must be a whole number from 1 to {SLOTS_MAX:,}, not {consumers!r:.100}"
-        )
+    for name, slots in (("consumers", consumers), ("recorded_consumers", recorded_consumers)):
+        if slots is not None and not (type(slots) is int and 1 <= slots <= SLOTS_MAX):
+            raise InvalidArgument(
+                f"{name} must be a whole number from 1 to {SLOTS_MAX:,}, not {slots!r:.100}"
+            )
+    if consumers is None and recorded_consumers is not None:
+        raise InvalidArgument("--recorded-consumers needs --consumers, the number of slots to play")
 
 
 def parse_speed(speed: float | str) -> float | None:

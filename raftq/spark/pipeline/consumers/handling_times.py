@@ -13,7 +13,8 @@ others. The log does not name the model, so each session gets the one that expla
 1. A model is ruled out if messages end that it has not started yet. That excludes too few slots, unless
    all messages take equally long.
 2. Of the other models, the one with the most predictable handling times (the lowest entropy) wins. This is
-   the maximum likelihood estimate: a wrong model mixes the waits into them.
+   the maximum likelihood estimate: a wrong model mixes the waits into them. A time is compared only with
+   its neighbors. Otherwise a slowdown would favor too few slots, whose times hide it.
 3. If that does not decide, the model with fewer slots wins. One slot that ends a message every 10 ms looks
    like five that take 50 ms, but five slots would hardly be so evenly out of step. They can be in step,
    however. So if a consumer mostly ends all its messages at once, the model with more slots wins.
@@ -23,6 +24,10 @@ others. The log does not name the model, so each session gets the one that expla
 
 Acks are sent in batches, so several messages may end at one time. Those that the model has not started by
 then share the time of those that it has.
+
+An estimate is *doubtful* if a model with very different handling times is nearly as good. If the user
+knows the number of slots, the subscription is taken as one consumer with those, unless the sessions of
+its only Raft group add up to that number already.
 
 This module is pure. Times are microseconds.
 """
@@ -49,6 +54,16 @@ _OBSERVATIONS_MIN: Final = 4
 """With fewer, the entropy means nothing, and the fewest slots that rule 1 allows are taken."""
 _ENTROPY_MARGIN: Final = 0.03
 """A smaller difference, in nats, does not decide."""
+_DOUBT_MARGIN: Final = 0.1
+"""A smaller difference leaves a doubt."""
+_DOUBT_FACTOR: Final = 1.2
+"""Mean handling times are very different if one is this many times the other."""
+_OVERTAKING_NATS: Final = 8
+"""What each exception to rule 1 adds to a model's total entropy."""
+_WINDOW_OBSERVATIONS: Final = 25
+_TREND_OBSERVATIONS: Final = 5
+_ENDS_AT_ONCE_MAX: Final = 3
+"""If more messages end together on average, rule 2 compares a time with all others."""
 _RESOLUTION_US: Final = 200
 """Times that differ by less are equal for rule 2."""
 _FIRST_IN_LINE_FACTOR: Final = 1.15
@@ -63,6 +78,11 @@ _HANDLED: Final = frozenset((ACKED, NACKED, DEAD))
 class _Model(NamedTuple):
     slots: int
     is_by_key: bool = False
+
+
+class _Choice(NamedTuple):
+    model: _Model
+    is_doubtful: bool = False
 
 
 class _Observation(NamedTuple):
@@ -80,6 +100,7 @@ class _Consumer:
         self.handling: dict[int, int] = {}
         self.observations: list[_Observation] = []
         self.overtakings = 0
+        self.end_count = len({attempt.ended for attempt in attempts})
         self._attempts = attempts
         self._model = model
         self._buffer = OrderedDict[int, None]()
@@ -173,6 +194,28 @@ def _entropy(observations: Iterable[_Observation]) -> float:
     return total / len(ordered)
 
 
+def _local_entropy(consumer: _Consumer) -> float:
+    """The entropy of a handling time, given those near it.
+
+    It is the mean of two estimates. That within windows is misled by a gradual slowdown. That of the
+    deviations from the latest times is noisy, and hardly notices a wait that changes slowly.
+    """
+    observations = consumer.observations
+    if len(consumer.handling) > _ENDS_AT_ONCE_MAX * consumer.end_count:
+        # Neighbors are then mostly copies of one time, which any model would predict.
+        return _entropy(observations)
+    windows = max(len(observations) // _WINDOW_OBSERVATIONS, 1)
+    edges = [len(observations) * window // windows for window in range(windows + 1)]
+    within_windows = fmean(_entropy(observations[start:stop]) for start, stop in pairwise(edges))
+    times = [observation.handling for observation in observations]
+    deviations = []
+    for position, observation in enumerate(observations[1:], start=1):
+        expected = median(times[max(position - _TREND_OBSERVATIONS, 0) : position])
+        deviations.append(_Observation(observation.handling - expected, observation.messages))
+    exceptions = _OVERTAKING_NATS * consumer.overtakings / len(observations)
+    return (within_windows + _entropy(deviations)) / 2 + exceptions
+
+
 def _most_in_flight(attempts: Iterable[Attempt]) -> int:
     changes = Counter[int]()
     for attempt in attempts:
@@ -259,39 +302,66 @@ def _most_predictable(entropies: Mapping[_Model, float]) -> _Model:
     return next(model for model, entropy in entropies.items() if entropy <= good_enough)
 
 
-def _best_model(attempts: Sequence[Attempt]) -> _Model:
+def _are_very_different(one: int, other: int) -> bool:
+    return max(one, other) > _DOUBT_FACTOR * min(one, other)
+
+
+def _has_slow_start(model: _Model, attempts: Sequence[Attempt]) -> bool:
+    """Whether the first message of a consumer that was never idle took far longer than the next ones.
+
+    Ten slots that get a message every 200 ms end one every 200 ms, as does a single slot after a slow start.
+    """
+    if len(_first_in_line(attempts)) > _FIRST_IN_LINE_MAX:
+        return False
+    earliest = _Consumer(attempts, model).observations[:_WINDOW_OBSERVATIONS]
+    times = [observation.handling for observation in earliest]
+    return len(times) >= _OBSERVATIONS_MIN and times[0] > _DOUBT_FACTOR * max(times[1:])
+
+
+def _choose_model(attempts: Sequence[Attempt]) -> _Choice:
     sample = _sample(attempts)
     in_flight = _most_in_flight(sample)
     unlimited = _Model(slots=len(attempts))
     if in_flight == 1:
-        return unlimited
+        return _Choice(unlimited)
     entropies: dict[_Model, float] = {}
-    possible: list[_Model] = []
+    total_handling: dict[_Model, int] = {}
     exact: list[_Model] = []
     for model in _candidates(sample):
         consumer = _Consumer(sample, model)
         if consumer.overtakings > _OVERTAKING_SHARE_MAX * len(consumer.observations):
             continue
-        possible.append(model)
+        total_handling[model] = sum(consumer.handling.values())
         if not consumer.overtakings:
             exact.append(model)
         if len(consumer.observations) >= _OBSERVATIONS_MIN:
-            entropies[model] = _entropy(consumer.observations)
-    if not entropies or len(entropies) < len(possible):
-        return min(possible, key=lambda model: model.slots, default=unlimited)
-    best = _most_predictable(entropies)
-    if best.slots in {1, in_flight}:
-        return best
-    fewer = [model for model in exact if model.slots < best.slots]
-    fewer.sort(key=lambda model: -model.slots)
-    return _fitted_to_first_in_line(best, fewer, attempts[:_SAMPLE_ATTEMPTS])
+            entropies[model] = _local_entropy(consumer)
+    if not total_handling:
+        return _Choice(unlimited)
+    if len(entropies) < len(total_handling):
+        rivals = list(total_handling)
+        best = min(rivals, key=lambda model: model.slots)
+    else:
+        best = _most_predictable(entropies)
+        nearly_as_good = entropies[best] + _DOUBT_MARGIN
+        rivals = [model for model, entropy in entropies.items() if entropy <= nearly_as_good]
+        if best.slots not in {1, in_flight}:
+            fewer = [model for model in exact if model.slots < best.slots]
+            fewer.sort(key=lambda model: -model.slots)
+            best = _fitted_to_first_in_line(best, fewer, attempts[:_SAMPLE_ATTEMPTS])
+    is_doubtful = any(
+        _are_very_different(total_handling[best], total_handling[rival]) for rival in rivals
+    )
+    return _Choice(best, is_doubtful or _has_slow_start(best, attempts[:_SAMPLE_ATTEMPTS]))
 
 
-def _estimate_session(attempts: Sequence[Attempt]) -> list[Attempt]:
-    consumer = _Consumer(attempts, _best_model(attempts))
+def _estimate_with(choice: _Choice, attempts: Sequence[Attempt]) -> list[Attempt]:
+    consumer = _Consumer(attempts, choice.model)
     return [
         attempt._replace(
-            started=consumer.started.get(position), handling=consumer.handling.get(position)
+            started=consumer.started.get(position),
+            handling=consumer.handling.get(position),
+            is_doubtful=choice.is_doubtful,
         )
         for position, attempt in enumerate(attempts)
     ]
@@ -344,9 +414,60 @@ def _without_other_groups(attempts: list[Attempt]) -> list[Attempt]:
     return corrected
 
 
-def estimate(attempts: Sequence[Attempt]) -> list[Attempt]:
+def _doubted_if_waiting(attempt: Attempt) -> Attempt:
+    """A wait shows that the slots were all busy, and the log does not say with which group's messages."""
+    if (
+        not attempt.session
+        or attempt.due is None
+        or attempt.started is None
+        or not attempt.handling
+    ):
+        return attempt
+    with_wait = attempt.started - attempt.due + attempt.handling
+    if _are_very_different(attempt.handling, with_wait):
+        return attempt._replace(is_doubtful=True)
+    return attempt
+
+
+def _with_known_slots(estimated: list[Attempt], slots: int) -> list[Attempt]:
+    """Estimate again, for a subscription that had this many slots in all.
+
+    The result is doubtful only if it contradicts an estimate that was not.
+    """
+    has_one_group = len({attempt.group for attempt in estimated}) == 1
+    if has_one_group and busy_slots(estimated) == slots:
+        return [attempt._replace(is_doubtful=False) for attempt in estimated]
+    # The messages of a consumer that has died must not keep the slots of its successor.
+    positions = [at for at, attempt in enumerate(estimated) if attempt.handling is not None]
+    handled = [estimated[position] for position in positions]
+    pooled = _estimate_with(_Choice(_pooled_model(handled, slots)), handled)
+    is_contradicted = not any(attempt.is_doubtful for attempt in handled) and _are_very_different(
+        sum(attempt.handling or 0 for attempt in handled),
+        sum(attempt.handling or 0 for attempt in pooled),
+    )
+    corrected = list(estimated)
+    for position, attempt in zip(positions, pooled, strict=True):
+        corrected[position] = attempt._replace(is_doubtful=is_contradicted)
+    return corrected
+
+
+def _pooled_model(attempts: Sequence[Attempt], slots: int) -> _Model:
+    """The better of the two models with this many slots."""
+    if len(attempts) < _OBSERVATIONS_MIN:
+        return _Model(slots)
+    sample = _sample(attempts)
+    entropies: dict[_Model, float] = {}
+    for model in (_Model(slots), _Model(slots, is_by_key=True)):
+        consumer = _Consumer(sample, model)
+        is_measurable = len(consumer.observations) >= _OBSERVATIONS_MIN
+        entropies[model] = _local_entropy(consumer) if is_measurable else math.inf
+    return _most_predictable(entropies)
+
+
+def estimate(attempts: Sequence[Attempt], slots: int | None = None) -> list[Attempt]:
     """The deliveries of one subscription, which are in the order of delivery, with their estimates.
 
+    `slots` is the number that all its consumers had together, if that is known.
     `handling` stays None unless a handler ended the attempt.
     """
     by_group = defaultdict[int, list[int]](list)
@@ -364,13 +485,18 @@ def estimate(attempts: Sequence[Attempt]) -> list[Attempt]:
             consumer = attempt.session or (attempt.partition, attempt.delivery)
             sessions[consumer][position] = attempt
         for session in sessions.values():
-            results = _estimate_session(list(session.values()))
+            of_session = list(session.values())
+            results = _estimate_with(_choose_model(of_session), of_session)
             for position, result in zip(session, results, strict=True):
                 estimated[position] = result
-    return _without_other_groups(estimated) if len(by_group) > 1 else estimated
+    if len(by_group) > 1:
+        estimated = list(map(_doubted_if_waiting, _without_other_groups(estimated)))
+    return estimated if slots is None else _with_known_slots(estimated, slots)
 
 
-def estimate_after(earlier: Sequence[Attempt], attempts: Sequence[Attempt]) -> list[Attempt]:
+def estimate_after(
+    earlier: Sequence[Attempt], attempts: Sequence[Attempt], slots: int | None
+) -> list[Attempt]:
     """As `estimate`, for deliveries that may have waited behind the `earlier` ones, which have estimates."""
     if not attempts:
         return []
@@ -383,7 +509,7 @@ def estimate_after(earlier: Sequence[Attempt], attempts: Sequence[Attempt]) -> l
         for attempt in earlier
         if attempt.ended is None or attempt.ended > start
     ]
-    return estimate([*sorted(in_flight, key=_delivered), *attempts])[len(in_flight) :]
+    return estimate([*sorted(in_flight, key=_delivered), *attempts], slots)[len(in_flight) :]
 
 
 def busy_slots(attempts: Iterable[Attempt]) -> int:

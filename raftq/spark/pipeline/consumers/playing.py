@@ -48,7 +48,8 @@ class RecordedSubscription(NamedTuple):
     typical_us: int
     """The mean handling time."""
     slots: int
-    """An estimate of how many handled them."""
+    """How many handled them: an estimate, unless the user has said."""
+    is_doubtful: bool = False
 
 
 class Fleet(NamedTuple):
@@ -96,6 +97,7 @@ class _Subscription:
             messages=self.messages,
             assumed=self._assumed,
             handling_seconds=self._handling.percentiles_seconds(),
+            estimate_is_doubtful=self.source.is_doubtful,
             recorded=self._recorded.figures(self.source.slots),
             replayed=self.slots.tally.figures(slots),
         )

@@ -50,9 +50,12 @@ Task = Callable[[Recording, Iterable[bytes]], Coroutine[Any, Any, Result]]
 BLOCK_ATTEMPTS: Final = 50_000
 """So many consecutive attempts of a subscription are estimated together."""
 
+_DOUBTFUL_SHARE_MAX: Final = 0.1
+"""A subscription's estimate is doubtful if that of more of its handled attempts is."""
+
 _BLOCKS: Final = (
     "queue string, subscription string, deliveries long, handled long, handling long, slots long, "
-    "data binary"
+    "doubtful long, data binary"
 )
 
 
@@ -103,9 +106,12 @@ class RecordedAttempts:
 
 @contextmanager
 def read_attempts(
-    executors: Tasks, source: Source, recording: Recording, span: TimeSpan
+    executors: Tasks, source: Source, recording: Recording, span: TimeSpan, slots: int | None
 ) -> Iterator[RecordedAttempts]:
-    """The attempts of the recording's queues in the span, until the block ends."""
+    """The attempts of the recording's queues in the span, until the block ends.
+
+    `slots` is the number that each subscription had, if that is known.
+    """
     assert executors.spark is not None
     since, until = span.moments()
     with ExitStack() as stack:
@@ -120,7 +126,7 @@ def read_attempts(
             )
         # The history stays, because Spark rebuilds a cached table whose input is freed.
         stack.enter_context(history)
-        blocks = blocks_of(_attempt_rows(history)).persist(StorageLevel.DISK_ONLY)
+        blocks = blocks_of(_attempt_rows(history), slots).persist(StorageLevel.DISK_ONLY)
         stack.callback(blocks.unpersist)
         notes = [
             f"the recorded attempts are incomplete: {gap}"
@@ -129,7 +135,7 @@ def read_attempts(
         ]
         if span.since is not None:
             notes += _earlier_backlogs(history, span.since)
-        yield RecordedAttempts(_subscriptions(blocks), notes, executors, blocks)
+        yield RecordedAttempts(_subscriptions(blocks, slots), notes, executors, blocks)
 
 
 def _earlier_backlogs(history: History, since: int) -> list[str]:
@@ -219,7 +225,7 @@ def _with_unhandled_outcomes(history: History) -> DataFrame:
     return joined.withColumn("outcome", exact_outcome)
 
 
-def blocks_of(rows: DataFrame) -> DataFrame:
+def blocks_of(rows: DataFrame, slots: int | None = None) -> DataFrame:
     """The packed and estimated attempts, as rows of `_BLOCKS`.
 
     One task gets all of a subscription. A task that began in the middle of it would not know the messages
@@ -229,15 +235,15 @@ def blocks_of(rows: DataFrame) -> DataFrame:
     in_order = rows.repartition(*names).sortWithinPartitions(
         *names, "delivered", "partition", "delivery", "offset"
     )
-    return in_order.mapInArrow(_blocks, _BLOCKS)
+    return in_order.mapInArrow(partial(_blocks, slots), _BLOCKS)
 
 
-def _blocks(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _blocks(slots: int | None, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Rows of `_BLOCKS` for rows of `_attempt_rows`, which are sorted by subscription and delivery."""
     rows = (row for batch in batches for row in batch.to_pylist())
     for (queue, subscription), of_subscription in groupby(rows, _take_names):
         attempts = (Attempt(**row) for row in of_subscription)
-        for block in estimated_blocks(attempts):
+        for block in estimated_blocks(attempts, slots):
             yield pa.RecordBatch.from_pylist([_block_row(queue, subscription, block)])
 
 
@@ -245,13 +251,15 @@ def _take_names(row: dict[str, Any]) -> tuple[str, str]:
     return row.pop("queue_name"), row.pop("subscription")
 
 
-def estimated_blocks(attempts: Iterator[Attempt]) -> Iterator[list[Attempt]]:
+def estimated_blocks(
+    attempts: Iterator[Attempt], slots: int | None = None
+) -> Iterator[list[Attempt]]:
     """The attempts of a subscription with their estimates. They come in the order of delivery."""
     estimated: list[Attempt] = []
     for block in iter(partial(_next_block, attempts), []):
         waits = [attempt for attempt in block if attempt.delivered is None]
         deliveries = [attempt for attempt in block if attempt.delivered is not None]
-        estimated = estimate_after(estimated, deliveries)
+        estimated = estimate_after(estimated, deliveries, slots)
         yield waits + estimated
 
 
@@ -268,13 +276,14 @@ def _block_row(queue: str, subscription: str, block: list[Attempt]) -> dict[str,
         "handled": len(handling_times),
         "handling": sum(handling_times),
         "slots": busy_slots(block),
+        "doubtful": sum(attempt.is_doubtful for attempt in block if attempt.handling is not None),
         "data": pack(queue, subscription, block),
     }
 
 
-def _subscriptions(blocks: DataFrame) -> list[RecordedSubscription]:
+def _subscriptions(blocks: DataFrame, slots: int | None) -> list[RecordedSubscription]:
     totals = blocks.groupBy("queue", "subscription").agg(
-        *(sql.sum(name).alias(name) for name in ("deliveries", "handled", "handling")),
+        *(sql.sum(name).alias(name) for name in ("deliveries", "handled", "handling", "doubtful")),
         sql.max("slots").alias("slots"),
     )
     subscriptions = [
@@ -283,7 +292,8 @@ def _subscriptions(blocks: DataFrame) -> list[RecordedSubscription]:
             name=row.subscription,
             attempts=row.deliveries,
             typical_us=row.handling // max(row.handled, 1),
-            slots=row.slots,
+            slots=slots or row.slots,
+            is_doubtful=row.doubtful > _DOUBTFUL_SHARE_MAX * row.handled,
         )
         for row in totals.collect()
         if row.deliveries

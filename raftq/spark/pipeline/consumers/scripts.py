@@ -55,6 +55,8 @@ class Attempt(NamedTuple):
     started: int | None = None
     """When it reached a handler, by estimate."""
     handling: int | None = None
+    is_doubtful: bool = False
+    """Whether the log also fits a very different handling time."""
 
 
 class Action(Enum):
