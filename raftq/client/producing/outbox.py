@@ -27,11 +27,12 @@ producer starts a new epoch (`Identity.renew`) and learns the last sequence in t
 to it are resent unchanged, to get their offsets, and the rest are renumbered. A gap thus costs a
 delay and no error, unless the server has evicted the idle producer: then the outcome is unknown.
 
-Under overload the outbox holds back, so that a body crosses the network once and its outcome is known:
+An outbox that is refused holds back (`transport/holdback.py`), so that its bodies do not cross the network
+again and again, and their outcomes are known:
 
 - After a refusal it waits for the responses to its other attempts. Batches that were all refused give
   their sequence numbers back and are queued again, so that those which then time out leave no gap.
-- While the group is crowded (`transport/crowding.py`), each large batch waits for room at the leader.
+- Then, and while the group is crowded (`transport/crowding.py`), each large batch asks the leader for room.
 - A batch that has too little time left for a commit fails without being sent.
 
 A batch with acks below "quorum" is done on its response, and may still be lost with its leader.
@@ -54,8 +55,9 @@ from raftq.client.producing.identity import Identity
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.response_time import ResponseTime
 from raftq.client.transport.connection import ATTEMPT_SECONDS, Connection
-from raftq.client.transport.crowding import Write, is_overload, leader_timeout_us
-from raftq.client.transport.retry import final_error, pause_before
+from raftq.client.transport.crowding import Write, is_over_limit, leader_timeout_us
+from raftq.client.transport.holdback import Holdback, lacks_room
+from raftq.client.transport.retry import final_error
 from raftq.client.transport.routing import Router
 from raftq.errors import (
     ConnectionFailed,
@@ -73,6 +75,7 @@ from raftq.ids import GroupId, Partition, QueueId
 from raftq.wire import requests
 from raftq.wire.errors import Moved, NotLeader, WireError
 from raftq.wire.frames import Frame, FrameKind
+from raftq.wire.planned import PlannedBatch
 
 RETRY_US_MAX: Final = 24 * 3_600 * SECOND_US
 """Shorter than the time for which the server remembers an idle producer."""
@@ -126,7 +129,7 @@ class Outbox:
         self._queue = queue
         self._compression = compression
         self._window_max = self._window = window
-        """After Throttled or Busy the window starts at 0, which sends one batch, and each success adds one."""
+        """After a lack of room the window starts at 0, which sends one batch, and each success adds one."""
         self._to_resend: deque[OutgoingBatch] = deque()
         """The tail of `_outstanding` that this generation has not resent yet, for lack of window."""
         self._seconds = seconds
@@ -150,6 +153,7 @@ class Outbox:
         self._has_room = False
         """Whether the leader has promised room for the next batch."""
         self._response_time = ResponseTime()
+        self._holdback = Holdback(router.outside, seconds)
 
     @property
     def _group(self) -> GroupId:
@@ -178,6 +182,8 @@ class Outbox:
         if self.is_idle:
             self._reason = None  # It belonged to an earlier batch.
             self._response_time.forget()
+            if self._holdback.reason is not None:
+                self._holdback.end_if_stale()
         self._queued.append(batch)
         if self._recovery is None:
             self._pump()
@@ -236,6 +242,9 @@ class Outbox:
             if self._must_wait_for_room(self._queued[0], connection):
                 break
             batch = self._queued.popleft()
+            if self._holdback.reason is not None and self._is_too_late(batch):
+                self._fail(batch, self._final(batch))
+                continue
             if self._response_time.usual_us and self._is_hopeless(batch):
                 self._fail(batch, self._window_full())
                 continue
@@ -282,17 +291,30 @@ class Outbox:
         crowding = self._router.crowding
         if self._asking is not None:
             return True
-        if self._has_room or not crowding.groups:
+        is_held = self._holdback.reason is not None
+        if self._has_room or not (is_held or crowding.groups):
             return False
-        if not crowding.must_ask(self._group, connection, batch.size):
+        if not crowding.must_ask(self._group, connection, batch.size, is_held=is_held):
             return False
-        self._asking = asyncio.get_running_loop().create_task(self._ask(connection, batch.size))
+        asking = self._ask(connection, self._write_of(batch))
+        self._asking = asyncio.get_running_loop().create_task(asking)
         return True
 
-    async def _ask(self, connection: Connection, size: int) -> None:
+    def _write_of(self, batch: OutgoingBatch) -> Write:
+        write = Write(self._queue, self.partition, sender=self._identity.producer, size=batch.size)
+        if batch.may_be_applied:
+            return write
+        planned = PlannedBatch(
+            queue=self._queue,
+            partition=self.partition,
+            messages=len(batch.bodies),
+            body_bytes=sum(map(len, batch.bodies)),
+        )
+        return write._replace(batches=(planned,))
+
+    async def _ask(self, connection: Connection, write: Write) -> None:
         """Wait for room, then send the first batch that still has time for a commit."""
         crowding = self._router.crowding
-        write = Write(self._queue, self.partition, sender=self._identity.producer, size=size)
         self._reason = crowding.reason(self._group) or self._reason
         self._postpone()
         # With the first deadline, the outbox would lose its place in the line whenever a batch expires.
@@ -302,12 +324,20 @@ class Outbox:
             turn = await crowding.ask(self._group, connection, write, left_us)
         except (RaftqError, NotLeader, Moved) as error:
             self._asking = None
+            self._holdback.refused(error)
             self._router.note_failure(self._group, error)
             self._recover(error)
             return
         self._reason = crowding.reason(self._group) or self._reason
         if turn.refusal is not None:
-            await asyncio.sleep(pause_before(self._router.outside, 0, turn.refusal) / SECOND_US)
+            self._reason = turn.refusal
+            self._holdback.refused(turn.refusal)
+            if is_over_limit(turn.refusal):
+                self._window = 0
+            else:
+                self._tries = 0  # The call has waited in the leader's line already.
+            self._postpone()
+            await self._pause(turn.refusal)
         self._postpone()
         # A failure's callback may send more, so the outbox must be up to date before the first one.
         hopeless = self._take_queued_before(self._clock.monotonic() + turn.needed_us)
@@ -330,6 +360,11 @@ class Outbox:
             taken.append(self._queued.popleft())
         return taken
 
+    def _is_too_late(self, batch: OutgoingBatch) -> bool:
+        """Whether another refusal would come after the batch's deadline."""
+        is_fixed = batch.is_bounded or isinstance(self._reason, QueueFull | Throttled)
+        return is_fixed and batch.until - self._clock.monotonic() < self._holdback.needed_us
+
     def _is_hopeless(self, batch: OutgoingBatch) -> bool:
         """Whether the batch has waited so long for the window that its response would come too late."""
         if not batch.is_bounded or self._has_room:
@@ -338,6 +373,8 @@ class Outbox:
         return left_us < min(self._response_time.usual_us, self._seconds * SECOND_US * 3 / 4)
 
     def _window_full(self) -> RaftqError:
+        if lacks_room(self._holdback.reason):
+            return final_error(self._holdback.reason, self._seconds, unknown=False)
         slow = self._router.explain()
         return Timeout(
             f"not sent, because no response would have come within {self._seconds:g} s: the "
@@ -392,6 +429,8 @@ class Outbox:
                 self._give_up(batch, error)
             else:
                 self._tries = 0
+                if self._holdback.reason is not None:
+                    self._holdback.admitted()
                 self._acknowledged_at = self._clock.monotonic()
                 if self._queued:
                     self._response_time.observe(batch.sent_us, self._acknowledged_at)
@@ -432,7 +471,8 @@ class Outbox:
             self._renew = self._renew or batch is self._outstanding[0]
             self._recover(error)
         elif isinstance(error, NotLeader | Moved) or error.retriable:
-            if isinstance(error, Throttled) or is_overload(error):
+            self._holdback.body_refused(error, size=len(batch.data), sent_at=batch.sent_us)
+            if lacks_room(error):
                 self._window = 0  # The node would read and refuse a full window on every retry.
             self._router.note_refusal(self._group, self._connection, error, len(batch.data))
             self._recover(error)
@@ -494,12 +534,12 @@ class Outbox:
         try:
             while generation != self._generation:
                 generation = self._generation
-                if self._error is not None and is_overload(self._error):
+                if lacks_room(self._error):
                     await self._await_responses()
                     self._take_numbers_back()
                     self._postpone()
                 if self._error is not None:
-                    await self._pause()
+                    await self._pause(self._error)
                 self._fail_late()
                 self._drop_expired()
                 if self.is_dead:
@@ -536,17 +576,12 @@ class Outbox:
                     other.put(batch)
         self._drop_expired()
 
-    async def _pause(self) -> None:
+    async def _pause(self, error: WireError) -> None:
         """Back off before a retry, but not past the earliest deadline."""
-        pause = pause_before(self._router.outside, self._tries, self._error)
-        self._tries += 1
         left = self._left_us()
         deadline = self._clock.monotonic() + left
-        if self._error is not None and is_overload(self._error):
-            # A refusal would not come back in the last moments, so no attempt begins in them.
-            timeout_us = int(self._seconds * SECOND_US)
-            if left - pause < timeout_us - leader_timeout_us(timeout_us):
-                pause = left
+        pause = self._holdback.pause_us(self._tries, error, left_us=left)
+        self._tries += 1
         await asyncio.sleep(min(pause, left) / SECOND_US)
         # A timer can fire early. An attempt in the instant that remains would time out, and turn a
         # clear refusal into a Timeout with an unknown outcome.
@@ -611,6 +646,10 @@ class Outbox:
         while waiting and len(self._outstanding) - len(waiting) < (self._window or 1):
             if not waiting[0].is_done and self._must_wait_for_room(waiting[0], connection):
                 break
+            if not (waiting[0].is_done or waiting[0].may_be_applied) and self._is_too_late(
+                waiting[0]
+            ):
+                break  # The sweep fails it at its deadline.
             batch = waiting.popleft()
             if not batch.is_done and not self._send(batch, connection):
                 return False
@@ -641,8 +680,10 @@ class Outbox:
 
     def _final(self, batch: OutgoingBatch) -> RaftqError:
         reason = self._reason or self._router.crowding.reason(self._group)
+        if reason is None and not batch.may_be_applied:
+            reason = self._holdback.reason
         slow = self._router.explain()
-        if batch.unanswered and reason is not None and is_overload(reason):
+        if batch.unanswered and lacks_room(reason):
             # The refusal explains the wait, but the attempt in flight was not refused.
             return final_error(None, self._seconds, unknown=True, slow=str(reason))
         return final_error(reason, self._seconds, unknown=batch.may_be_applied, slow=slow)

@@ -35,6 +35,7 @@ from raftq.client.transactions.locations import Locations, Placements
 from raftq.client.transactions.stored import Stored
 from raftq.client.transactions.transaction_buffer import TransactionBuffer
 from raftq.client.transport.crowding import UNASKED_BYTES_MAX, Write
+from raftq.client.transport.holdback import Holdback
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.session import CommandHeader, EncodedRequest, Sessions
@@ -57,6 +58,7 @@ from raftq.ids import GroupId, QueueId
 from raftq.wire import requests, transactions
 from raftq.wire.errors import WireError
 from raftq.wire.frames import Frame, FrameKind
+from raftq.wire.planned import PlannedBatch
 
 _CAUSED_BY_ONE: Final = (
     Busy,
@@ -96,9 +98,9 @@ def may_be_one_members_fault(error: RaftqError) -> bool:
 
 
 class _CommitDeadline(RetryDeadline):
-    """Also stops retrying when `can_move` says so, and applies rules 2 to 4."""
+    """Also stops retrying when `can_move` says so, holds back after a refusal, and applies rules 2 to 4."""
 
-    __slots__ = ("_members", "can_move", "refusal")
+    __slots__ = ("_holdback", "_members", "_sent_at", "_sent_bytes", "can_move", "refusal")
 
     def __init__(self, router: Router, seconds: float, members: _Members) -> None:
         super().__init__(router.outside, seconds, router.explain)
@@ -106,6 +108,14 @@ class _CommitDeadline(RetryDeadline):
         self.refusal: RaftqError | None = None
         """The error for which the next attempts are probes."""
         self._members = members
+        self._holdback = Holdback(router.outside, seconds)
+        self._sent_at: int | None = None
+        """When the current attempt sent its request; None until it does."""
+        self._sent_bytes = 0
+
+    @property
+    def is_held(self) -> bool:
+        return self._holdback.reason is not None
 
     @property
     def verdicts(self) -> tuple[type[RaftqError], ...]:
@@ -116,10 +126,27 @@ class _CommitDeadline(RetryDeadline):
         """
         return (Conflict, QueueFull) if self._members else (Conflict,)
 
-    def check_members(self) -> None:
-        """Call it just before an attempt is sent. Raises: MemberLeftError."""
+    def begin_attempt(self, size: int) -> None:
+        """Call it just before `size` bytes are sent.
+
+        Raises: MemberLeftError; the last refusal, if asking for room has left too little time.
+        """
         if not self.unknown and not all(member.is_waiting for member in self._members):
             raise MemberLeftError
+        now = self._outside.clock.monotonic()
+        if self._holdback.reason is not None and self.until - now < self._holdback.needed_us:
+            raise self._holdback.reason
+        self._sent_at = now
+        self._sent_bytes = size
+
+    def _backoff_us(self, error: WireError) -> int:
+        if self._sent_at is None:
+            self._holdback.refused(error)
+        else:
+            self._holdback.body_refused(error, size=self._sent_bytes, sent_at=self._sent_at)
+        self._sent_at = None
+        left_us = self.until - self._outside.clock.monotonic()
+        return self._holdback.pause_us(self._tries, error, left_us=left_us)
 
     def pause_us(self, error: WireError, *, repeatable: bool = True) -> int:
         if self._members and isinstance(error, RaftqError) and may_be_one_members_fault(error):
@@ -265,9 +292,10 @@ class Commit:
         batches, positions = self.buffer.batches(group, acked_partition)
         conditions = self.buffer.conditions(group)
         all_ranges = [(each.queue, *item) for each in acks for item in each.items]
+        write = _write_of(batches)
 
         def make(header: CommandHeader) -> EncodedRequest:
-            deadline.check_members()
+            deadline.begin_attempt(write.size if write else 0)
             if any(target.session != header.session for target in runs):
                 raise TransactionAborted(failed=tuple(all_ranges))
             request = transactions.Commit(
@@ -285,7 +313,6 @@ class Commit:
             return FrameKind.COMMIT, transactions.encode_commit(request)
 
         session = self._sessions.of(through)
-        write = _write_of(batches)
         while True:
             try:
                 reply = await session.command(
@@ -362,8 +389,17 @@ def _write_of(batches: Sequence[bytes]) -> Write | None:
     size = sum(map(len, batches))
     if size <= UNASKED_BYTES_MAX:
         return None
-    header = read_header(batches[0])
-    return Write(queue=header.queue, partition=header.partition, sender=0, size=size)
+    headers = list(map(read_header, batches))
+    planned = tuple(
+        PlannedBatch(
+            queue=each.queue,
+            partition=each.partition,
+            messages=each.count,
+            body_bytes=each.body_bytes,
+        )
+        for each in headers
+    )
+    return Write(headers[0].queue, headers[0].partition, sender=0, size=size, batches=planned)
 
 
 def _committed(frame: Frame) -> transactions.Committed:

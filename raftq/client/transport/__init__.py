@@ -4,7 +4,8 @@
 - `connection`, `pool`, `agreement`: one connection, all of them, and the check of the cluster id.
 - `routing`, `leaders`, `queue_info`: `Router` and its cached metadata. `discovery`: when it is polled.
 - `session`: numbered commands. `retry`: deadlines and backoff. `paging`: paged responses.
-- `crowding`: holds large writes back while a group is overloaded.
+- `holdback`: when a sender that was refused may send again.
+- `crowding`: asks a leader for room before a large write.
 - `displacing`: lets acks pass a receive that waits for a node's memory.
 - `misuse`: errors for a closed, forked or wrong-loop client.
 - `own_loop`: refuses a blocking call to an embedded node on the caller's event loop.

@@ -133,7 +133,7 @@ class RetryDeadline:
                     raise type(error)(str(error), outcome="unknown") from error
                 raise error
         self.full = error if isinstance(error, QueueFull) else None
-        pause = pause_before(self._outside, self._tries, error)
+        pause = self._backoff_us(error)
         self._tries += 1
         if self._outside.clock.monotonic() + pause >= self.until:
             # The last attempt may have had too little time for a handshake.
@@ -143,6 +143,14 @@ class RetryDeadline:
         if type(error) is not ConnectionFailed:
             self._expired_certificate = error if isinstance(error, CertificateExpired) else None
         return pause
+
+    def _backoff_us(self, error: WireError) -> int:
+        return pause_before(self._outside, self._tries, error)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the call is a write that holds back after a refusal."""
+        return False
 
     def final(self, error: WireError | None) -> RaftqError:
         """The error for a call that ran out of time, and whose last attempt failed with `error`."""

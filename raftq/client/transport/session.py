@@ -351,11 +351,13 @@ class GroupSession:
         return False
 
     async def _ready(self, deadline: RetryDeadline, write: Write) -> Connection:
-        """As `_attached`, and wait for room if the group is crowded. Raises as `Crowding.ask`, or Busy."""
+        """As `_attached`, and wait for room if necessary. Raises as `Crowding.ask`, or its refusal."""
         connection = await self._attached(deadline)
         crowding = self._router.crowding
-        if not crowding.must_ask(self.group, connection, write.size):
+        if not crowding.must_ask(self.group, connection, write.size, is_held=deadline.is_held):
             return connection
+        if deadline.unknown:
+            write = write._replace(batches=())
         left_us = int(deadline.left() * SECOND_US)
         turn = await crowding.ask(self.group, connection, write._replace(sender=self.id), left_us)
         if turn.refusal is not None:

@@ -456,7 +456,7 @@ class QueueAdmission:
         full = None
         for held_messages, held_bytes in overflow.held_bounds(partition):
             taken = (messages + held_messages, message_bytes + held_bytes)
-            full = _over(batch, partition, *taken, size)
+            full = _over(batch.count, partition, *taken, size)
             if full is None:
                 return None
         in_flight = self._last_in_flight()
@@ -553,6 +553,21 @@ class QueueAdmission:
         return DuplicateOf(original.index, reply)
 
 
+def foreseen_refusal(partition: Partition, *, count: int, size: int) -> QueueFull | None:
+    """The error for a new batch that does not fit the applied state, whatever is in flight."""
+    refusal = _too_many_spans(partition)
+    if refusal is not None:
+        return refusal
+    if partition.config.overflow == REJECT:
+        return _over(count, partition, partition.messages, partition.message_bytes, size)
+    if not partition.has_room(count, size):
+        for held_messages, held_bytes in overflow.held_bounds(partition):
+            refusal = _over(count, partition, held_messages, held_bytes, size)
+            if refusal is None:
+                break
+    return refusal
+
+
 def _window_full(batch: Header) -> Busy:
     return Busy(
         f"producer {batch.producer} has {PRODUCER_WINDOW} batches in flight on queue {batch.queue}, "
@@ -587,7 +602,7 @@ def _full(batch: Header, partition: Partition, tail: _Tail | None, size: int) ->
     if tail is not None:
         messages += tail.messages
         message_bytes += tail.message_bytes
-    return _over(batch, partition, messages, message_bytes, size)
+    return _over(batch.count, partition, messages, message_bytes, size)
 
 
 def _may_crowd_out_joiner(
@@ -605,19 +620,19 @@ def _may_crowd_out_joiner(
 
 
 def _over(
-    batch: Header, partition: Partition, messages: int, message_bytes: int, size: int
+    count: int, partition: Partition, messages: int, message_bytes: int, size: int
 ) -> QueueFull | None:
-    """The error if the batch does not fit on top of `messages` and `message_bytes`."""
+    """The error if `count` messages of `size` bytes do not fit on top of `messages` and `message_bytes`."""
     config = partition.config
     messages_max = config.messages_share(partition.number)
     bytes_max = config.bytes_share(partition.number)
-    if messages_max and messages + batch.count > messages_max:
+    if messages_max and messages + count > messages_max:
         held = f"{messages} of {messages_max} messages"
     elif bytes_max and message_bytes + size > bytes_max:
         held = f"{message_bytes} of {bytes_max} bytes"
     else:
         return None
     return QueueFull(
-        f"queue {batch.queue}, partition {batch.partition} holds {held}, and {batch.count} messages "
+        f"queue {partition.queue}, partition {partition.number} holds {held}, and {count} messages "
         f"of {size} bytes more do not fit; consume, or raise the limit"
     )

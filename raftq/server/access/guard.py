@@ -23,6 +23,7 @@ from raftq.server.routing.router import Router
 from raftq.wire import cbor, errors, handshake, reading, requests, transactions
 from raftq.wire import operations as ops
 from raftq.wire.frames import Frame, FrameKind
+from raftq.wire.planned import decode_planned
 
 _ROWS_MIN: Final = 64
 """From this size on, a connection forgets deleted queues whenever its tables have doubled."""
@@ -242,6 +243,10 @@ class Guard:
         pending.queue = queues[0] if queues else ""
         if operation is ops.LEASE:
             self._connect(f"queue:{pending.queue}")
+        elif operation is ops.WAIT_FOR_ROOM:
+            for planned in decode_planned(fields.get("batches")):
+                queue = self._use("send", planned.queue, pending)
+                self._services.quotas.check(self._name, queue)
         assert self._login is not None
         is_token = self._login.name.startswith(TOKEN_LOGIN)
         if is_token and operation.needs_password and not self.user.may("admin"):

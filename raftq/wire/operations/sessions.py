@@ -4,7 +4,7 @@ from typing import Annotated, NotRequired, TypedDict
 
 from raftq.ids import Offset, Partition, ProducerId, QueueId, SessionId
 from raftq.limits import MAX_FRAME_BYTES, MAX_LEASES, ROOM_WAIT_MICROS_MAX, VISIBILITY_MICROS_MAX
-from raftq.wire import leases
+from raftq.wire import leases, planned
 from raftq.wire.operations.declaration import (
     U32,
     Empty,
@@ -84,6 +84,7 @@ class WaitForRoom(TypedDict):
     sender: int
     size: Annotated[int, Field(low=1, high=MAX_FRAME_BYTES)]
     timeout: Annotated[int, Field(high=ROOM_WAIT_MICROS_MAX)]
+    batches: NotRequired[Annotated[bytes, Field(high=planned.PLANNED_BYTES_MAX)] | None]
 
 
 RoomGrant = TypedDict("RoomGrant", {"granted": bool, "full": str | None, "needed": int})
@@ -92,7 +93,10 @@ WAIT_FOR_ROOM = Operation("wait_for_room", WaitForRoom, RoomGrant, "send")
 [room](#overload) for a
 PUBLISH or COMMIT of `size` bytes. `sender` is the id of its producer or session. If `granted`, that
 sender's next write within 1 s is admitted at once. `full` names what was full, and is null if the
-call did not wait. A write with less than `needed` microseconds left is not worth sending."""
+call did not wait. A write with less than `needed` microseconds left is not worth sending.
+`batches` has a little-endian row for each batch of the write: queue, partition and messages as u32, and
+the bytes of its bodies as u64. If a quota, a queue's limit or a full disk would refuse one of them, the
+call fails at once with that error."""
 
 
 class OfLeases(GroupRequest):

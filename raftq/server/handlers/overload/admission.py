@@ -13,6 +13,7 @@ from raftq.host import Group
 from raftq.ids import NEVER, GroupId, Partition
 from raftq.machine import Buffer
 from raftq.server.context import NodeContext
+from raftq.server.handlers.overload.foresight import check_limits
 from raftq.server.handlers.overload.forwarded import ForwardedWrites
 from raftq.server.handlers.overload.waiting_room import (
     Destination,
@@ -29,6 +30,7 @@ from raftq.server.routing.server_call import ServerCall
 from raftq.wire import cbor, errors, requests
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
+from raftq.wire.planned import decode_planned
 
 _RECHECK_SECONDS: Final = 0.02
 """Commits move the lines. A timer notices timeouts, lapsed promises and freed memory."""
@@ -121,6 +123,7 @@ class WriteAdmission:
         if call.request.is_for_own_client and self._router.leading(number) is None:
             return await self._wait_here_and_at_leader(call.request, number, fields)
         group = call.lead(number)
+        check_limits(self._context, group, decode_planned(fields.get("batches")))
         room = await self._wait(call.request, group, fields)
         if group.stopped or not group.leading:
             raise group.redirect()
@@ -176,10 +179,11 @@ class WriteAdmission:
 
         self._router.forward(request.attempt(cbor.encode(onward), answered), group)
         there = await response
+        is_granted = not isinstance(there, Exception) and there["granted"]
+        if not is_granted and forwarded in self._rooms:
+            self._rooms[forwarded].end_promise(fields["sender"])
         if isinstance(there, Exception):
             raise there
-        if not there["granted"] and forwarded in self._rooms:
-            self._rooms[forwarded].end_promise(fields["sender"])
         return {
             "granted": there["granted"],
             "full": there["full"] or here["full"],
