@@ -7,6 +7,7 @@ from support.server_world import CLIENT_PORT, World
 
 from raftq import AsyncClient
 from raftq.client.producing.identity import Identity
+from raftq.client.producing.outbox import Outbox
 from raftq.errors import Busy, QueueFull, QueueNotFound
 from raftq.wire import operations as ops
 
@@ -38,6 +39,8 @@ def delete_before_next(monkeypatch, step, admin, *, recreate=False):
 
 @pytest.mark.parametrize("recreate", [False, True])
 def test_a_producer_with_a_sequence_gap_follows_a_deletion(world, monkeypatch, recreate):
+    monkeypatch.setattr(Outbox, "_take_numbers_back", lambda _: None)
+
     async def work(admin):
         await admin.create_queue("jobs", max_messages=1)
         async with another_client(world) as client:
