@@ -128,14 +128,31 @@ def spreading(values, workload=("StatefulSet", "mq")):
 
 def test_the_chart_prefers_to_spread_pods_over_zones():
     zones = ("topology.kubernetes.io/zone", "ScheduleAnyway")
-    hosts = ("kubernetes.io/hostname", "ScheduleAnyway")
     assert spreading(SECURED) == [zones]
-    assert spreading(SECURED, ("Deployment", "mq-gateway")) == [zones, hosts]
+    assert spreading(SECURED, ("Deployment", "mq-gateway")) == [zones]
     assert spreading(UNUSUAL) == [("zone", "DoNotSchedule"), zones]
     strict = UNUSUAL.replace("topologyKey=zone", f"topologyKey={zones[0]}")
     assert spreading(strict) == [(zones[0], "DoNotSchedule")]
     assert spreading("spreadOverZones=false,gateway.enabled=true") == []
     assert spreading("spreadOverZones=null") == [zones]  # As with --reuse-values.
+
+
+def avoided(values, workload):
+    spec = objects(values)[workload]["spec"]
+    rules = spec["template"]["spec"]["affinity"]["podAntiAffinity"]
+    preferences = rules["preferredDuringSchedulingIgnoredDuringExecution"]
+    terms = [each["podAffinityTerm"] for each in preferences]
+    assert all(term["labelSelector"] == spec["selector"] for term in terms)
+    return [term["topologyKey"] for term in terms]
+
+
+def test_no_other_preference_depends_on_zone_labels():
+    hosts, zones = "kubernetes.io/hostname", "topology.kubernetes.io/zone"
+    assert avoided(SECURED, ("Deployment", "mq-gateway")) == [hosts]
+    lenient = UNUSUAL.replace("DoNotSchedule", "ScheduleAnyway")
+    assert avoided(lenient, ("StatefulSet", "mq")) == [zones, hosts]
+    pod = objects(lenient)["StatefulSet", "mq"]["spec"]["template"]["spec"]
+    assert [each["topologyKey"] for each in pod["topologySpreadConstraints"]] == ["zone"]
 
 
 def test_a_rack_in_the_values_replaces_the_zone():

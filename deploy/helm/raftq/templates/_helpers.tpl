@@ -73,25 +73,38 @@ volumes:
 {{/*
 Takes a list of the root context, the component and its other constraints. The one for zones is only a
 preference: a volume ties its pod to a zone, and a strict constraint would leave that pod pending.
+
+On a host that lacks the label of one ScheduleAnyway constraint, the scheduler ignores all of them.
+So the chart never adds a second one, and states its other preferences as anti-affinity.
 */}}
 {{- define "raftq.spread" -}}
-{{- $root := first . }}
+{{- $values := (first .).Values }}
 {{- $constraints := last . | default list }}
-{{- $keys := list }}
-{{- if ne (toString $root.Values.spreadOverZones) "false" }}
-  {{- $keys = list "topology.kubernetes.io/zone" }}
-  {{- /* Any constraint turns off the scheduler's own spreading over hosts. Nodes have antiAffinity for that. */}}
-  {{- if eq (index . 1) "gateway" }}
-    {{- $keys = append $keys "kubernetes.io/hostname" }}
-  {{- end }}
-{{- end }}
-{{- range $constraints }}
-  {{- $keys = without $keys .topologyKey }}
-{{- end }}
 {{- $selector := dict "matchLabels" (include "raftq.selector" (initial .) | fromYaml) }}
-{{- range $keys }}
-  {{- $constraints = append $constraints (dict "maxSkew" 1 "topologyKey" . "whenUnsatisfiable" "ScheduleAnyway" "labelSelector" $selector) }}
+{{- $hosts := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector }}
+{{- $zones := dict "topologyKey" "topology.kubernetes.io/zone" "labelSelector" $selector }}
+{{- $addsZones := ne (toString $values.spreadOverZones) "false" }}
+{{- $hasPreference := false }}
+{{- range $constraints }}
+  {{- $addsZones = and $addsZones (ne .topologyKey $zones.topologyKey) }}
+  {{- $hasPreference = or $hasPreference (eq .whenUnsatisfiable "ScheduleAnyway") }}
 {{- end }}
+{{- $preferred := list }}
+{{- if and $addsZones $hasPreference }}
+  {{- $preferred = append $preferred (dict "weight" 50 "podAffinityTerm" $zones) }}
+{{- else if $addsZones }}
+  {{- $constraints = append $constraints (merge (dict "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway") $zones) }}
+{{- end }}
+affinity:
+  podAntiAffinity:
+    {{- if and (eq (index . 1) "node") (eq $values.antiAffinity "required") }}
+    requiredDuringSchedulingIgnoredDuringExecution: [{{ toJson $hosts }}]
+    {{- else }}
+      {{- $preferred = append $preferred (dict "weight" 100 "podAffinityTerm" $hosts) }}
+    {{- end }}
+    {{- with $preferred }}
+    preferredDuringSchedulingIgnoredDuringExecution: {{ toJson . }}
+    {{- end }}
 {{- with $constraints }}
 topologySpreadConstraints: {{ toJson . }}
 {{- end }}

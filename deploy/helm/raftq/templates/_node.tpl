@@ -1,22 +1,10 @@
 {{/* The spec of a node's pod. */}}
 {{- define "raftq.node" -}}
-{{- $node := list . "node" -}}
 {{- $extraNames := list -}}
 {{- range .Values.extraEnv }}{{ $extraNames = append $extraNames .name }}{{ end -}}
 {{ include "raftq.pod" . }}
 # For the preStop hook. The node itself exits within 20 seconds of SIGTERM.
 terminationGracePeriodSeconds: {{ .Values.stopSeconds | default 604800 | int }}
-affinity:
-  podAntiAffinity:
-    {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "raftq.selector" $node | fromYaml)) }}
-    {{- if eq .Values.antiAffinity "required" }}
-    requiredDuringSchedulingIgnoredDuringExecution:
-      - {{ toJson $term }}
-    {{- else }}
-    preferredDuringSchedulingIgnoredDuringExecution:
-      - weight: 100
-        podAffinityTerm: {{ toJson $term }}
-    {{- end }}
 {{- include "raftq.spread" (list . "node" .Values.topologySpreadConstraints) }}
 containers:
   - name: node
