@@ -18,21 +18,29 @@ def memory_limit(root: Path = Path("/")) -> int | None:
         _, _, rest = membership.partition(":")
         controllers, _, group = rest.partition(":")
         if not controllers:
-            limits += _limits_along(root / "sys/fs/cgroup", group, "memory.max")
+            for directory in _directories(root / "sys/fs/cgroup", group):
+                limits += _limits_in(directory / "memory.max")
+                # Above this, which is systemd's MemoryHigh, the kernel throttles the process.
+                limits += _limits_in(directory / "memory.high")
         elif "memory" in controllers.split(","):
-            limits += _limits_along(root / "sys/fs/cgroup/memory", group, "memory.limit_in_bytes")
+            for directory in _directories(root / "sys/fs/cgroup/memory", group):
+                limits += _limits_in(directory / "memory.limit_in_bytes")
+                # This covers ancestors that the container cannot see, such as its ECS task.
+                limits += _limits_in(directory / "memory.stat", "hierarchical_memory_limit ")
     return min(limits, default=None)
 
 
-def _limits_along(mount: Path, group: str, file_name: str) -> list[int]:
-    """A container may have its own group mounted as the root, so only some of these files exist."""
+def _directories(mount: Path, group: str) -> list[Path]:
+    """A container may have its own group mounted as the root, so only some of these exist."""
     relative = PurePosixPath(group.lstrip("/"))
-    limits = []
-    for directory in (relative, *relative.parents):
-        try:
-            limit = int((mount / directory / file_name).read_text())
-        except (OSError, ValueError):  # Version 2 reports "no limit" as "max".
-            continue
-        if limit < _UNLIMITED_BYTES:
-            limits.append(limit)
-    return limits
+    return [mount / directory for directory in (relative, *relative.parents)]
+
+
+def _limits_in(file: Path, label: str = "") -> list[int]:
+    """The limits on the lines that begin with `label`."""
+    try:
+        lines = file.read_text().splitlines()
+        limits = [int(line.removeprefix(label)) for line in lines if line.startswith(label)]
+    except (OSError, ValueError):  # Version 2 reports "no limit" as "max".
+        return []
+    return [limit for limit in limits if limit < _UNLIMITED_BYTES]

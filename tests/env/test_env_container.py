@@ -5,6 +5,7 @@ import pytest
 from raftq.env.container import memory_limit
 
 V1 = "memory/{}memory.limit_in_bytes"
+STAT = "cache 1\nhierarchical_memory_limit {}\nhierarchical_memsw_limit 2000\n"
 
 
 @pytest.mark.parametrize(
@@ -17,6 +18,10 @@ V1 = "memory/{}memory.limit_in_bytes"
         ("4:cpu,memory:/docker/c\n0::/", {V1.format(""): "900"}, 900),
         ("4:memory:/a", {V1.format("a/"): "800", V1.format(""): "9223372036854771712"}, 800),
         ("4:memory:/", {V1.format(""): "9223372036854771712"}, None),
+        ("4:memory:/ecs/t/c", {V1.format(""): "900", "memory/memory.stat": STAT.format(500)}, 500),
+        ("4:memory:/", {"memory/memory.stat": STAT.format(9223372036854771712)}, None),
+        ("0::/a/b", {"a/b/memory.max": "600", "a/memory.high": "400"}, 400),
+        ("0::/a", {"a/memory.max": "600", "a/memory.high": "max"}, 600),
         ("nonsense", {}, None),
     ],
 )
