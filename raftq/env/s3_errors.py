@@ -6,6 +6,7 @@ be cut short, so it is a `ConnectionFailed`: nothing is concluded from it, and i
 
 import html
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -37,6 +38,16 @@ _LOCKED: Final = (AccessDenied, "the object is locked until its retention or leg
 _STALLED: Final = (Timeout, "repeat the command")
 _TRANSIENT: Final = (ConnectionFailed, "repeat the command")
 _UNSUPPORTED: Final = (InvalidArgument, "check the server's and the bucket's settings")
+
+_WRONG_REGION: Final = frozenset(
+    {"PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException"}
+)
+_REGION_PATTERNS: Final = (
+    r"<Region>([^<]+)</Region>",
+    r"is wrong; expecting '([^']+)'",
+    r"The (\S+-\d+) location constraint",
+    r"[>.]s3(?:-fips)?(?:\.dualstack)?[.-]([a-z]+-[a-z-]+-\d+)\.[a-z.]+</Endpoint>",
+)
 
 EXPIRED: Final = frozenset({"InvalidToken", "ExpiredToken", "TokenRefreshRequired"})
 UPLOAD_LOST: Final = frozenset({"NoSuchUpload", "InvalidPart"})
@@ -166,7 +177,18 @@ def read_error(status: int, body: bytes, secrets: tuple[str, ...]) -> ErrorReply
     return ErrorReply(status, code, printable(message[:_MESSAGE_CHARACTERS_MAX]))
 
 
-def refusal(method: str, reply: ErrorReply, settings: S3Settings) -> RequestError:
+def named_region(headers: Mapping[str, str], body: bytes) -> str:
+    """The bucket's region according to an error reply. Empty if it names none."""
+    text = html.unescape(body[:_BODY_BYTES_MAX].decode(errors="replace"))
+    names = [headers.get("x-amz-bucket-region", "")]
+    for pattern in _REGION_PATTERNS:
+        names += re.findall(pattern, text)
+    return next((name for name in names if re.fullmatch(r"[\w-]{1,32}", name, re.ASCII)), "")
+
+
+def refusal(
+    method: str, reply: ErrorReply, settings: S3Settings, bucket_region: str
+) -> RequestError:
     status, code = reply.status, reply.code
     if code:
         kind, advice = _meaning(status, code, reply.message)
@@ -174,8 +196,12 @@ def refusal(method: str, reply: ErrorReply, settings: S3Settings) -> RequestErro
         kind, advice = _DENIED  # A gateway can make a bucket append-only in this way.
     else:
         kind, advice = _FULL if status == 507 else _FOREIGN
-    if code in EXPIRED and not settings.access_key:
-        kind, advice = _TRANSIENT  # A role gets new credentials for the next attempt.
+    if code in _WRONG_REGION and bucket_region:
+        advice = f"the bucket is in {bucket_region}; set AWS_REGION={bucket_region}"
+        if bucket_region == settings.region:
+            advice = f"the bucket is in {bucket_region}; check AWS_ENDPOINT_URL and the credentials"
+    if code in EXPIRED and settings.can_renew_credentials:
+        kind, advice = _TRANSIENT  # The next attempt gets new credentials.
     return RequestError(kind, f"{settings.server} answered {reply}; {advice}", status, code)
 
 

@@ -12,11 +12,12 @@ from importlib import import_module
 from typing import Any, Final, Literal
 from urllib.parse import quote, urlencode, urljoin, urlsplit
 
-from raftq.env.s3_errors import EXPIRED, RequestError, read_error, refusal, stall
+from raftq.env.s3_endpoints import import_botocore
+from raftq.env.s3_errors import EXPIRED, RequestError, named_region, read_error, refusal, stall
 from raftq.env.s3_pools import Pools
 from raftq.env.s3_roles import Credentials
 from raftq.env.s3_settings import S3Settings
-from raftq.errors import ConnectionFailed, NotInstalled
+from raftq.errors import ConnectionFailed
 from raftq.limits import KIB
 from raftq.redaction import printable
 
@@ -62,18 +63,14 @@ class S3Connections:
 
     def __init__(self, settings: S3Settings) -> None:
         """Sends no request. Raises: NotInstalled, InvalidArgument."""
-        try:
-            self._urllib3 = import_module("urllib3")
-            self._signer = import_module("botocore.auth").S3SigV4Auth
-            self._signable = import_module("botocore.awsrequest").AWSRequest
-        except ImportError as error:
-            raise NotInstalled(
-                "s3:// needs the package botocore: pip install '.[s3]' in a checkout"
-            ) from error
+        self._signer = import_botocore("auth").S3SigV4Auth
+        self._signable = import_botocore("awsrequest").AWSRequest
+        self._urllib3 = import_module("urllib3")
+        self._bucket_url = settings.bucket_url
         self._settings = settings
         self._pools = Pools(settings.ca_bundle)
-        self._pools.for_url(settings.bucket_url)  # Reports a bad proxy or bundle at once.
-        self._credentials = Credentials(settings, self._pools)
+        self._pools.for_url(self._bucket_url)  # Reports a bad proxy or bundle at once.
+        self.credentials = Credentials(settings, self._pools)
         self._mutex = threading.Lock()
         self._requests = 0
         self._requests_peak = 1
@@ -82,7 +79,7 @@ class S3Connections:
 
     def send(self, request: Request) -> Reply:
         """Raises: RequestError."""
-        keys = self._credentials.current()
+        keys = self.credentials.current()
         url = self._url(request)
         is_download = request.method == "GET" and bool(request.key)
         with self._counted():
@@ -94,9 +91,10 @@ class S3Connections:
             return reply
         secrets = (keys.secret_key, keys.token, self._settings.customer_key)
         answer = read_error(reply.status, reply.body, secrets)
-        error = refusal(request.method, answer, self._settings)
+        region = named_region(reply.headers, reply.body)
+        error = refusal(request.method, answer, self._settings, region)
         if error.code in EXPIRED:
-            self._credentials.forget()
+            self.credentials.forget(keys)
         raise error
 
     def _redirected(self, request: Request, url: str, reply: Reply) -> Reply:
@@ -110,7 +108,7 @@ class S3Connections:
         return reply
 
     def _url(self, request: Request) -> str:
-        url = self._settings.bucket_url
+        url = self._bucket_url
         if request.key or not urlsplit(url).path:
             url += "/" + quote(request.key)
         if request.query:

@@ -1,8 +1,9 @@
-"""The credentials that sign requests to S3: the given keys, or those of this machine's role."""
+"""The credentials that sign requests to S3: the given keys, a profile's, or this machine's role's."""
 
 import os
 import threading
 import time
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -33,34 +34,87 @@ class Credentials:
         self._pools = pools
         self._mutex = threading.Lock()
         self._source: Any = None
+        self._expired: Any = None
 
     def current(self) -> Any:
-        """Has `access_key`, `secret_key` and `token`. Raises: RequestError, InvalidArgument."""
-        botocore_error = import_module("botocore.exceptions").BotoCoreError
-        http_error = import_module("urllib3.exceptions").HTTPError
+        """Has `access_key`, `secret_key` and `token`.
+
+        Raises: RequestError, AuthenticationFailed, InvalidArgument.
+        """
         begun = time.monotonic()
         try:
-            with self._mutex:
-                if self._source is None:
-                    self._source = _source(self._settings, self._pools)
-                source = self._source
-            if source is not None:
-                return source.get_frozen_credentials()
-            reason = "the metadata service gave none"
+            if keys := self._fetch():
+                return keys
+            reason, is_lasting = "the metadata service gave none", False
         except (RequestError, RaftqError):
             raise
-        except (botocore_error, http_error, OSError) as error:
-            reason = str(error)
-        except Exception as error:  # The errors of parsers may quote the credentials.
-            reason = type(error).__name__
+        except Exception as error:
+            reason, is_lasting = _reason(error), _is_lasting(error)
         # botocore hides its timeouts. Retried like a quick failure, a stall would last for minutes.
         has_stalled = time.monotonic() - begun >= self._settings.timeout_seconds
-        raise _no_role(Timeout if has_stalled else ConnectionFailed, reason)
+        transient = Timeout if has_stalled else ConnectionFailed
+        if profile := self._settings.profile:
+            raise RequestError(
+                AuthenticationFailed if is_lasting else transient,
+                f"cannot get the credentials of {profile}: {printable(reason)}",
+            )
+        raise _no_role(transient, reason)
 
-    def forget(self) -> None:
-        """The server has called them expired."""
+    def forget(self, expired: Any) -> None:
+        """The server has called these keys expired."""
         with self._mutex:
             self._source = None
+            if self._settings.profile:
+                self._expired = expired
+                self._settings = replace(self._settings, access_key="")
+
+    def portable_settings(self) -> S3Settings:
+        """The settings for a machine that may lack the profile. It raises what `current` does."""
+        if not self._settings.profile:
+            return self._settings
+        keys = self.current()
+        return replace(
+            self._settings,
+            access_key=keys.access_key,
+            secret_key=keys.secret_key,
+            session_token=keys.token or "",
+        )
+
+    def _fetch(self) -> Any:
+        with self._mutex:
+            if self._source is None:
+                self._source = _source(self._settings, self._pools)
+            source = self._source
+            expired, self._expired = self._expired, None
+        if source is None:
+            return None
+        keys = source.get_frozen_credentials()
+        if keys == expired:
+            reason = f"the credentials of {self._settings.profile} have expired; renew them"
+            raise RequestError(AuthenticationFailed, reason)
+        return keys
+
+
+def _reason(error: Exception) -> str:
+    """Only known errors are quoted, because those of parsers may repeat the credentials."""
+    errors = import_module("botocore.exceptions")
+    http_error = import_module("urllib3.exceptions").HTTPError
+    if isinstance(error, errors.ClientError):
+        return f"{error.operation_name} failed with {error.response.get('Error', {}).get('Code')}"
+    is_known = isinstance(error, errors.BotoCoreError | http_error | OSError)
+    return str(error) if is_known else type(error).__name__
+
+
+def _is_lasting(error: Exception) -> bool:
+    """Whether a profile would fail again in the same way."""
+    errors = import_module("botocore.exceptions")
+    if isinstance(error, errors.ClientError):
+        status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+        code = error.response.get("Error", {}).get("Code")
+        is_refusal = bool(code) and status in {400, 401, 403}
+        return is_refusal and code not in {"Throttling", "IDPCommunicationError"}
+    unclear_reply = import_module("botocore.parsers").ResponseParserError
+    return not isinstance(error, errors.ConnectionError | errors.HTTPClientError | unclear_reply)
 
 
 def _no_role(kind: type[RaftqError], reason: str) -> RequestError:
@@ -75,6 +129,8 @@ def _source(settings: S3Settings, pools: Pools) -> Any:
     if settings.access_key:
         token = settings.session_token or None
         return library.Credentials(settings.access_key, settings.secret_key, token)
+    if settings.profile:
+        return settings.profile.credentials(settings.region, settings.timeout_seconds)
     variables = {name: value for name, value in os.environ.items() if value.strip()}
     if "AWS_WEB_IDENTITY_TOKEN_FILE" in variables and "AWS_ROLE_ARN" in variables:
         assume = partial(_assume_role, settings, pools, variables)
@@ -118,7 +174,7 @@ def _assume_role(settings: S3Settings, pools: Pools, variables: dict[str, str]) 
         "RoleSessionName": variables.get("AWS_ROLE_SESSION_NAME", "raftq"),
         "WebIdentityToken": identity,
     }
-    url = variables.get("AWS_ENDPOINT_URL_STS", f"https://sts.{settings.region}.amazonaws.com/")
+    url = variables.get("AWS_ENDPOINT_URL_STS") or settings.aws.sts_url()
     response = pools.for_url(url).urlopen(
         "POST",
         url,

@@ -8,6 +8,8 @@ from hashlib import md5
 from typing import Final
 from urllib.parse import urlsplit
 
+from raftq.env.s3_endpoints import AwsEndpoints
+from raftq.env.s3_profiles import Profile
 from raftq.env.secret_files import decode_pem, read_file
 from raftq.errors import AuthenticationFailed, InvalidArgument
 
@@ -27,18 +29,22 @@ _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}")
 
 @dataclass(frozen=True)
 class S3Settings:
-    """`prefix` is empty or ends with a slash. Without an `access_key`, the machine's role is used."""
+    """`prefix` is empty or ends with a slash. Without keys or a profile, the machine's role is used."""
 
     bucket: str
     prefix: str
     endpoint: str
     metadata_endpoint: str
     region: str
+    """The region that requests are signed for."""
+    aws: AwsEndpoints
     timeout_seconds: float
     ca_bundle: bytes = field(repr=False)
     access_key: str = field(repr=False)
     secret_key: str = field(repr=False)
     session_token: str = field(repr=False)
+    profile: Profile | None
+    """If there are keys too, they came from it in another process, and serve until they expire."""
     honours_conditions: bool
     """Whether the server is known to obey `If-None-Match`. Others may silently ignore it."""
     has_virtual_host: bool
@@ -54,10 +60,14 @@ class S3Settings:
 
     @property
     def bucket_url(self) -> str:
-        if self.has_virtual_host:
-            return self.endpoint or f"https://{self.bucket}.s3.{self.region}.amazonaws.com"
-        endpoint = self.endpoint or f"https://s3.{self.region}.amazonaws.com"
-        return f"{endpoint}/{self.bucket}"
+        """Raises: InvalidArgument, NotInstalled."""
+        if not self.endpoint:
+            return self.aws.bucket_url(self.bucket, has_virtual_host=self.has_virtual_host)
+        return self.endpoint if self.has_virtual_host else f"{self.endpoint}/{self.bucket}"
+
+    @property
+    def can_renew_credentials(self) -> bool:
+        return self.profile is not None or not self.access_key
 
     @property
     def customer_key_headers(self) -> dict[str, str]:
@@ -79,33 +89,49 @@ class S3Settings:
 def read_settings(url: str, variables: Mapping[str, str]) -> S3Settings:
     """An empty variable counts as unset, because Compose files and CI jobs often set one.
 
-    Raises: InvalidArgument, AuthenticationFailed. No message repeats what may be a secret.
+    No message repeats what may be a secret.
+
+    Raises: InvalidArgument, AuthenticationFailed, NotInstalled.
     """
     bucket, prefix = _location(url)
     given = {name: value.strip() for name, value in variables.items() if value.strip()}
+    profile = _profile(given)
+    if profile:
+        given = profile.variables() | given
     endpoint = _endpoint(given, *_ENDPOINTS)
     empty = [name for name in _ENDPOINTS if name in variables]
     if empty and not endpoint:
         # If this counted as unset, a script's mistake would send the data to AWS.
         raise InvalidArgument(f"{empty[0]} is empty; give it a server, or unset it for AWS")
     access_key, secret_key, session_token = _credentials(given)
+    aws = _aws_endpoints(given)
     return S3Settings(
         bucket=bucket,
         prefix=prefix,
         endpoint=endpoint,
         metadata_endpoint=_endpoint(given, *_METADATA_ENDPOINTS),
-        region=_region(given),
+        region=_region(given) if endpoint else aws.region,
+        aws=aws,
         timeout_seconds=_timeout(given),
         ca_bundle=_ca_bundle(given),
         access_key=access_key,
         secret_key=secret_key,
         session_token=session_token,
+        profile=profile,
         honours_conditions=_honours_conditions(endpoint),
         has_virtual_host=is_on(given, "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"),
         requester_pays=is_on(given, "AWS_REQUEST_PAYER"),
         encryption=_encryption(given),
         customer_key=_customer_key(given),
     )
+
+
+def ignored_encryption(variables: Mapping[str, str]) -> dict[str, str]:
+    """Each variable that is set in vain, with the `AWS_SERVER_SIDE_ENCRYPTION` that it needs."""
+    if variables.get("AWS_SERVER_SIDE_ENCRYPTION", "").strip():
+        return {}
+    needs = {"AWS_SSE_KMS_KEY_ID": "aws:kms", "AWS_SSE_CUSTOMER_KEY_BASE64": "sse-c"}
+    return {name: mode for name, mode in needs.items() if variables.get(name, "").strip()}
 
 
 def is_on(variables: Mapping[str, str], name: str) -> bool:
@@ -189,6 +215,17 @@ def _region(variables: Mapping[str, str]) -> str:
     return region
 
 
+def _aws_endpoints(variables: Mapping[str, str]) -> AwsEndpoints:
+    """As in botocore, a name such as `fips-us-gov-west-1` stands for a region with FIPS."""
+    name = _region(variables)
+    region = name.removeprefix("fips-").removesuffix("-fips")
+    return AwsEndpoints(
+        region="us-east-1" if region in {"aws-global", "s3-external-1"} else region,
+        uses_fips=region != name or is_on(variables, "AWS_USE_FIPS_ENDPOINT"),
+        uses_dual_stack=is_on(variables, "AWS_USE_DUALSTACK_ENDPOINT"),
+    )
+
+
 def _timeout(variables: Mapping[str, str]) -> float:
     try:
         seconds = float(variables.get(_TIMEOUT) or _TIMEOUT_SECONDS)
@@ -208,13 +245,24 @@ def _ca_bundle(variables: Mapping[str, str]) -> bytes:
     return data
 
 
+def _uses_role(variables: Mapping[str, str]) -> bool:
+    return variables.get(_USE_ROLE, "").lower() in {"1", "true", "yes"}
+
+
+def _profile(variables: Mapping[str, str]) -> Profile | None:
+    has_key = _KEYS[0] in variables or _KEYS[1] in variables
+    if has_key or _uses_role(variables) or "AWS_PROFILE" not in variables:
+        return None
+    return Profile.named_in(variables)
+
+
 def _credentials(variables: Mapping[str, str]) -> tuple[str, str, str]:
     access_key, secret_key, token = (_header_value(variables, name) for name in _KEYS)
     if bool(access_key) != bool(secret_key):
         raise AuthenticationFailed(f"S3 needs both {_KEYS[0]} and {_KEYS[1]}, and only one is set")
-    if not access_key and variables.get(_USE_ROLE, "").lower() not in {"1", "true", "yes"}:
+    if not (access_key or _uses_role(variables) or "AWS_PROFILE" in variables):
         raise AuthenticationFailed(
-            f"S3 needs credentials: set {_KEYS[0]} and {_KEYS[1]}, or {_USE_ROLE}=1 to get them "
-            "from the role of this instance, task or pod"
+            f"S3 needs credentials: set {_KEYS[0]} and {_KEYS[1]}, or AWS_PROFILE, or "
+            f"{_USE_ROLE}=1 to get them from the role of this instance, task or pod"
         )
     return access_key, secret_key, token

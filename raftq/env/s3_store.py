@@ -71,7 +71,9 @@ class S3Store:
         self._sends_conditions = True
 
     def __reduce__(self) -> tuple[type["S3Store"], tuple[S3Settings]]:
-        return S3Store, (self._settings,)
+        fetch = self._bucket.connections.credentials.portable_settings
+        settings = self._request("open", "", partial(self._retried, fetch))
+        return S3Store, (settings,)
 
     def __str__(self) -> str:
         return f"s3://{self._settings.bucket}/{self._prefix}".removesuffix("/")

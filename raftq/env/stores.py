@@ -1,13 +1,16 @@
 """Opens the store that a destination names."""
 
+import logging
 import os
 from pathlib import Path
 
 from raftq.env.directory_store import DirectoryStore
-from raftq.env.s3_settings import read_settings
+from raftq.env.s3_settings import ignored_encryption, read_settings
 from raftq.env.s3_store import S3Store
 from raftq.errors import InvalidArgument
 from raftq.parsing import parse_path
+
+_log = logging.getLogger("raftq.client")
 
 
 def is_s3(destination: object) -> bool:
@@ -16,6 +19,12 @@ def is_s3(destination: object) -> bool:
 
 def open_s3(url: str) -> S3Store:
     """Raises: InvalidArgument, AuthenticationFailed, NotInstalled."""
+    for variable, mode in ignored_encryption(os.environ).items():
+        _log.warning(
+            "%s is ignored, so the bucket decides on encryption; set AWS_SERVER_SIDE_ENCRYPTION=%s",
+            variable,
+            mode,
+        )
     return S3Store(read_settings(url, os.environ))
 
 

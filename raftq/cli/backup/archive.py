@@ -15,6 +15,7 @@ from raftq.archive.rounds import Options
 from raftq.archive.stats import ArchiveStats
 from raftq.backup.store import Store
 from raftq.cli.backup.commands import Destination
+from raftq.cli.backup.destinations import open_destination
 from raftq.cli.backup.keep_for import confirm_large_prune, parse_keep_for, show_preview
 from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase
 from raftq.cli.framework.connect import advised
@@ -28,7 +29,6 @@ from raftq.env.clock import RealClock
 from raftq.env.process import pid_namespace
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import stop_on_signal, survive_hangup
-from raftq.env.stores import open_store
 from raftq.errors import InvalidArgument
 from raftq.federation.receiving import race
 from raftq.limits import MIB, SECOND
@@ -86,8 +86,8 @@ def archive(
     raftq archive /archives/raftq --keep-for 30d --dry-run
     ```
     """
+    store = open_destination(destination, as_json=as_json)
     try:
-        store = open_store(destination)
         keep_seconds = None if keep_for is None else parse_keep_for(keep_for, as_json=as_json)
     except InvalidArgument as error:
         raise typer.BadParameter(str(error)) from None

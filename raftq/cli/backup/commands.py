@@ -16,6 +16,7 @@ from raftq.backup.manifest import Manifest, check_complete, lacking
 from raftq.backup.repository import Repository
 from raftq.backup.transfers import THREADS
 from raftq.backup.unfinished import interrupted_backup
+from raftq.cli.backup.destinations import open_destination
 from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase, possible_passphrases
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
@@ -35,8 +36,7 @@ from raftq.client.ports import real_outside
 from raftq.env.offload import set_threads
 from raftq.env.service_output import buffer_output
 from raftq.env.signals import exit_on_sigterm
-from raftq.env.stores import open_store
-from raftq.errors import Corrupted, InvalidArgument
+from raftq.errors import Corrupted
 from raftq.limits import MIB, SECOND
 from raftq.plurals import counted
 
@@ -60,11 +60,8 @@ StrictOption = Annotated[
 ]
 
 
-def _repository(destination: str) -> Repository:
-    try:
-        return Repository(open_store(destination))
-    except InvalidArgument as error:
-        raise typer.BadParameter(str(error)) from None
+def _repository(destination: str, *, as_json: bool) -> Repository:
+    return Repository(open_destination(destination, as_json=as_json))
 
 
 @contextmanager
@@ -147,7 +144,7 @@ def create(
     raftq backup create s3://backups/raftq --passphrase-file /etc/raftq/backup-passphrase
     ```
     """
-    repository = _repository(destination)
+    repository = _repository(destination, as_json=as_json)
     passphrase = new_passphrase(passphrase_file, as_json=as_json)
 
     async def work(client: AsyncClient) -> Manifest:
@@ -180,7 +177,8 @@ def list_backups(destination: Destination, as_json: JsonOption = False) -> None:
     raftq backup list /backups/raftq --json | jq .queues
     ```
     """
-    repository, found = _repository(destination), []
+    repository = _repository(destination, as_json=as_json)
+    found = []
     for name in repository.backups():
         try:
             found.append(_facts(repository.manifest(name)))
@@ -214,7 +212,8 @@ def verify(
     raftq backup verify /backups/raftq
     ```
     """
-    repository, passphrase = _repository(destination), possible_passphrases(passphrase_file)
+    repository = _repository(destination, as_json=as_json)
+    passphrase = possible_passphrases(passphrase_file)
     manifest = repository.manifest(backup)
     with ProgressBar() as bar:
         verifying.verify(repository, manifest, progress=_shown(bar))
@@ -244,7 +243,7 @@ def prune(
     raftq backup verify /backups/raftq && raftq backup prune /backups/raftq --keep 7
     ```
     """
-    repository = _repository(destination)
+    repository = _repository(destination, as_json=as_json)
     with _locking(repository, as_json=as_json):
         result = pruning.prune(repository, keep, real_outside(), dry_run=dry_run)
     text = (
@@ -301,7 +300,8 @@ def restore(
     if queue and len(set(queue)) < len(queue):
         raise typer.BadParameter("a --queue is given twice")
     names = dict(zip(queue, new_names or queue, strict=True)) if queue else None
-    repository, passphrase = _repository(destination), possible_passphrases(passphrase_file)
+    repository = _repository(destination, as_json=as_json)
+    passphrase = possible_passphrases(passphrase_file)
     manifest = repository.manifest(backup)
 
     async def work(client: AsyncClient) -> restoring.Restored:
