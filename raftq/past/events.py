@@ -61,7 +61,7 @@ IMPORTED: Final = "imported"
 DECLARED: Final = {"commit_publish": "published", "commit_ack": "acked"}
 """What a transaction's COMMIT declares, and the event that must follow from it."""
 
-_RENAMED: Final = {
+RENAMED: Final = {
     "rejected": "nacked",
     GIVEN_BACK: "nacked",
     "released": "requeued",
@@ -179,7 +179,7 @@ def changes(
             if transition is not None and transition.command.action != FENCE:
                 arrived = transition.partition
         if arrived is not None and not for_waits:
-            yield from _arrived(arrived, step)
+            yield from arrival(arrived, step)
         for change in step_changes:
             if not for_waits and change.kind in _FOR_WAITS:
                 continue
@@ -189,7 +189,7 @@ def changes(
             # This runs for every event of an audit, so it uses positions and calls no helper. The
             # journal has 0 or "" in a field that does not apply, where an event has None.
             event = LogEvent(
-                "expired" if timed_out else _RENAMED.get(change.kind, change.kind),
+                "expired" if timed_out else RENAMED.get(change.kind, change.kind),
                 change.queue,
                 change.partition,
                 change.start,
@@ -213,10 +213,10 @@ def changes(
         # The state is that after the step, which requeues deliveries if a recovery has lost messages.
         # Listed first, their new wait would hide how those deliveries ended.
         if arrived is not None and for_waits:
-            yield from _arrived(arrived, step)
+            yield from arrival(arrived, step)
 
 
-def _arrived(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEvent]:
+def arrival(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEvent]:
     """The state with which a move puts a partition into service."""
     event = partition_event(ARRIVED, partition, index=step.meta.index, log_time=step.meta.log_time)
     yield event

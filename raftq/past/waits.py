@@ -20,7 +20,7 @@ from raftq.past.events import ARRIVED, HELD, LogEvent, partition_event, partitio
 from raftq.past.moves import state_of
 from raftq.past.replay import Replay
 from raftq.queue.administration.queries import DELAYED, READY, standings
-from raftq.queue.journal import DEPARTED, REMOVED, WAITING
+from raftq.queue.journal import DEPARTED, REMOVED, WAITING, Change
 from raftq.queue.machine import QueueMachine
 from raftq.queue.state.partition import Partition as PartitionState
 
@@ -43,16 +43,16 @@ def with_due_times(machine: QueueMachine, events: Iterable[LogEvent]) -> Iterato
     """The events with `due_at`, split where their messages are due at different times."""
     for event in events:
         if event.event in _BY_SCHEDULE:
-            yield from _by_due_time(event, _partition_of(machine, event))
+            yield from _by_due_time(event, partition_of(machine, event))
         else:
             yield event
 
 
 def opening(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
     """The events that come first in a replay that does not continue another."""
-    yield _marker(BEGAN, replay)
+    yield marker(BEGAN, replay)
     for partition in partitions_in_service(replay.machine):
-        yield from _backlog(partition, index=replay.index, log_time=replay.log_time)
+        yield from backlog(partition, index=replay.index, log_time=replay.log_time)
 
 
 def with_waits(replay: Replay[QueueMachine], events: Iterable[LogEvent]) -> Iterator[LogEvent]:
@@ -61,36 +61,42 @@ def with_waits(replay: Replay[QueueMachine], events: Iterable[LogEvent]) -> Iter
     for event in with_due_times(machine, events):
         yield event
         if event.event == "published":
-            partition = _partition_of(machine, event)
+            partition = partition_of(machine, event)
             for name in partition.subscriptions:
                 yield event._replace(event=WAITING, subscription=name, move=partition.last_move)
         elif event.event == ARRIVED:
-            partition = _partition_of(machine, event)
-            yield from _backlog(partition, index=event.index, log_time=event.log_time)
-    yield _marker(ENDED, replay)
+            partition = partition_of(machine, event)
+            yield from backlog(partition, index=event.index, log_time=event.log_time)
+    yield marker(ENDED, replay)
 
 
-def _partition_of(machine: QueueMachine, event: LogEvent) -> PartitionState:
+def partition_of(machine: QueueMachine, event: LogEvent | Change) -> PartitionState:
     partition = state_of(machine, QueueId(event.queue), Partition(event.partition))
     assert partition is not None, "no command both makes messages wait and deletes their partition"
     return partition
 
 
 def _by_due_time(event: LogEvent, partition: PartitionState) -> Iterator[LogEvent]:
-    now = event.log_time
-    start = event.offset
-    for due, low, high in partition.scheduled.overlapping(event.offset, event.stop):
+    for start, stop, due in due_times(partition, event.offset, event.stop, event.log_time):
+        yield event._replace(offset=start, count=stop - start, due_at=due)
+
+
+def due_times(
+    partition: PartitionState, start: int, end: int, now: int
+) -> Iterator[tuple[int, int, int]]:
+    """Split a range of offsets by when they are ready: the start, stop and time of each piece."""
+    for due, low, high in partition.scheduled.overlapping(start, end):
         if start < low:
-            yield event._replace(offset=start, count=low - start, due_at=now)
+            yield start, low, now
             start = low
-        stop = min(high, event.stop)
-        yield event._replace(offset=start, count=stop - start, due_at=max(due, now))
+        stop = min(high, end)
+        yield start, stop, max(due, now)
         start = stop
-    if start < event.stop:
-        yield event._replace(offset=start, count=event.stop - start, due_at=now)
+    if start < end:
+        yield start, end, now
 
 
-def _backlog(partition: PartitionState, *, index: int, log_time: int) -> Iterator[LogEvent]:
+def backlog(partition: PartitionState, *, index: int, log_time: int) -> Iterator[LogEvent]:
     template = partition_event(BACKLOG, partition, index=index, log_time=log_time)
     for name, ranges in standings(partition).items():
         for standing in ranges:
@@ -104,7 +110,7 @@ def _backlog(partition: PartitionState, *, index: int, log_time: int) -> Iterato
                 )
 
 
-def _marker(kind: str, replay: Replay[QueueMachine]) -> LogEvent:
+def marker(kind: str, replay: Replay[QueueMachine]) -> LogEvent:
     return LogEvent(
         kind, queue=0, partition=0, offset=0, count=0, index=replay.index, log_time=replay.log_time
     )

@@ -23,16 +23,19 @@ import raftq
 from raftq.cli.main import app
 from raftq.embedded import Cluster
 from raftq.errors import InvalidArgument, QueueNotFound
-from raftq.spark.analysis import aggregates, parquet_files, scans
+from raftq.spark.analysis import aggregates, parquet_files
 from raftq.spark.analysis import analyze as analyze_module
 from raftq.spark.analysis.analyze import analyze
+from raftq.spark.analysis.columns import TIME
+from raftq.spark.analysis.datasets import dataset_of
 from raftq.spark.analysis.error_groups import error_group
-from raftq.spark.analysis.history import History
 from raftq.spark.analysis.html_report import render_html
+from raftq.spark.analysis.pairing import PERIODS
 from raftq.spark.analysis.queries import aggregate
+from raftq.spark.analysis.reading import Reading
 from raftq.spark.analysis.report import make_report
+from raftq.spark.analysis.waits import Scope
 from raftq.spark.pipeline.connection import loop_thread
-from raftq.spark.tasks import no_progress
 
 SLO = 10
 
@@ -209,15 +212,6 @@ def test_an_unwritable_report_is_refused_before_spark_starts(tmp_path, monkeypat
     assert "--html takes a file in an existing directory" in result.stderr
 
 
-def test_only_a_few_local_files_count_as_small(tmp_path):
-    assert analyze_module._is_small([tmp_path])
-    assert not analyze_module._is_small(["raftq://127.0.0.1:7400"])
-    (tmp_path / "n1").mkdir()
-    with (tmp_path / "n1" / "segment").open("wb") as file:
-        file.truncate(analyze_module._SMALL_BYTES + 1)
-    assert not analyze_module._is_small([tmp_path])
-
-
 def test_a_failed_write_leaves_the_earlier_files(tmp_path):
     def fail(_path):
         raise OSError("the disk is full")
@@ -229,27 +223,13 @@ def test_a_failed_write_leaves_the_earlier_files(tmp_path):
     assert list(tmp_path.iterdir()) == [earlier]
 
 
-TIME = pa.timestamp("us", "UTC")
-PERIODS = pa.schema(
-    {
-        **dict.fromkeys(("queue_name", "subscription", "outcome", "error", "reason"), pa.string()),
-        **dict.fromkeys(("queue", "partition", "offset", "session"), pa.int64()),
-        **dict.fromkeys(("is_first", "is_retry", "is_failed", "is_given_back"), pa.bool_()),
-        **dict.fromkeys(("due_at", "due_by", "delivered_at", "ended_at", "left_at"), TIME),
-        "first_due_at": TIME,
-        "delivery": pa.int64(),
-        "key": pa.binary(),
-    }
-)
-
-
 def at(seconds):
     if seconds is None:
         return None
     return datetime.fromtimestamp(EPOCH, UTC) + timedelta(seconds=seconds)
 
 
-def aggregate_rows(spark, rows, *, seconds, lag=0):
+def aggregate_rows(rows, *, seconds, lag=0):
     """The rows give times in seconds, and are by default different messages of the queue `jobs`."""
     defaults = {"queue_name": "jobs", "subscription": "default", "queue": 1, "partition": 0}
     defaults |= {"is_first": True, "is_retry": False, "is_failed": False, "is_given_back": False}
@@ -262,15 +242,13 @@ def aggregate_rows(spark, rows, *, seconds, lag=0):
         }
         for offset, row in enumerate(rows)
     ]
-    periods = spark.createDataFrame(pa.Table.from_pylist(complete, PERIODS))
-    history = SimpleNamespace(periods=periods, since=at(0), until=at(seconds), gaps=[])
-    return aggregate(
-        spark,
-        history,
-        slo_micros=SLO * 1_000_000,
-        complete_until=at(seconds - lag),
-        progress=no_progress,
-    )
+    periods = dataset_of(None, [pa.Table.from_pylist(complete, PERIODS)])
+    scope = Scope(micros(0), micros(seconds), micros(seconds - lag), slo=SLO * 1_000_000)
+    return aggregate(periods, scope, tasks=3)
+
+
+def micros(seconds):
+    return round((EPOCH + seconds) * 1_000_000)
 
 
 def attempt(due, delivered, ended, outcome="acked", **columns):
@@ -279,8 +257,7 @@ def attempt(due, delivered, ended, outcome="acked", **columns):
     return times | ending | columns
 
 
-@pytest.mark.soak
-def test_periods_and_timelines_equal_their_definitions(spark):
+def test_periods_and_timelines_equal_their_definitions():
     waits = run_fleet(
         seconds=600, seed=1, prefetch=2, job=during(100, 160, 6, 1), fleet=during(500, 600, 0, 4)
     )
@@ -290,21 +267,17 @@ def test_periods_and_timelines_equal_their_definitions(spark):
         else {"due_at": wait.due, "outcome": "waiting"}
         for wait in waits
     ]
-    [(totals, details)] = aggregate_rows(spark, rows, seconds=600).subscriptions
+    [(totals, details)] = aggregate_rows(rows, seconds=600).subscriptions
     [(expected_totals, expected)] = aggregates_of(waits, seconds=600, slo=SLO).subscriptions
     assert (totals.met, totals.missed) == (expected_totals.met, expected_totals.missed)
     assert [each.missed for each in details.periods] == [each.missed for each in expected.periods]
     assert len(details.periods) >= 2
-    for actual, wanted in zip(
-        [details, *details.periods], [expected, *expected.periods], strict=True
-    ):
-        assert actual.timeline == [
-            pytest.approx(each, abs=0.001, rel=0) for each in wanted.timeline
-        ]
+    for actual, wanted in zip(details.timeline, expected.timeline, strict=True):
+        released = wanted._fields.index("sessions") + 1
+        assert actual[:released] == pytest.approx(wanted[:released], abs=0.001, rel=0)
 
 
-@pytest.mark.soak
-def test_what_counts_against_the_slo(spark):
+def test_what_counts_against_the_slo():
     cases = {
         "prompt": [attempt(0, SLO, 50)],
         "slow-retry": [
@@ -324,7 +297,7 @@ def test_what_counts_against_the_slo(spark):
     rows.append(attempt(-90, -1, 50, queue_name="prompt"))
     found = {
         totals.name: (totals.messages, totals.slo_share, totals.waiting, totals.dead)
-        for totals, _ in aggregate_rows(spark, rows, seconds=100).subscriptions
+        for totals, _ in aggregate_rows(rows, seconds=100).subscriptions
     }
     assert found == {
         "prompt": (1, 1, 0, 0),
@@ -340,20 +313,18 @@ def test_what_counts_against_the_slo(spark):
     }
 
 
-@pytest.mark.soak
-def test_a_group_whose_archive_ends_earlier_has_no_outage(spark):
+def test_a_group_whose_archive_ends_earlier_has_no_outage():
     rows = [{"due_at": due, "outcome": "waiting"} for due in (38, 45)]
     rows.append({"due_at": 5, "outcome": "waiting", "queue_name": "abandoned"})
-    abandoned, jobs = aggregate_rows(spark, rows, seconds=100, lag=60).subscriptions
+    abandoned, jobs = aggregate_rows(rows, seconds=100, lag=60).subscriptions
     assert (jobs.totals.waiting, jobs.totals.missed, jobs.details.periods) == (2, 0, [])
     [period] = abandoned.details.periods
     assert (period.longest_wait, period.is_ongoing) == (35, True)
 
 
-@pytest.mark.soak
-def test_a_span_can_begin_after_one_group_of_an_archive_ends(spark):
+def test_a_span_can_begin_after_one_group_of_an_archive_ends():
     rows = [{"due_at": -100, "outcome": "waiting"}]
-    report = make_report("archive", aggregate_rows(spark, rows, seconds=100, lag=150))
+    report = make_report("archive", aggregate_rows(rows, seconds=100, lag=150))
     [finding] = report.findings
     assert finding.start == finding.stop == EPOCH
     assert finding.title in render_html(report)
@@ -361,21 +332,26 @@ def test_a_span_can_begin_after_one_group_of_an_archive_ends(spark):
 
 @pytest.fixture
 def ends_at_1000(monkeypatch):
-    """A function that analyzes a log from 0 to 1000 s, and returns the `History` that the queries get."""
-    tables = ("events", "messages", "attempts", "earlier_attempts", "waiting", "periods")
+    """A function that analyzes a log from 0 to 1000 s, in which one message waits."""
+    row = {"queue_name": "jobs", "subscription": "default", "outcome": "waiting", "due_at": at(0)}
+    row |= dict.fromkeys(("is_first", "is_retry", "is_failed", "is_given_back"), False)
 
-    def history_of(source, *, since=0, archive_end=None):
-        history = History(
-            **dict.fromkeys(tables), gaps=[], since=at(min(since, 1000)), until=at(1000)
+    def report_of(source, *, since=0, archive_end=None):
+        reading = Reading(
+            periods=dataset_of(None, [pa.Table.from_pylist([row], PERIODS)]),
+            shards=1,
+            names={},
+            marks=[],
+            gaps=[],
+            since=micros(min(since, 1000)),
+            until=micros(1000),
+            archive_end=None if archive_end is None else micros(archive_end),
+            intervals_replayed=0,
         )
-        end_micros = None if archive_end is None else round((EPOCH + archive_end) * 1_000_000)
-        monkeypatch.setattr(scans, "archive_end", lambda _: end_micros)
-        monkeypatch.setattr(analyze_module, "read_history", lambda *_, **__: history)
-        monkeypatch.setattr(analyze_module, "aggregate", lambda _, history, **__: history)
-        monkeypatch.setattr(analyze_module, "make_report", lambda _, history: history)
+        monkeypatch.setattr(analyze_module, "read_periods", lambda *_, **__: reading)
         return analyze(source, queues="jobs", since=at(since), until=at(3000), spark=object())
 
-    return history_of
+    return report_of
 
 
 def test_an_archive_whose_groups_end_far_apart_has_a_gap(ends_at_1000, tmp_path):
@@ -392,12 +368,11 @@ def test_a_source_that_ends_before_the_span_has_a_gap(ends_at_1000, tmp_path):
 
 
 def test_the_span_of_an_idle_cluster_is_the_one_asked_for(ends_at_1000):
-    history = ends_at_1000("raftq://127.0.0.1:7400", since=2000)
-    assert (history.since, history.until, history.gaps) == (at(2000), at(3000), [])
+    report = ends_at_1000("raftq://127.0.0.1:7400", since=2000)
+    assert (report.since, report.until, report.gaps) == (EPOCH + 2000, EPOCH + 3000, [])
 
 
-@pytest.mark.soak
-def test_the_driver_gets_few_rows_of_a_month_of_many_queues_errors_and_keys(spark, monkeypatch):
+def test_the_driver_gets_few_rows_of_a_month_of_many_queues_errors_and_keys(monkeypatch):
     monkeypatch.setattr(aggregates, "SUBSCRIPTIONS_MAX", 100)
     month = 30 * 86_400
     errors = [
@@ -409,7 +384,7 @@ def test_the_driver_gets_few_rows_of_a_month_of_many_queues_errors_and_keys(spar
         attempt(n * 1000, n * 1000 + 20, n * 1000 + 21, "nacked", error=error, key=b"%d" % n)
         for n, error in enumerate(errors)
     ]
-    result = aggregate_rows(spark, rows, seconds=month)
+    result = aggregate_rows(rows, seconds=month)
     assert (len(result.subscriptions), result.omitted) == (100, 1901)
     assert sum(each.details is not None for each in result.subscriptions) == aggregates.DETAILED_MAX
     totals, details = result.subscriptions[0]

@@ -57,6 +57,13 @@ ToOption = Annotated[
         help="Also write the table attempts there, as Parquet. Other files are kept.",
     ),
 ]
+TablesOption = Annotated[
+    str | None,
+    typer.Option(
+        **DIRECTORY | {"parser": given_source},
+        help="Keep tables of an archive's intervals in this directory or s3:// URL, to replay each only once.",
+    ),
+]
 UrlOption = Annotated[
     str,
     typer.Option(
@@ -73,8 +80,16 @@ def analyze(
     slo: SloOption = 30.0,
     html: HtmlOption = None,
     to: ToOption = None,
+    tables: TablesOption = None,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
-    url: UrlOption = DEFAULT_URL,
+    url: TablesOption = Annotated[
+    str | None,
+    typer.Option(
+        **DIRECTORY | {"parser": given_source},
+        help="Keep tables of an archive's intervals in this directory or s3:// URL, to replay each only once.",
+    ),
+]
+UrlOption = DEFAULT_URL,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
     as_json: JsonOption = False,
 ) -> None:
@@ -87,6 +102,7 @@ def analyze(
     ```
     raftq analyze raftq-data
     raftq analyze s3://archives/raftq --since 30d --slo 1m --html report.html
+    raftq analyze /archives/raftq --since 30d --tables /archives/tables
     raftq analyze raftq://broker:7400 --queue orders --json
     raftq analyze /archives/raftq --since 2030-01-01 --until 2030-01-02 --to attempts
     ```
@@ -105,6 +121,7 @@ def analyze(
             until=until,
             slo=slo,
             to=to,
+            tables=tables,
             master=master,
             progress=spark_jobs.steps(progress),
             timeout=timeout,

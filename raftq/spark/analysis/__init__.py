@@ -1,14 +1,15 @@
-"""Explains a log with Spark SQL: how long messages waited, how long they were in flight, and what failed.
+"""Explains a log on Spark: how long messages waited, how long they were in flight, and what failed.
 
-    scans     plans the reads of a source in this process, and runs them as Spark tasks
-    periods   the SQL that turns events into deliveries and waits
-    history   `read_history`: the tables of one source, each staged once
-    attempts  `attempts`: the table with a row for each delivery
-    analyze   `analyze`: what `raftq analyze` does
-    queries   the SQL that reduces a history to `aggregates`, with `timelines` and `error_groups`
+    analyze   `analyze`: what `raftq analyze` does, in these steps
+    reading   runs the reads that `sources` plans, and collects their `outlines`
+    excerpts  the events and messages that a read gives, from a replay or from `saved_tables`
+    shards    brings each message's events together, for `pairing` into deliveries and `waits`
+    queries   reduces those to `aggregates`: `totals` and `loads` from `rollups`, and `close_ups`
     report    the result, with the `findings` in the aggregates and their `causes`
     html_report    the result as a page, with `charts`; `figures` writes numbers for people
     parquet_files  writes `attempts` into a directory
+    history   `read_history` and `attempts`: the data source's `scans` with the same pairing, as DataFrames
 
-The driver holds only aggregates, and Python handles only ranges of messages.
+Spark moves Arrow tables between tasks (`datasets`), which work on whole `columns`. The driver holds only
+aggregates.
 """

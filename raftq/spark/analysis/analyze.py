@@ -1,54 +1,55 @@
 """`analyze`: what `raftq analyze` does, from Python."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+import pyarrow as pa
 from pyspark.sql import SparkSession
-from pyspark.sql import functions as sql
 
+from raftq.archive.repository import find_archive
 from raftq.client.transport.url import parse_url
-from raftq.env.stores import is_s3
+from raftq.env.directory_store import DirectoryStore
+from raftq.env.s3_store import S3Store
+from raftq.env.stores import is_s3, open_store
 from raftq.errors import InvalidArgument
-from raftq.limits import MIB, SECOND
+from raftq.limits import SECOND
 from raftq.parsing import Duration
 from raftq.redaction import redact
 from raftq.security.permissions import SYSTEM_QUEUES
-from raftq.spark.analysis import parquet_files, scans
-from raftq.spark.analysis.history import History, read_history
+from raftq.spark.analysis import columns, outlines, parquet_files, scans
+from raftq.spark.analysis.aggregates import Aggregates, Stretch
+from raftq.spark.analysis.datasets import Keyed
+from raftq.spark.analysis.excerpts import LOG
+from raftq.spark.analysis.pairing import ATTEMPTS
 from raftq.spark.analysis.queries import aggregate
+from raftq.spark.analysis.reading import Reading, read_periods
 from raftq.spark.analysis.report import AnalysisReport, make_report
 from raftq.spark.analysis.scans import Source
+from raftq.spark.analysis.waits import Scope
+from raftq.spark.paths import source_path
 from raftq.spark.places import is_url, local_path
 from raftq.spark.session import is_local, session
 from raftq.spark.tasks import DEFAULT_MASTER, Progress, no_progress, task_errors
 from raftq.spark.time_span import Moment, TimeSpan, positive_micros
 
 _SLO_MICROS_MAX: Final = 3_650 * 86_400 * SECOND
-_ARCHIVE_LAG_MAX: Final = timedelta(minutes=5)
+_ARCHIVE_LAG_MAX: Final = 300 * SECOND
 """A working archiver keeps the ends of all groups closer together than this."""
-_SMALL_BYTES: Final = 32 * MIB
-"""Below this size, compiling the queries takes longer than interpreting them."""
 
 _SETTINGS: Final = {
     # Other readers take Spark's default timestamps for local times.
     "spark.sql.parquet.outputTimestampType": "TIMESTAMP_MICROS",
 }
 _LOCAL_SETTINGS: Final = {
-    # pyspark compresses the files of staged tables anyway, and choosing a scheme for each column is slow.
+    # The tasks compress their tables themselves.
     "spark.sql.inMemoryColumnarStorage.compressed": "false",
-    # With one task for each core, an aggregate by message or by key would grow until it fills the heap.
-    "spark.sql.adaptive.coalescePartitions.initialPartitionNum": "128",
-    "spark.sql.adaptive.advisoryPartitionSizeInBytes": "4m",
-    # Otherwise each task of a shuffle writes a file for each of those partitions.
-    "spark.shuffle.sort.bypassMergeThreshold": "1",
     "spark.buffer.pageSize": "2m",
 }
-_COLLECTOR_OPTIONS: Final = "-XX:+UseParallelGC -Xmn256m -XX:GCTimeRatio=4"
-"""The default collector takes more of the heap the longer a job runs, however little of it is in use."""
 
 
 def analyze(
@@ -59,6 +60,7 @@ def analyze(
     until: Moment | None = None,
     slo: Duration = 30.0,
     to: str | Path | None = None,
+    tables: str | Path | None = None,
     spark: SparkSession | None = None,
     master: str = DEFAULT_MASTER,
     progress: Progress = no_progress,
@@ -78,6 +80,8 @@ def analyze(
         slo: The longest acceptable wait, in seconds or as text such as "5m".
         to: A directory in which to write the table `attempts` as Parquet. Executors must see it at the
             same path. Only the files of an earlier analysis are replaced.
+        tables: A directory or s3://BUCKET/PREFIX that keeps Parquet tables of an archive's sealed
+            intervals, so that each is replayed only once. Those of pruned intervals are deleted.
         spark: The session to run on. Without one, a session is started and stopped.
         master: The Spark master of that session.
         progress: Called with a description, the work done and the total.
@@ -94,42 +98,58 @@ def analyze(
     if not 0 < slo_micros <= _SLO_MICROS_MAX:
         raise InvalidArgument("--slo must be between a microsecond and ten years")
     directory = None if to is None else parquet_files.checked_directory(to)
+    source_options = scans.reader_options(places, queues, options)
+    store = None if tables is None else _tables_store(tables, places)
     if spark is None:
         progress("starting Spark", 0, None)
-    starting = _own_session(master, places) if spark is None else nullcontext(spark)
-    with starting as running, task_errors():
+    starting = _own_session(master) if spark is None else nullcontext(spark)
+    with starting as running, task_errors(), ExitStack() as lifetime:
         progress("replaying the log", 0, None)
-        # Both are taken before the read, because the source may grow during it.
-        read_at = datetime.now(UTC)
-        archive_end = scans.archive_end(scans.reader_options(places, None, options))
-        with read_history(
-            running,
-            places,
-            queues=queues,
-            since=_datetime(span.since),
-            until=_datetime(span.until),
-            allow_gaps=True,
-            only_attempts=False,
-            **options,
-        ) as history:
-            if queues is None:
-                history = _without_system_queues(history)
-            if any(map(is_url, places)):
-                history = _lasting_until(history, read_at, span)
-            # An archive's groups end at different times. What waits at the end of one group's log
-            # may have been delivered before another's ends, and must not look like an outage.
-            complete_until = min(history.until, _datetime(archive_end) or history.until)
-            aggregates = aggregate(
-                running,
-                replace(history, gaps=[*history.gaps, *_early_ends(history, complete_until, span)]),
-                slo_micros=slo_micros,
-                complete_until=complete_until,
-                progress=progress,
-            )
-            if directory is not None:
-                progress("writing attempts", 0, None)
-                parquet_files.write_attempts(history.attempts, directory)
-    return make_report(described, aggregates)
+        # This is taken before the read, because a cluster's log may grow during it.
+        read_at = round(datetime.now(UTC).timestamp() * SECOND)
+        reading = read_periods(running, source_options, span, lifetime, tables=store)
+        if any(map(is_url, places)):
+            reading = _lasting_until(reading, read_at, span)
+        periods = reading.periods.map(_without_system_queues) if queues is None else reading.periods
+        aggregates = _aggregates(replace(reading, periods=periods), span, slo_micros, progress)
+        if directory is not None:
+            progress("writing attempts", 0, None)
+            attempts = reading.periods.map(partial(_attempts_since, span.since or 0))
+            parquet_files.write_attempts(attempts.frame(ATTEMPTS), directory)
+    report = make_report(described, aggregates)
+    return replace(report, intervals_replayed=reading.intervals_replayed)
+
+
+def _aggregates(
+    reading: Reading, span: TimeSpan, slo_micros: int, progress: Progress
+) -> Aggregates:
+    # An archive's groups end at different times. What waits at the end of one group's log
+    # may have been delivered before another's ends, and must not look like an outage.
+    end = reading.until if reading.archive_end is None else min(reading.until, reading.archive_end)
+    scope = Scope(since=reading.since, until=reading.until, complete_until=end, slo=slo_micros)
+    pauses: dict[str, list[Stretch]] = {}
+    for queue, stretches in outlines.pauses_of(reading.marks, reading.until).items():
+        pauses.setdefault(reading.names.get(queue, f"#{queue}"), []).extend(stretches)
+    logs = {reading.names.get(mark.queue, "") for mark in reading.marks if mark.event == LOG}
+    aggregates = aggregate(
+        reading.periods, scope, pauses=pauses, logs=logs, tasks=reading.shards, progress=progress
+    )
+    gaps = [*reading.gaps, *_early_ends(scope, span)]
+    return replace(aggregates, gaps=gaps, outages=outlines.outages_of(reading.marks))
+
+
+def _tables_store(tables: str | Path, places: Sequence[str | Path]) -> DirectoryStore | S3Store:
+    """Raises: InvalidArgument."""
+    archive = find_archive([each if is_url(each) else source_path(str(each)) for each in places])
+    if archive is None:
+        raise InvalidArgument(
+            "--tables needs a log archive as the source; make one with `raftq archive`, or leave it out"
+        )
+    if is_s3(tables):
+        return open_store(tables)
+    if not str(tables) or "://" in str(tables) or str(tables).lower().startswith("s3:"):
+        raise InvalidArgument("--tables takes a directory or s3://BUCKET/PREFIX")
+    return DirectoryStore(parquet_files.checked_directory(tables))
 
 
 def _describe(place: str | Path) -> str:
@@ -145,55 +165,38 @@ def _describe(place: str | Path) -> str:
     return str(place)
 
 
-def _datetime(micros: int | None) -> datetime | None:
-    return None if micros is None else scans.moment(micros)
-
-
-def _without_system_queues(history: History) -> History:
+def _without_system_queues(periods: pa.Table) -> Keyed:
     """A secured cluster's own queues need no consumer, and would lead every report as outages."""
-    is_system = sql.col("queue_name").isin(*SYSTEM_QUEUES)
-    return replace(history, periods=history.periods.where(~is_system.eqNullSafe(True)))
+    is_system = columns.is_among(periods["queue_name"], SYSTEM_QUEUES)
+    yield 0, periods.filter(~is_system) if is_system.any() else periods
 
 
-def _lasting_until(history: History, read_at: datetime, span: TimeSpan) -> History:
+def _attempts_since(since: int, periods: pa.Table) -> Keyed:
+    yield 0, periods.select(ATTEMPTS.names).filter(columns.micros(periods["delivered_at"]) >= since)
+
+
+def _lasting_until(reading: Reading, read_at: int, span: TimeSpan) -> Reading:
     """A cluster writes nothing while nothing happens, but its backlog goes on waiting."""
-    until = max(history.until, min(read_at, _datetime(span.until) or read_at))
-    since = max(history.since, min(until, _datetime(span.since) or history.since))
-    return replace(history, since=since, until=until)
+    until = max(reading.until, min(read_at, span.until or read_at))
+    since = max(reading.since, min(until, span.since or reading.since))
+    return replace(reading, since=since, until=until)
 
 
-def _early_ends(history: History, complete_until: datetime, span: TimeSpan) -> Iterator[str]:
+def _early_ends(scope: Scope, span: TimeSpan) -> Iterator[str]:
     """Gaps at the end of the source, without which a stopped archiver would look like a quiet time."""
-    if history.until - complete_until > _ARCHIVE_LAG_MAX:
-        yield f"some groups are archived only up to {complete_until:%Y-%m-%dT%H:%M:%SZ}"
-    since = _datetime(span.since)
-    if since is not None and history.until < since:
-        yield f"the source has nothing from {since:%Y-%m-%dT%H:%M:%SZ} on"
-
-
-def _is_small(places: Sequence[str | Path]) -> bool:
-    """Only a local source is measured."""
-    if any(is_url(place) or is_s3(place) for place in places):
-        return False
-    size = 0
-    for place in places:
-        for path in local_path(place).rglob("*"):
-            # A running node or archiver may delete a file at any time.
-            with suppress(OSError):
-                size += path.stat().st_size
-            if size > _SMALL_BYTES:
-                return False
-    return True
+    if scope.until - scope.complete_until > _ARCHIVE_LAG_MAX:
+        end = scans.moment(scope.complete_until)
+        yield f"some groups are archived only up to {end:%Y-%m-%dT%H:%M:%SZ}"
+    if span.since is not None and scope.until < span.since:
+        yield f"the source has nothing from {scans.moment(span.since):%Y-%m-%dT%H:%M:%SZ} on"
 
 
 @contextmanager
-def _own_session(master: str, places: Sequence[str | Path]) -> Iterator[SparkSession]:
-    settings = dict(_SETTINGS)
-    is_short = is_local(master) and _is_small(places)
-    if is_local(master) and not is_short:
-        settings |= _LOCAL_SETTINGS | {"spark.driver.extraJavaOptions": _COLLECTOR_OPTIONS}
+def _own_session(master: str) -> Iterator[SparkSession]:
+    """The JVM only moves tables between Python's tasks, so a local one needs no optimizing compiler."""
+    settings = _SETTINGS | _LOCAL_SETTINGS if is_local(master) else _SETTINGS
     with session(
-        app_name="raftq analyze", master=master, short_job=is_short, settings=settings
+        app_name="raftq analyze", master=master, short_job=is_local(master), settings=settings
     ) as spark:
         if is_local(master):
             # A failure is raised, so its logged stack traces add nothing.

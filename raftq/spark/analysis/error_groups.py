@@ -1,9 +1,10 @@
 """Reduces an error's text to what its occurrences have in common, by masking ids and numbers.
 
-Spark applies the patterns, so they use only syntax that means the same in Java and in Python.
+An HTTP status stays, because 429 and 500 have different causes.
 """
 
 import re
+from http import HTTPStatus
 from typing import Final
 
 MASK: Final = "#"
@@ -21,9 +22,28 @@ PATTERNS: Final = (
 )
 """Each match becomes `MASK`, pattern by pattern."""
 
+_PHRASES: Final = "|".join(f"{each.value}[ :(,]+{re.escape(each.phrase)}" for each in HTTPStatus)
+_STATUS: Final = re.compile(
+    # A status follows a word that announces it, or precedes its own phrase.
+    r"(?:\bhttp(?:/[\d.]+)?(?:[ _]?(?:error|exception))?|status(?:[ _]?code|error)?|responseerror"
+    r"|\b(?:error|response)[ _]?code|<response)[ :='\"(\[]{0,4}(?P<announced>[1-5]\d\d)(?!\w|[.-]\d)"
+    rf"|(?<![\w.-])(?=\d)(?=(?-i:{_PHRASES})|[45]\d\d (?:Client|Server) Error)(?P<named>\d\d\d)",
+    re.ASCII | re.IGNORECASE,
+)
+
 
 def error_group(error: str) -> str:
-    """The group of an error: "order 17 timed out after 2.5s" is in "order # timed out after #"."""
+    """The group of an error: "HTTP 429 for order 17 after 2.5s" is in "HTTP 429 for order # after #"."""
+    pieces = []
+    done = 0
+    for match in _STATUS.finditer(error):
+        status = match["announced"] or match["named"]
+        pieces += [_masked(error[done : match.end() - len(status)]), status]
+        done = match.end()
+    return "".join([*pieces, _masked(error[done:])])
+
+
+def _masked(text: str) -> str:
     for pattern in PATTERNS:
-        error = re.sub(pattern, MASK, error, flags=re.ASCII)
-    return error
+        text = re.sub(pattern, MASK, text, flags=re.ASCII)
+    return text

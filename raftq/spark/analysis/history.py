@@ -1,7 +1,7 @@
 """`read_history`: the tables that explain one source, from one replay of its log.
 
 Three tables are staged in Spark's disk cache, which works on any master: the events as ranges, the
-messages, and the periods that `periods` makes of both. The tables of a `History` are views of those.
+messages, and the periods that `pairing` makes of both. The tables of a `History` are views of those.
 
 With `since`, an archive is read twice: first the span, and then the time back to its oldest message's send.
 """
@@ -12,13 +12,18 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, NamedTuple, Self
 
+import pyarrow as pa
 from pyspark import StorageLevel
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as sql
 
 from raftq.errors import Corrupted
 from raftq.past.events import HELD, KINDS
-from raftq.spark.analysis import periods, scans
+from raftq.past.waits import BEGAN
+from raftq.queue.journal import DEPARTED
+from raftq.spark.analysis import excerpts, outlines, pairing, scans, shards
+from raftq.spark.analysis.datasets import dataset_of_rows
+from raftq.spark.analysis.excerpts import Excerpt
 from raftq.spark.analysis.scans import Source
 from raftq.spark.tables import EVENTS, schema_of
 from raftq.spark.tasks import task_errors
@@ -26,6 +31,12 @@ from raftq.spark.time_span import Moment, TimeSpan
 
 _GAPS_MAX: Final = 1_000
 """The driver collects at most this many descriptions of damage from a table."""
+_MESSAGE: Final = ("offset", "partition", "queue")
+_ATTEMPTS: Final = tuple(name for name in pairing.ATTEMPTS.names if name != "task")
+_WAITING: Final = (
+    *("queue_name", "queue", "subscription", "partition", "offset", "key"),
+    *("due_at", "left_at", "reason", "outcome"),
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,7 +143,6 @@ def read_history(
         known = read.before(span.until)
         in_span = known.since(start)
         event_count = summary.event_count
-        earlier = None
         if archive_end is not None and start > 0:
             first_send = summary.first_delivered_send if only_attempts else summary.first_send
             earlier = _look_back(spark, source_options, read, first_send, start, staged)
@@ -141,39 +151,64 @@ def read_history(
                 ranges=earlier.ranges.union(in_span.ranges),
                 messages=earlier.messages.union(in_span.messages),
             )
-        tasks_min = int(spark.conf.get("spark.sql.shuffle.partitions") or 1)
-        all_periods = periods.periods_of(
-            known.ranges, known.messages, event_count=event_count, tasks_min=tasks_min
-        )
-        if earlier is not None:
-            all_periods = periods.without_earlier_gaps(all_periods, earlier.ranges, start)
-        _stage(all_periods, staged)
-        names = _stage(known.ranges.select("queue", "queue_name").distinct(), staged)
-        attempts = periods.attempts_of(all_periods, names)
-        waiting = periods.waiting_of(all_periods, names, known.ranges)
-        events = periods.each_message(in_span.ranges.where(sql.col("event").isin(*KINDS)))
+        periods = _stage(_periods(known, event_count, start), staged)
+        events = _each_message(in_span.ranges.where(sql.col("event").isin(*KINDS)))
         if archive_end is not None:
-            events = periods.with_send_times(events, known.messages)
+            events = _with_send_times(events, known.messages)
         last_time = max(summary.last_time, archive_end or 0)
         if span.until is not None:
             last_time = min(last_time, span.until)
-        waiting = waiting.where(_lasts_until("left_at", start))
-        since_start = attempts.where(_lasts_until("ended_at", start))
-        attempts = attempts.drop(*periods.ANALYSIS_COLUMNS)
+        attempts = periods.select(*_ATTEMPTS)
         return History(
             events=events.select(*schema_of(EVENTS).fieldNames(), "due_at", "is_given_back"),
             messages=in_span.messages,
             attempts=attempts.where(~_is_before("delivered_at", start)),
-            earlier_attempts=attempts.where(
-                _is_before("delivered_at", start) & _lasts_until("ended_at", start)
-            ),
-            waiting=waiting.drop(*periods.ANALYSIS_COLUMNS),
-            periods=since_start.unionByName(waiting, allowMissingColumns=True),
+            earlier_attempts=attempts.where(_is_before("delivered_at", start)),
+            waiting=periods.where(sql.isnull("delivered_at")).select(*_WAITING),
+            periods=periods,
             gaps=gaps,
             since=scans.moment(min(max(summary.first_time, start), last_time)),
             until=scans.moment(last_time),
             _staged=staged.pop_all(),
         )
+
+
+def _periods(known: _Input, event_count: int, since: int) -> DataFrame:
+    names = known.ranges.select("queue", "queue_name").distinct().collect()
+    marks = known.ranges.where(sql.col("event").isin(BEGAN, DEPARTED)).toArrow()
+    events = dataset_of_rows(known.ranges, _excerpt_of_events)
+    periods = shards.paired(
+        events.union(dataset_of_rows(known.messages, _excerpt_of_messages)),
+        shards=shards.shard_count(event_count),
+        names={row.queue: row.queue_name for row in names},
+        restatements=outlines.restatements_of(outlines.marks_in(marks)),
+        since=since,
+    )
+    return periods.frame(pairing.PERIODS).drop("task", "message_due_at", "began_at")
+
+
+def _excerpt_of_events(rows: pa.Table) -> Excerpt:
+    return excerpts.EMPTY._replace(events=rows.select(excerpts.EVENTS.names).cast(excerpts.EVENTS))
+
+
+def _excerpt_of_messages(rows: pa.Table) -> Excerpt:
+    return excerpts.of_messages(rows.append_column("task", pa.nulls(len(rows))))
+
+
+def _each_message(ranges: DataFrame) -> DataFrame:
+    """One row for each message of the events, none of which may be an empty range."""
+    offsets = sql.sequence("offset", sql.col("offset") + sql.col("count") - 1)
+    return ranges.withColumn("offset", sql.explode(offsets)).withColumn(
+        "count", sql.lit(1).cast("bigint")
+    )
+
+
+def _with_send_times(events: DataFrame, messages: DataFrame) -> DataFrame:
+    """Fills in `published_at`, which the tasks of an archive know only within their own interval."""
+    sends = messages.select(*_MESSAGE, "sent_at").hint("merge")
+    return events.join(sends, list(_MESSAGE), "left").withColumn(
+        "published_at", sql.coalesce("published_at", "sent_at")
+    )
 
 
 def _read(
@@ -261,7 +296,3 @@ def _is_before(column: str, micros: int | None) -> Column:
     if micros is None:
         return sql.lit(True)
     return sql.col(column) < sql.timestamp_micros(sql.lit(micros))
-
-
-def _lasts_until(end: str, micros: int) -> Column:
-    return sql.col(end).isNull() | ~_is_before(end, micros)

@@ -70,6 +70,7 @@ class AnalysisReport:
     findings: Sequence[Problem]
     queues: Sequence[SubscriptionReport]
     omitted_subscriptions: int
+    intervals_replayed: int = 0
 
     def to_map(self) -> dict[str, Any]:
         return {
@@ -82,6 +83,7 @@ class AnalysisReport:
             "findings": list(map(_problem_map, self.findings)),
             "queues": list(map(_subscription_map, self.queues)),
             "omitted_subscriptions": self.omitted_subscriptions,
+            "intervals_replayed": self.intervals_replayed,
         }
 
     def headline(self) -> str:

@@ -9,7 +9,7 @@ import json
 import os
 import pickle
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -22,11 +22,14 @@ from pyspark.sql.types import StructType
 
 from raftq.archive.repository import find_archive
 from raftq.errors import ConnectionFailed, Corrupted, InvalidArgument
+from raftq.ids import METADATA_GROUP
+from raftq.past.catalog import Catalog
 from raftq.past.inventory import NodeFiles
 from raftq.spark.archived_logs.selection import ArchivedLogs
 from raftq.spark.files.options import parse_options
 from raftq.spark.files.reader import RaftqReader
 from raftq.spark.files.remote import renewing_log_leases
+from raftq.spark.logs.plan import Planned, by_group
 from raftq.spark.options import Options
 from raftq.spark.tables import EVENTS, MESSAGES, WAITS, arrow_schema, schema_of
 from raftq.spark.tasks import task_errors
@@ -51,6 +54,14 @@ _FIXED_OPTIONS: Final = (
 """The options that the arguments set, and those that would change what a row stands for."""
 
 
+class GroupLogs(NamedTuple):
+    """The replicas of each queue group in data directories or a cluster, and the chosen queues."""
+
+    groups: Sequence[Sequence[Planned]]
+    names: Mapping[int, str]
+    queues: frozenset[int] | None
+
+
 class Scan(NamedTuple):
     """The planned read of one table. Its tasks report damage in the column `error`."""
 
@@ -58,6 +69,8 @@ class Scan(NamedTuple):
     tasks: list[Task]
     gaps: list[str]
     """What the planning has found missing, and went on without."""
+    logs: GroupLogs | None
+    """None for an archive."""
 
     def rows(self, spark: SparkSession) -> DataFrame:
         """The rows of each task are one partition, in the order in which the task made them."""
@@ -135,9 +148,16 @@ def plan_events(options: Mapping[str, str], log_leases: ExitStack, *, allow_gaps
     return _plan(options, WAITS, log_leases, allow_gaps=allow_gaps)
 
 
-def plan_messages(options: Mapping[str, str], log_leases: ExitStack, *, allow_gaps: bool) -> Scan:
+def plan_messages(
+    options: Mapping[str, str],
+    log_leases: ExitStack,
+    *,
+    allow_gaps: bool,
+    with_bodies: bool = False,
+) -> Scan:
     options = {**options, "table": MESSAGES, "replicas": "one"}
-    return _plan(options, _MESSAGES, log_leases, allow_gaps=allow_gaps)
+    schema = schema_of(MESSAGES, [*_MESSAGES.names, "body"]) if with_bodies else _MESSAGES
+    return _plan(options, schema, log_leases, allow_gaps=allow_gaps)
 
 
 def _plan(
@@ -146,18 +166,17 @@ def _plan(
     # A strict plan comes first even if gaps are allowed, because a lenient one passes over a missing
     # group or node without a word.
     try:
-        strict = _Reader(options, schema, log_leases).tasks()
+        return _Reader(options, schema, log_leases).scan()
     except (Corrupted, ConnectionFailed) as error:
         problem = _ADVICE.sub("", str(error))
         if problem == str(error) and not allow_gaps:
             raise
         if not allow_gaps:
             raise type(error)(f"{problem} ({GAP_ADVICE})") from None
-        lenient = _Reader({**options, "onError": "row"}, schema, log_leases).tasks()
+        lenient = _Reader({**options, "onError": "row"}, schema, log_leases).scan()
         # The tasks of an archive report each of its gaps, of which the error names only the first.
         is_archive = archive_end(options) is not None
-        return Scan(schema, lenient, gaps=[] if is_archive else [problem])
-    return Scan(schema, strict, gaps=[])
+        return lenient if is_archive else lenient._replace(gaps=[problem])
 
 
 class _Reader(RaftqReader):
@@ -172,9 +191,19 @@ class _Reader(RaftqReader):
         super().__init__(options, schema_of(options["table"]))
         self.schema = schema
         self._log_leases = log_leases
+        self._logs: GroupLogs | None = None
 
-    def tasks(self) -> list[Task]:
-        return [partition.value for partition in self.partitions()]
+    def scan(self) -> Scan:
+        tasks = [partition.value for partition in self.partitions()]
+        return Scan(self.schema, tasks, gaps=[], logs=self._logs)
+
+    def _plan(
+        self, nodes: Sequence[NodeFiles], catalog: Catalog, queues: frozenset[int] | None
+    ) -> list[Planned]:
+        planned = super()._plan(nodes, catalog, queues)
+        groups = by_group(one for one in planned if one.group != METADATA_GROUP)
+        self._logs = GroupLogs(list(groups.values()), catalog.names, queues)
+        return planned
 
     def _nodes(self) -> list[NodeFiles]:
         nodes = super()._nodes()

@@ -1,0 +1,318 @@
+"""Replays a stretch of one group's log into an *excerpt*: a table of its events, and one of its messages.
+
+The events are those of `raftq.past.waits`. Here the state machine's journal becomes columns directly, because
+an object for each event costs almost half as much as the replay itself. An excerpt depends on nothing but
+its entries and the state before them, so it can be saved and serve any later analysis.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raftq.batch import PUBLISH, Batch, Buffer, read_stamp
+from raftq.calls.reading import task_name
+from raftq.errors import Corrupted, ProtocolError
+from raftq.limits import MIB
+from raftq.past import events, waits
+from raftq.past.events import LogEvent
+from raftq.past.moves import Guests, Transitions, state_of
+from raftq.past.replay import AppliedCommand, Replay
+from raftq.queue.commands import Configure, layout
+from raftq.queue.commands.move import FENCE
+from raftq.queue.commands.reader import decode
+from raftq.queue.journal import GIVEN_BACK, WAITING, Change
+from raftq.queue.machine import QueueMachine
+from raftq.queue.moving.guests import is_guest_id
+from raftq.queue.replies import Published
+from raftq.queue.state.partition import Partition
+from raftq.spark.analysis.columns import TIME, codes, is_among
+from raftq.spark.batch_arrays import BatchArrays
+from raftq.storage.batch_index import stamped
+
+EVENTS: Final = pa.schema(
+    {
+        **dict.fromkeys(("event", "subscription", "reason"), pa.string()),
+        **dict.fromkeys(("queue", "partition", "offset", "count"), pa.int64()),
+        **dict.fromkeys(("log_time", "due_at"), TIME),
+        **dict.fromkeys(("delivery", "session", "delivery_count"), pa.int64()),
+        **dict.fromkeys(("group", "move", "index", "position"), pa.int64()),
+        "is_given_back": pa.bool_(),
+    }
+)
+MESSAGES: Final = pa.schema(
+    {
+        **dict.fromkeys(("queue", "partition", "offset"), pa.int64()),
+        "sent_at": TIME,
+        "key": pa.binary(),
+        "task": pa.string(),
+    }
+)
+
+LOG: Final = "log"
+"""The queue keeps its messages as a log, so it may have readers in place of consumers."""
+PAUSED: Final = "paused"
+RESUMED: Final = "resumed"
+LEADERLESS: Final = "leaderless"
+"""The group's log is silent from `log_time` until a new leader's first entry, at `due_at`."""
+NOTES: Final = frozenset((LOG, PAUSED, RESUMED, LEADERLESS))
+"""The kinds of event that only excerpts have."""
+
+_KINDS: Final = events.KINDS | waits.KINDS | waits.MARKERS | NOTES
+_SCHEDULED_KINDS: Final = frozenset(("redriven", WAITING))
+_TASK_CHARACTERS_MAX: Final = 300
+_CHANGES_MAX: Final = 50_000
+_BATCH_BYTES_MAX: Final = 16 * MIB
+"""With this many changes or bytes, an excerpt ends before the next entry, which bounds a task's memory."""
+
+
+class Excerpt(NamedTuple):
+    """Tables of the schemas `EVENTS` and `MESSAGES`."""
+
+    events: pa.Table
+    messages: pa.Table
+
+
+EMPTY: Final = Excerpt(EVENTS.empty_table(), MESSAGES.empty_table())
+
+
+def of_messages(rows: pa.Table) -> Excerpt:
+    """An excerpt without events, from rows that have at least the columns of `MESSAGES`."""
+    return EMPTY._replace(messages=rows.select(MESSAGES.names).cast(MESSAGES))
+
+
+def queue_names(table: pa.Table, names: Mapping[int, str]) -> pa.Array:
+    """The name of each row's queue, or null."""
+    distinct = pa.array(map(names.get, table["queue"].unique().to_pylist()), pa.string())
+    return distinct.take(codes(table["queue"]))
+
+
+def joined(excerpts: Iterable[Excerpt]) -> Excerpt:
+    event_tables, message_tables = zip(*excerpts, strict=True)
+    return Excerpt(
+        events=pa.concat_tables(event_tables).combine_chunks(),
+        messages=pa.concat_tables(message_tables).combine_chunks(),
+    )
+
+
+def excerpts_of(
+    group: int, replay: Replay[QueueMachine], steps: Iterable[AppliedCommand]
+) -> Iterator[Excerpt]:
+    """Consecutive excerpts, of which the first restates the state at the start. `steps` must be lazy.
+
+    Raises: Corrupted, after it has yielded what precedes the damage.
+    """
+    recorder = _Recorder(group, replay.machine)
+    recorder.add_events(waits.opening(replay))
+    recorder.add_events(events.open_deliveries(replay))
+    for partition in events.partitions_in_service(replay.machine):
+        recorder.add_options(partition, replay.index, replay.log_time)
+    try:
+        for step in steps:
+            if step.meta.position == 0 and recorder.is_full():
+                yield recorder.take()
+            if not step.header and replay.log_time:
+                silence = waits.marker(LEADERLESS, replay)
+                recorder.add_events(
+                    [silence._replace(index=step.meta.index, due_at=step.meta.log_time)]
+                )
+            recorder.add_step(step)
+    except Corrupted:
+        yield recorder.take()
+        raise
+    recorder.add_events([waits.marker(waits.ENDED, replay)])
+    yield recorder.take()
+
+
+def task_names(bodies: pa.Array) -> pa.Array:
+    """The task that each body calls, or null."""
+    may_call = np.asarray(pc.match_substring_regex(bodies, '"task"').fill_null(False), bool)
+    names = list(map(task_name, bodies.filter(may_call).to_pylist()))
+    # A sender can choose any text, and Arrow refuses a lone surrogate.
+    storable = {
+        name: name[:_TASK_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+        for name in set(names)
+        if name
+    }
+    found = pa.array([storable.get(name or "") for name in names], pa.string())
+    return found.take(pa.array(may_call.cumsum() - 1, mask=~may_call))
+
+
+class _Recorder:
+    """Gathers the rows of an excerpt. They are plain tuples, which the garbage collector soon ignores."""
+
+    def __init__(self, group: int, machine: QueueMachine) -> None:
+        self._group = group
+        self._machine = machine
+        self._journal = machine.keep_journal()
+        self._transitions = Transitions(machine)
+        self._guests = Guests()
+        self._log_queues: set[int] = set()
+        self._paused_queues: set[int] = set()
+        self._changes: list[tuple[object, ...]] = []
+        """The fields of a `Change`, and then its index and log time."""
+        self._sends: list[tuple[int, int, int, int]] = []
+        """The queue, partition, first offset and time of each of `_batches`."""
+        self._batches: list[Buffer] = []
+        self._batch_bytes = 0
+
+    def is_full(self) -> bool:
+        return len(self._changes) >= _CHANGES_MAX or self._batch_bytes >= _BATCH_BYTES_MAX
+
+    def add_step(self, step: AppliedCommand) -> None:
+        command = step.header[0] if step.header else 0
+        index = step.meta.index
+        now = step.meta.log_time
+        if command == PUBLISH:
+            self._add_publish(step)
+        for change in self._journal:
+            if change.kind in _SCHEDULED_KINDS:
+                self._add_scheduled(change, index, now)
+            elif command == layout.TICK and change.kind == "interrupted":
+                self._add(change._replace(kind="expired"), index, now)
+            else:
+                self._add(change, index, now)
+        self._journal.clear()
+        if command == layout.MOVE:
+            transition = self._transitions.after(step)
+            if transition is not None and transition.command.action != FENCE:
+                self.add_events(waits.backlog(transition.partition, index=index, log_time=now))
+                self.add_events(events.arrival(transition.partition, step))
+                self.add_options(transition.partition, index, now)
+        elif command == layout.CONFIGURE:
+            configure = decode(step.header)
+            assert isinstance(configure, Configure)
+            for partition in self._machine.partitions_of(configure.queue):
+                self.add_options(partition, index, now)
+
+    def add_options(self, partition: Partition, index: int, now: int) -> None:
+        """Add events if the partition's queue is a log not seen before, or has been paused or resumed."""
+        note = events.partition_event(LOG, partition, index=index, log_time=now)._replace(count=0)
+        if partition.config.retain == "log" and partition.queue not in self._log_queues:
+            self._log_queues.add(partition.queue)
+            self.add_events([note])
+        if partition.config.paused != (partition.queue in self._paused_queues):
+            self._paused_queues ^= {partition.queue}
+            self.add_events([note._replace(event=PAUSED if partition.config.paused else RESUMED)])
+
+    def add_events(self, found: Iterable[LogEvent]) -> None:
+        for event in found:
+            change = Change(
+                event.event,
+                queue=event.queue,
+                partition=event.partition,
+                subscription=event.subscription or "",
+                start=event.offset,
+                stop=event.stop,
+                delivery=event.delivery or 0,
+                session=event.session or 0,
+                delivery_count=event.delivery_count or 0,
+                due=event.due_at,
+                move=event.move,
+            )
+            self._add(change, event.index, event.log_time)
+
+    def _add(self, change: Change, index: int, now: int) -> None:
+        if is_guest_id(change.session):
+            change = change._replace(session=self._guests.shown(self._machine, change.session))
+        self._changes.append((*change, index, now))
+
+    def _add_scheduled(self, change: Change, index: int, now: int) -> None:
+        partition = waits.partition_of(self._machine, change)
+        for start, stop, due in waits.due_times(partition, change.start, change.stop, now):
+            self._add(change._replace(start=start, stop=stop, due=due), index, now)
+
+    def _add_publish(self, step: AppliedCommand) -> None:
+        offsets = stamped(step.header)
+        assert offsets is not None, "the state machine has read the header"
+        queue, number, first, end = offsets
+        if not isinstance(step.applied.reply, Published):
+            # A move's copy stands in for an original that the source may lack.
+            stamp = read_stamp(step.header)
+            if stamp.is_imported:
+                self._add_batch(step.body, (queue, number, first, stamp.appended_at))
+            return
+        now = step.meta.log_time
+        self._add_batch(step.body, (queue, number, first, now))
+        partition = state_of(self._machine, queue, number)
+        assert partition is not None, "it has accepted the batch"
+        kind = WAITING if partition.subscriptions else "published"
+        for start, stop, due in waits.due_times(partition, first, end, now):
+            for name in partition.subscriptions or [""]:
+                change = Change(
+                    kind, queue, number, name, start, stop, due=due, move=partition.last_move
+                )
+                self._changes.append((*change, step.meta.index, now))
+
+    def _add_batch(self, data: Buffer, send: tuple[int, int, int, int]) -> None:
+        self._sends.append(send)
+        self._batches.append(data)
+        self._batch_bytes += len(data)
+
+    def take(self) -> Excerpt:
+        """The rows since the last call. Raises: Corrupted."""
+        changes, self._changes = self._changes, []
+        sends, self._sends = self._sends, []
+        batches, self._batches = self._batches, []
+        self._batch_bytes = 0
+        try:
+            tables = [MESSAGES.empty_table(), *_message_tables(np.array(sends), batches)]
+        except ProtocolError as error:
+            raise Corrupted(f"a batch cannot be read: {error}") from error
+        return Excerpt(_event_table(self._group, changes), pa.concat_tables(tables))
+
+
+def _event_table(group: int, changes: list[tuple[object, ...]]) -> pa.Table:
+    if not changes:
+        return EVENTS.empty_table()
+    names = (*Change._fields, "index", "log_time")
+    fields = dict(zip(names, zip(*changes, strict=True), strict=True))
+    kinds = pa.array(fields["kind"], pa.string()).dictionary_encode()
+    renamed = [events.RENAMED.get(kind, kind) for kind in kinds.dictionary.to_pylist()]
+    columns = fields | {
+        "event": pa.array(renamed).take(kinds.indices),
+        "offset": fields["start"],
+        "count": np.array(fields["stop"]) - np.array(fields["start"]),
+        "due_at": fields["due"],
+        "group": np.full(len(changes), group),
+        "position": np.arange(len(changes)),
+        "is_given_back": pc.equal(kinds, GIVEN_BACK),
+    }
+    # The journal has 0 or "" in a field that does not apply.
+    absent = {"subscription": "", "reason": "", "delivery": 0, "session": 0, "delivery_count": 0}
+    for name, nothing in absent.items():
+        values = pa.array(fields[name], EVENTS.field(name).type)
+        columns[name] = pc.if_else(pc.equal(values, nothing), None, values)
+    table = pa.table(columns, EVENTS)
+    return table.filter(is_among(table["event"], _KINDS))
+
+
+def _message_tables(sends: np.ndarray, batches: list[Buffer]) -> Iterator[pa.Table]:
+    """Batches are decompressed a few at a time, because they can grow a thousandfold."""
+    if not batches:
+        return
+    codecs = BatchArrays(batches).headers["codec"].tolist()
+    plain: list[Buffer] = []
+    size = 0
+    for done, (data, codec) in enumerate(zip(batches, codecs, strict=True), 1):
+        plain.append(Batch(data).data if codec else data)
+        size += len(plain[-1])
+        if size >= _BATCH_BYTES_MAX or done == len(batches):
+            yield _message_table(sends[done - len(plain) : done], BatchArrays(plain))
+            plain = []
+            size = 0
+
+
+def _message_table(sends: np.ndarray, batches: BatchArrays) -> pa.Table:
+    queues, partitions, offsets, times = sends.T
+    columns = {
+        "queue": batches.spread(queues),
+        "partition": batches.spread(partitions),
+        "offset": batches.numbered(offsets),
+        "sent_at": batches.spread(times),
+        "key": batches.keys(),
+        "task": task_names(batches.bodies()),
+    }
+    return pa.table(columns, MESSAGES)

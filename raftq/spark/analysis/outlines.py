@@ -1,0 +1,137 @@
+"""An *outline* is the little that the driver must know of some excerpts before their events are paired."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+
+from raftq.limits import SECOND
+from raftq.past.events import HELD
+from raftq.past.waits import BEGAN, ENDED
+from raftq.queue.journal import DEPARTED
+from raftq.spark.analysis.aggregates import Stretch
+from raftq.spark.analysis.columns import integers, is_among
+from raftq.spark.analysis.excerpts import LEADERLESS, NOTES, PAUSED, RESUMED
+from raftq.spark.analysis.pairing import Restatement
+
+_MARKS: Final = (BEGAN, ENDED, DEPARTED, *NOTES)
+_OUTAGES_MAX: Final = 1_000
+
+
+class Mark(NamedTuple):
+    """An event that concerns no single message. Marks sort by time."""
+
+    log_time: int
+    index: int  # type: ignore[assignment]  # Shadows tuple.index.
+    position: int
+    event: str
+    group: int
+    queue: int
+    partition: int
+    move: int
+    due_at: int
+
+
+@dataclass(kw_only=True)
+class Outline:
+    """The outline of one read. Times are in microseconds, and 0 if there is none."""
+
+    events: int = 0
+    restated_events: int = 0
+    """Those of them that give the state at the start."""
+    first_time: int = 0
+    last_time: int = 0
+    lowest_offsets: dict[tuple[int, int], int] = field(default_factory=dict)
+    """By queue and partition, the oldest message that has an event or is in a backlog."""
+    marks: list[Mark] = field(default_factory=list)
+    gaps: list[str] = field(default_factory=list)
+    intervals_replayed: int = 0
+
+    def add(self, events: pa.Table) -> None:
+        self.marks += marks_in(events)
+        counts = integers(events["count"])
+        self.events += int(counts.sum())
+        for _, index in self.places(BEGAN):
+            self.restated_events += int(counts[integers(events["index"]) == index].sum())
+        times = integers(events["log_time"].cast(pa.int64()))
+        self.last_time = int(times.max(initial=self.last_time))
+        # A delivery that is open at the start has a time from before the log, and an empty log has 0.
+        is_aside = is_among(events["event"], ["delivered", HELD, *NOTES])
+        covered = times[~is_aside & (times > 0)]
+        if len(covered) and not self.first_time:
+            self.first_time = int(covered.min())
+        ranges = events.select(["queue", "partition", "offset"])
+        ranges = ranges.filter(events["subscription"].is_valid())
+        partitions = ranges.group_by(["queue", "partition"], use_threads=False)
+        for row in partitions.aggregate([("offset", "min")]).to_pylist():
+            key = (row["queue"], row["partition"])
+            lowest = row["offset_min"]
+            self.lowest_offsets[key] = min(lowest, self.lowest_offsets.get(key, lowest))
+
+    def events_after(self, seams: set[tuple[int, int]]) -> int:
+        """The number of events that no other read has."""
+        return self.events - (self.restated_events if self.places(BEGAN) & seams else 0)
+
+    def places(self, kind: str) -> set[tuple[int, int]]:
+        """The group and index of the marks of this kind."""
+        return {(mark.group, mark.index) for mark in self.marks if mark.event == kind}
+
+
+def marks_in(events: pa.Table) -> list[Mark]:
+    rows = events.filter(is_among(events["event"], _MARKS))
+    fields = [
+        rows[name].to_pylist() if name == "event" else integers(rows[name].cast("int64")).tolist()
+        for name in Mark._fields
+    ]
+    return list(map(Mark, *fields))
+
+
+def seams_of(outlines: Iterable[Outline]) -> set[tuple[int, int]]:
+    """The group and index at which each undamaged read of entries ends. A snapshot there tells nothing new."""
+    return {place for each in outlines for place in each.places(ENDED) - each.places(BEGAN)}
+
+
+def restatements_of(marks: Iterable[Mark]) -> list[Restatement]:
+    found = []
+    for mark in marks:
+        if mark.event == BEGAN:
+            found.append(Restatement(mark.log_time, {"group": mark.group}, "index", mark.index))
+        elif mark.event == DEPARTED:
+            partition = {"queue": mark.queue, "partition": mark.partition}
+            found.append(Restatement(mark.log_time, partition, "move", mark.move))
+    return found
+
+
+def pauses_of(marks: Sequence[Mark], until: int) -> dict[int, list[Stretch]]:
+    """By queue, when it was paused."""
+    begun: dict[int, Mark] = {}
+    pauses = defaultdict(list)
+
+    def end(queue: int, log_time: int) -> None:
+        pauses[queue].append(Stretch(begun.pop(queue).log_time / SECOND, log_time / SECOND))
+
+    for mark in sorted(marks):
+        if mark.event == PAUSED:
+            begun.setdefault(mark.queue, mark)
+        elif mark.event == RESUMED and mark.queue in begun:
+            end(mark.queue, mark.log_time)
+        elif mark.event == BEGAN:
+            # A gap may hide the end of a pause. One that still lasts is restated next.
+            for pause in [each for each in begun.values() if each.group == mark.group]:
+                end(pause.queue, mark.log_time)
+    for queue in list(begun):
+        end(queue, until)
+    return pauses
+
+
+def outages_of(marks: Iterable[Mark]) -> list[Stretch]:
+    """The longest silences that ended with a new leader, in the order of time."""
+    silences = sorted(
+        Stretch(mark.log_time / SECOND, mark.due_at / SECOND)
+        for mark in marks
+        if mark.event == LEADERLESS
+    )
+    silences.sort(key=lambda silence: silence.start - silence.stop)
+    return sorted(silences[:_OUTAGES_MAX])

@@ -1,0 +1,329 @@
+"""Turns events into *periods*: the times that a message spent in flight, or waited without being delivered.
+
+The events of one message in one subscription are its *life*. They are put in order, and each is read with
+its neighbors:
+
+    waiting   delivered   nacked   delivered   nacked   discarded
+    `-------- attempt 1 ------'                   `-- a wait --'
+                            `----- attempt 2 -----'
+
+Rules:
+
+1. The order is that of `move`, `index` and `position`, never that of log time. The commands of an entry
+   share their log time, and the log times of two groups differ.
+2. An event that restates the one before it (see `raftq.past.waits`) is dropped, or a delivery that is
+   open at a move or a gap would appear twice.
+3. A dead letter ends either an attempt or a wait, never both, so that the two can be added up.
+"""
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from typing import Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from raftq.past.events import HELD
+from raftq.past.waits import BACKLOG
+from raftq.queue.journal import REMOVED, WAITING
+from raftq.queue.state.dead_letters import DELIVERY_LIMIT
+from raftq.queue.state.origins import REPEATED
+from raftq.spark.analysis import columns
+from raftq.spark.analysis.columns import TIME, coalesce, latest, only_where, run_starts
+from raftq.spark.analysis.excerpts import Excerpt, queue_names
+
+ATTEMPTS: Final = pa.schema(
+    {
+        "queue_name": pa.string(),
+        "queue": pa.int64(),
+        "subscription": pa.string(),
+        **dict.fromkeys(("partition", "offset"), pa.int64()),
+        "key": pa.binary(),
+        **dict.fromkeys(("sent_at", "due_at", "delivered_at", "ended_at"), TIME),
+        "attempt": pa.int64(),
+        **dict.fromkeys(("outcome", "error"), pa.string()),
+        **dict.fromkeys(("session", "delivery"), pa.int64()),
+        "task": pa.string(),
+    }
+)
+PERIODS: Final = pa.schema(
+    {
+        **{field.name: field.type for field in ATTEMPTS},
+        **dict.fromkeys(("due_by", "first_due_at"), TIME),
+        **dict.fromkeys(("is_first", "is_retry", "is_failed", "is_given_back"), pa.bool_()),
+        "left_at": TIME,
+        "reason": pa.string(),
+        **dict.fromkeys(("message_due_at", "began_at"), TIME),
+    }
+)
+"""`History.periods` describes most columns. `message_due_at` is when the message was first due, and
+`began_at` the same since its last redrive or postponement."""
+
+_IN_FLIGHT: Final = ("delivered", HELD)
+_UNACKED: Final = ("nacked", "expired", "requeued")
+_WAITS: Final = (WAITING, BACKLOG, "redriven", *_UNACKED)
+_LEAVES: Final = ("dead", "discarded", REMOVED)
+_NO_EVENT: Final = -1
+
+
+class Restatement(NamedTuple):
+    """A snapshot after a gap, or a move. Both list each unfinished message.
+
+    One that they leave out has finished in a part of the log that the reader lacks, and would otherwise seem
+    to wait or to be in flight forever.
+    """
+
+    log_time: int
+    scope: Mapping[str, int]
+    """The values that the events of its group or partition have, by column."""
+    order_column: str
+    order: int
+    """It follows the events that have a lower value in `order_column`."""
+
+
+class _Ranges:
+    """The columns of ranges of events. Each array has an added last item, for `_NO_EVENT`."""
+
+    def __init__(self, table: pa.Table) -> None:
+        self.table = table
+        self._kinds = table["event"].unique().to_pylist()
+        self._kind = np.append(columns.codes(table["event"]), len(self._kinds))
+        self.time = np.append(columns.micros(table["log_time"]), np.nan)
+        self.due = np.append(columns.micros(table["due_at"]), np.nan)
+        self.index = self.integers("index")
+        self.delivery = self.integers("delivery")
+        self.delivery_count = self.integers("delivery_count")
+        is_given_back = np.append(np.asarray(table["is_given_back"], bool), False)
+        # A requeue has a reason only if the message is blamed for a consumer that vanished.
+        self.is_harmless = is_given_back | (self.is_a("requeued") & self.has_reason(None))
+        # With a delay, the message is postponed, and its wait begins anew.
+        self.gives_back = is_given_back & (self.due == self.time)
+        self.postpones = is_given_back & ~self.gives_back
+
+    def integers(self, name: str) -> np.ndarray:
+        return np.append(columns.integers(self.table[name]), 0)
+
+    def is_a(self, *kinds: str) -> np.ndarray:
+        return np.array([kind in kinds for kind in (*self._kinds, None)]).take(self._kind)
+
+    def has_reason(self, reason: str | None) -> np.ndarray:
+        return np.append(columns.is_among(self.table["reason"], [reason]), False)
+
+    def take(self, name: str, rows: np.ndarray, where: np.ndarray) -> pa.ChunkedArray:
+        return self.table[name].take(pa.array(rows, mask=~where | (rows == _NO_EVENT)))
+
+    def is_repeat(self, own: np.ndarray, before: np.ndarray) -> np.ndarray:
+        """Rule 2."""
+        is_in_flight = self.is_a(*_IN_FLIGHT)
+        is_same_delivery = self.delivery[own] == self.delivery[before]
+        repeats_delivery = is_in_flight[own] & is_in_flight[before] & is_same_delivery
+        # After a gap, the message may have had attempts that the reader does not see. Its old due time is
+        # then wrong. A redrive's event has no delivery count to tell that by.
+        has_same_attempts = self.delivery_count[own] == self.delivery_count[before]
+        is_same_wait = has_same_attempts | self.is_a("redriven")[before]
+        repeats_wait = self.is_a(BACKLOG)[own] & self.is_a(*_WAITS)[before] & is_same_wait
+        return np.asarray(repeats_delivery | repeats_wait)
+
+    def is_fatal(self, end: np.ndarray, following: np.ndarray) -> np.ndarray:
+        """Whether an attempt's end made a dead letter.
+
+        That happens in the same entry, except that an SQS queue applies its limit at the next receive.
+        """
+        is_at_once = self.index[following] == self.index[end]
+        is_at_limit = self.has_reason(DELIVERY_LIMIT)[following]
+        is_dead = self.is_a(*_UNACKED)[end] & self.is_a("dead")[following]
+        return np.asarray(is_dead & (is_at_once | is_at_limit))
+
+    def precedes_any(self, rows: np.ndarray, restatements: Sequence[Restatement]) -> np.ndarray:
+        distinct, places = np.unique(rows, return_inverse=True)
+        table = self.table.take(distinct)
+        precedes = np.zeros(len(distinct), bool)
+        for each in restatements:
+            conditions = [np.asarray(table[name]) == value for name, value in each.scope.items()]
+            conditions.append(np.asarray(table[each.order_column]) < each.order)
+            precedes |= np.logical_and.reduce(conditions)
+        return precedes[places]
+
+
+class _Starts(NamedTuple):
+    """The events that may begin a period. The first five arrays hold rows of `_Ranges`."""
+
+    before: np.ndarray
+    own: np.ndarray
+    next: np.ndarray
+    after_next: np.ndarray
+    last: np.ndarray
+    """The last event of the life, even if it was dropped."""
+    offset: np.ndarray
+    first_due: np.ndarray
+    harmless_ends: np.ndarray
+    round: np.ndarray
+    """A number for the life. It changes when a finished message waits again, as in a new subscription."""
+    start: np.ndarray
+    """Like `round`, but it also changes at a redrive, and when a consumer postpones the message."""
+
+
+def _neighbors(rows: np.ndarray, is_new_life: np.ndarray, *, following: bool) -> np.ndarray:
+    if following:
+        return np.roll(np.where(is_new_life, _NO_EVENT, rows), -1)
+    return np.where(is_new_life, _NO_EVENT, np.roll(rows, 1))
+
+
+def _starts_of(ranges: _Ranges) -> _Starts:
+    """The ranges must be sorted by subscription and partition, and then by rule 1."""
+    table = ranges.table
+    subscriptions = columns.codes(table["subscription"])
+    lanes = run_starts(subscriptions, np.asarray(table["queue"]), np.asarray(table["partition"]))
+    own, offset = columns.expand(np.asarray(table["offset"]), np.asarray(table["count"]))
+    lane = lanes.cumsum()[own]
+    order = np.lexsort((offset, lane))
+    own, offset = own[order], offset[order]
+    is_new = run_starts(lane, offset)
+    last_of_life = own[np.roll(is_new, -1)]
+    is_kept = ~ranges.is_repeat(own, _neighbors(own, is_new, following=False))
+    own, offset, is_new = own[is_kept], offset[is_kept], is_new[is_kept]
+
+    before = _neighbors(own, is_new, following=False)
+    following = _neighbors(own, is_new, following=True)
+    is_wait = ranges.is_a(*_WAITS)
+    is_unserved = (following == _NO_EVENT) | ranges.is_a(*_LEAVES)[following]
+    chosen = np.flatnonzero(ranges.is_a(*_IN_FLIGHT)[own] | (is_wait[own] & is_unserved))
+    renews_wait = is_wait & ~ranges.gives_back
+    new_due = only_where(renews_wait, coalesce(ranges.due, ranges.time))
+    is_harmless = ranges.is_harmless[own]
+    harmless_ends = is_harmless.cumsum()
+    is_new_round = is_new | ranges.is_a("acked", "discarded", REMOVED)[before]
+    starts_anew = ranges.is_a("redriven") | ranges.postpones
+    return _Starts(
+        before=before[chosen],
+        own=own[chosen],
+        next=following[chosen],
+        after_next=_neighbors(following, is_new, following=True)[chosen],
+        last=last_of_life[is_new.cumsum()[chosen] - 1],
+        offset=offset[chosen],
+        first_due=new_due[own[latest(renews_wait[own] | is_new)[chosen]]],
+        harmless_ends=harmless_ends[chosen] - (harmless_ends - is_harmless)[latest(is_new)[chosen]],
+        round=is_new_round.cumsum()[chosen],
+        start=(is_new_round | starts_anew[own]).cumsum()[chosen],
+    )
+
+
+class _Periods:
+    """Computes the columns of `PERIODS`, with a row for each of `_Starts`."""
+
+    def __init__(self, ranges: _Ranges) -> None:
+        self._ranges = ranges
+        self._starts = starts = _starts_of(ranges)
+        self._is_attempt = ranges.is_a(*_IN_FLIGHT)[starts.own]
+        # A gap can hide the end of this delivery and the start of the one that the next event ends.
+        is_same_delivery = ranges.delivery[starts.next] == ranges.delivery[starts.own]
+        self._is_settled = self._is_attempt & self._next_is("acked", *_UNACKED) & is_same_delivery
+        self._is_fatal = self._is_settled & ranges.is_fatal(starts.next, starts.after_next)
+        self._is_open = self._is_attempt & ~self._is_settled & ~self._next_is(REMOVED)
+        self._is_waiting = ~self._is_attempt & (starts.next == _NO_EVENT)
+
+    def _next_is(self, *kinds: str) -> np.ndarray:
+        return self._ranges.is_a(*kinds).take(self._starts.next)
+
+    @cached_property
+    def times(self) -> dict[str, np.ndarray]:
+        ranges, starts, is_attempt = self._ranges, self._starts, self._is_attempt
+        began = ranges.time[starts.own]
+        ended = ranges.time[starts.next]
+        # No duration may be negative. The log times of two groups can differ, and an SQS client can
+        # lease a message again during its backoff.
+        due_for_attempt = np.minimum(ranges.due[starts.before], began)
+        seen_waiting = only_where(ranges.is_a(BACKLOG), ranges.time)[starts.before]
+        first_due = np.fmin(starts.first_due, only_where(is_attempt, began))
+        return {
+            "due_at": np.where(is_attempt, due_for_attempt, ranges.due[starts.own]),
+            "due_by": np.where(is_attempt, seen_waiting, began),
+            "first_due_at": starts.first_due,
+            "message_due_at": first_due[latest(run_starts(starts.round))],
+            "began_at": first_due[latest(run_starts(starts.start))],
+            "delivered_at": only_where(is_attempt, began),
+            "ended_at": only_where(is_attempt & ~self._is_open, np.maximum(ended, began)),
+            "left_at": only_where(~is_attempt, ended),
+        }
+
+    def _outcomes(self) -> pa.Array:
+        """The first condition that holds gives the outcome."""
+        conditions = {
+            "open": self._is_open,
+            "waiting": self._is_waiting,
+            "dead": self._is_fatal | self._next_is("dead"),
+            "discarded": ~self._is_attempt,
+            "requeued": self._next_is("requeued", REMOVED),
+            **{kind: self._next_is(kind) for kind in ("acked", "nacked", "expired")},
+        }
+        chosen = np.select(list(conditions.values()), list(range(len(conditions))))
+        return pa.array(list(conditions)).take(chosen)
+
+    def table(self) -> pa.Table:
+        ranges, starts, is_attempt = self._ranges, self._starts, self._is_attempt
+        attempts_before = ranges.delivery_count[starts.own] - is_attempt
+        is_unacked = self._is_settled & ~self._next_is("acked")
+        return columns.with_columns(
+            ranges.table.select(["queue", "subscription", "partition"]).take(starts.own),
+            offset=starts.offset,
+            outcome=self._outcomes(),
+            attempt=ranges.take("delivery_count", starts.own, is_attempt),
+            session=ranges.take("session", starts.own, is_attempt),
+            delivery=ranges.take("delivery", starts.own, is_attempt),
+            error=ranges.take("reason", starts.next, self._is_settled),
+            reason=ranges.take("reason", starts.next, ~is_attempt),
+            is_first=attempts_before == 0,
+            is_retry=attempts_before > starts.harmless_ends,
+            is_failed=is_unacked & (~ranges.is_harmless[starts.next] | self._is_fatal),
+            is_given_back=is_unacked & ranges.gives_back[starts.next],
+            **{name: columns.timestamps(times) for name, times in self.times.items()},
+        )
+
+    def is_dropped(self, restatements: Sequence[Restatement], since: int) -> np.ndarray:
+        """Whether a row is no period after all, or was over before `since`."""
+        ranges, starts = self._ranges, self._starts
+        is_duplicate = self._next_is("discarded") & ranges.has_reason(REPEATED)[starts.next]
+        dropped = ~self._is_attempt & (is_duplicate | ranges.is_fatal(starts.own, starts.next))
+        dropped |= coalesce(self.times["ended_at"], ranges.time[starts.next]) < since
+        waiting = self._is_waiting
+        dropped[waiting] |= ranges.precedes_any(starts.last[waiting], restatements)
+        # A delivery that ended in a gap before the span would seem open throughout it.
+        earlier = [each for each in restatements if each.log_time < since]
+        dropped[self._is_open] |= ranges.precedes_any(starts.last[self._is_open], earlier)
+        return np.asarray(dropped)
+
+
+def periods_of(
+    excerpt: Excerpt, *, names: Mapping[int, str], restatements: Sequence[Restatement], since: int
+) -> pa.Table:
+    """The `PERIODS` that last until `since` or longer. The excerpt must hold whole lives, in any order."""
+    events = excerpt.events
+    if not len(events):
+        return PERIODS.empty_table()
+    order = [
+        np.asarray(events[name]) for name in ("position", "index", "move", "partition", "queue")
+    ]
+    events = events.take(np.lexsort([*order, columns.codes(events["subscription"])]))
+    periods = _Periods(_Ranges(events))
+    table = periods.table().filter(~periods.is_dropped(restatements, since))
+    messages = excerpt.messages.take(_message_rows(table, excerpt.messages))
+    table = columns.with_columns(
+        table,
+        queue_name=queue_names(table, names),
+        **{name: messages[name] for name in ("key", "sent_at", "task")},
+    )
+    return table.select(PERIODS.names)
+
+
+def _message_rows(periods: pa.Table, messages: pa.Table) -> pa.Array:
+    """The row of each period's message, or null. If a recovery has reused an offset, the newest counts."""
+    newest_first = np.argsort(-columns.micros(messages["sent_at"]), kind="stable")
+    identity = [
+        np.concatenate([np.asarray(messages[name])[newest_first], np.asarray(periods[name])])
+        for name in ("offset", "partition", "queue")
+    ]
+    order = np.lexsort(identity)
+    first_equal = np.empty_like(order)
+    first_equal[order] = order[latest(run_starts(*(column[order] for column in identity)))]
+    found = first_equal[len(messages) :]
+    return pa.array(newest_first).take(pa.array(found, mask=found >= len(messages)))

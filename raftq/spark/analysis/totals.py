@@ -1,0 +1,249 @@
+"""The first pass over `waits`: the totals of each subscription and task, and when messages were late."""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raftq.limits import SECOND
+from raftq.spark.analysis import aggregates, columns, rollups
+from raftq.spark.analysis.aggregates import (
+    BadPeriod,
+    Details,
+    LateMinute,
+    Percentiles,
+    Retries,
+    SubscriptionAggregates,
+    Totals,
+)
+from raftq.spark.analysis.columns import integers, is_among, with_columns
+from raftq.spark.analysis.rollups import Rollup, Rollups
+from raftq.spark.analysis.waits import Scope
+
+_OUTCOMES: Final = ("acked", "nacked", "expired", "requeued", "dead", "open")
+_MEASURES: Final = ("wait", "flight", "completion")
+_TASKS_MAX: Final = 200
+_LATE_MINUTES_MAX: Final = 20_000
+_BINS_PER_E: Final = 200
+"""Percentiles come from a histogram whose bins are 0.5% wide."""
+
+_SUBSCRIPTION: Final = ("name", "subscription")
+_TASK: Final = (*_SUBSCRIPTION, "task")
+_COUNTS: Final = Rollup(_TASK, "name", maxima=("oldest_waiting",))
+_BINS: Final = Rollup((*_TASK, "measure", "bin"), "name", maxima=("longest",))
+_MISSED: Final = Rollup((*_SUBSCRIPTION, "step"), "name", ("start",), ("stop", "longest"))
+_LATE: Final = Rollup((*_TASK, "minute"), "name", minima=("start",), maxima=("stop",))
+
+
+class Ranking(NamedTuple):
+    """The worst of some subscriptions, and how many they were chosen from."""
+
+    worst: list[SubscriptionAggregates]
+    subscriptions: int
+
+
+def rank(totals: Totals) -> tuple[object, ...]:
+    """Sorts the worst first. A log without consumers comes last, because it needs none."""
+    harm = (-totals.missed - totals.late, -totals.dead, -totals.failed, -totals.attempts)
+    return totals.is_log and not totals.attempts, *harm, totals.name, totals.subscription
+
+
+def rollups_of(waits: pa.Table, scope: Scope) -> Rollups:
+    """All rows of a message must be in `waits`, next to each other."""
+    waits = waits.filter(pc.invert(waits["is_earlier"]))
+    missed = waits.filter(waits["is_missed"])
+    late = waits.filter(waits["is_late"])
+    return {
+        _COUNTS: with_columns(waits.select(_TASK), **_message_counts(waits), **_counts(waits)),
+        _BINS: pa.concat_tables(_bins(waits, measure) for measure in _MEASURES),
+        # Missed waits that begin within one SLO of each other overlap for certain.
+        _MISSED: with_columns(
+            missed.select(_SUBSCRIPTION),
+            step=integers(missed["first_due"]) // scope.slo,
+            start=missed["first_due"],
+            stop=pc.add(missed["first_due"], missed["wait"]),
+            missed=missed["is_missed"],
+            longest=missed["wait"],
+            ongoing=missed["is_waiting"],
+        ),
+        _LATE: with_columns(
+            late.select(_TASK),
+            minute=integers(late["began"]) // (60 * SECOND),
+            start=late["began"],
+            stop=late["finished"],
+            late=late["is_late"],
+            ongoing=late["ended"].is_null(),
+        ),
+    }
+
+
+def _was_started(waits: pa.Table) -> np.ndarray:
+    return np.asarray(pc.and_not(waits["is_attempt"], waits["is_given_back"]), bool)
+
+
+def _message_counts(waits: pa.Table) -> dict[str, np.ndarray]:
+    """A message counts in its first row."""
+    is_new = columns.run_starts(
+        *(columns.codes(waits[name]) for name in _SUBSCRIPTION),
+        *(integers(waits[name]) for name in ("queue", "partition", "offset")),
+    )
+    message = is_new.cumsum()
+
+    def in_any_row(condition: pa.ChunkedArray) -> np.ndarray:
+        return np.asarray(is_new & (np.bincount(message, np.asarray(condition))[message] > 0))
+
+    missed = in_any_row(pc.or_(waits["is_missed"], waits["is_removed"]))
+    is_judged = in_any_row(pc.and_(waits["wait"].is_valid(), _was_started(waits)))
+    late = in_any_row(waits["is_late"])
+    return {"messages": is_new, "missed": missed, "met": is_judged & ~missed, "late": late}
+
+
+def _counts(waits: pa.Table) -> dict[str, object]:
+    outcomes = {f"outcome_{name}": is_among(waits["outcome"], [name]) for name in _OUTCOMES}
+    is_retry = np.asarray(waits["is_retry"], bool)
+    is_failed = np.asarray(waits["is_failed"], bool)
+    failed_micros = integers(waits["flight"]) * is_failed
+    return {
+        **outcomes,
+        **{name: waits[f"is_{name}"] for name in ("given_back", "waiting", "removed", "dead")},
+        "attempts": waits["is_attempt"],
+        "failed": is_failed,
+        "failed_micros": failed_micros,
+        "oldest_waiting": pc.if_else(waits["is_waiting"], waits["wait"], 0),
+        "retries": is_retry & _was_started(waits),
+        "retries_succeeded": is_retry & outcomes["outcome_acked"],
+        "retries_failed": is_retry & is_failed,
+        "retries_failed_micros": failed_micros * is_retry,
+    }
+
+
+def _bins(waits: pa.Table, measure: str) -> pa.Table:
+    is_known = waits["ended" if measure == "flight" else measure].is_valid()
+    rows = waits.select([*_TASK, measure]).filter(pc.and_(is_known, _was_started(waits)))
+    durations = integers(rows[measure])
+    return with_columns(
+        rows.select(_TASK),
+        measure=np.full(len(rows), _MEASURES.index(measure), np.int8),
+        bin=(_BINS_PER_E * np.log1p(durations)).astype(np.int16),
+        size=np.ones(len(rows), np.int64),
+        longest=durations,
+    )
+
+
+def ranking_of(
+    shares: Iterable[Rollups], *, scope: Scope, logs: Collection[str], limit: int, detailed: int
+) -> Ranking:
+    """The first `limit` subscriptions, of which the first `detailed` get the details of this pass."""
+    sums = rollups.added(shares)
+    whole = {
+        kind: kind.merged(with_columns(rows, task=pa.repeat("", len(rows))))
+        for kind, rows in sums.items()
+        if kind in {_COUNTS, _BINS}
+    }
+    found = _all_totals(whole, named_by="name")
+    ranked = sorted((replace(each, is_log=each.name in logs) for each in found), key=rank)
+    worst = [
+        SubscriptionAggregates(totals, _details(sums, totals, scope) if place < detailed else None)
+        for place, totals in enumerate(ranked[:limit])
+    ]
+    return Ranking(worst, subscriptions=len(ranked))
+
+
+def _details(sums: Rollups, totals: Totals, scope: Scope) -> Details:
+    own = {}
+    for kind, rows in sums.items():
+        is_queue = is_among(rows["name"], [totals.name])
+        own[kind] = rows.filter(is_queue & is_among(rows["subscription"], [totals.subscription]))
+    tasks = sorted((task for task in _all_totals(own, named_by="task") if task.name), key=rank)
+    by_time = [("start", "ascending"), ("task", "ascending")]
+    late = own[_LATE].sort_by([("late", "descending"), *by_time])[:_LATE_MINUTES_MAX]
+    late_minutes = [
+        LateMinute(
+            task=row["task"],
+            start=max(row["start"], scope.since) / SECOND,
+            stop=max(row["stop"], scope.since) / SECOND,
+            late=row["late"],
+            is_ongoing=row["ongoing"] > 0,
+        )
+        for row in late.sort_by(by_time).to_pylist()
+    ]
+    periods = _bad_periods(own[_MISSED], scope)
+    return Details(periods=periods, tasks=tasks[:_TASKS_MAX], late_minutes=late_minutes)
+
+
+def _bad_periods(missed: pa.Table, scope: Scope) -> list[BadPeriod]:
+    """Missed waits that overlap form one period."""
+    missed = missed.sort_by("start")
+    reached = np.maximum.accumulate(integers(missed["stop"]))
+    begins_period = integers(missed["start"]) > np.roll(reached, 1)
+    periods = _MISSED.merged(with_columns(missed, step=begins_period.cumsum()))
+    periods = with_columns(periods, ongoing=integers(periods["ongoing"]) > 0)
+    worst_first = [(name, "descending") for name in ("ongoing", "missed", "longest")]
+    worst = periods.sort_by([*worst_first, ("start", "ascending")])[: aggregates.PERIODS_MAX]
+    return [
+        BadPeriod(
+            start=max(row["start"], scope.since) / SECOND,
+            # In an archive, the last time that all groups have reached can precede the span.
+            stop=max(row["stop"], scope.since) / SECOND,
+            missed=row["missed"],
+            longest_wait=row["longest"] / SECOND,
+            is_ongoing=row["ongoing"],
+        )
+        for row in worst.to_pylist()
+    ]
+
+
+def _all_totals(sums: Rollups, *, named_by: str) -> list[Totals]:
+    percentiles = _percentiles(sums[_BINS])
+    found = []
+    for row in sums[_COUNTS].to_pylist():
+        task = [row[name] for name in _TASK]
+        measured = {name: percentiles.get((*task, name), Percentiles()) for name in _MEASURES}
+        found.append(_totals(row[named_by], row, measured))
+    return found
+
+
+def _percentiles(bins: pa.Table) -> dict[tuple[str, ...], Percentiles]:
+    """By queue, subscription, task and measure."""
+    groups = bins.sort_by("bin").group_by([*_TASK, "measure"], use_threads=False)
+    histograms = groups.aggregate([("size", "list"), ("longest", "list")])
+    found = {}
+    for place, row in enumerate(histograms.select([*_TASK, "measure"]).to_pylist()):
+        counts = np.cumsum(histograms["size_list"][place].values)
+        longest = np.asarray(histograms["longest_list"][place].values)
+        seconds = longest[np.searchsorted(counts / counts[-1], [0.5, 0.99, 1])] / SECOND
+        task = [row[name] for name in _TASK]
+        found[*task, _MEASURES[row["measure"]]] = Percentiles(*seconds.tolist())
+    return found
+
+
+def _totals(name: str, row: Mapping[str, Any], measured: Mapping[str, Percentiles]) -> Totals:
+    return Totals(
+        name=name,
+        subscription=row["subscription"],
+        messages=row["messages"],
+        attempts=row["attempts"],
+        outcomes={outcome: row[f"outcome_{outcome}"] for outcome in _OUTCOMES},
+        given_back=row["given_back"],
+        failed=row["failed"],
+        failed_seconds=row["failed_micros"] / SECOND,
+        dead=row["dead"],
+        wait=measured["wait"],
+        in_flight=measured["flight"],
+        completion=measured["completion"],
+        late=row["late"],
+        met=row["met"],
+        missed=row["missed"],
+        waiting=row["waiting"],
+        oldest_waiting_seconds=row["oldest_waiting"] / SECOND if row["waiting"] else None,
+        removed=row["removed"],
+        retries=Retries(
+            attempts=row["retries"],
+            succeeded=row["retries_succeeded"],
+            failed=row["retries_failed"],
+            failed_seconds=row["retries_failed_micros"] / SECOND,
+        ),
+    )

@@ -1,0 +1,100 @@
+"""Measures periods against a span and an SLO.
+
+The table `waits` has a row for each time that a message waited in a subscription, with the attempt that
+followed if there was one. Its times are microseconds since 1970. An *earlier* attempt began before the
+analysis, and counts only in the timelines.
+
+Rules:
+
+1. Waits that ended in no delivery count too. Otherwise a subscription without consumers would have no
+   backlog, and would meet any SLO.
+2. A message that a consumer gives back goes on waiting, from `first_due`. That is routine with prefetching,
+   and would otherwise look like failures and retries, and cut a long wait into short ones that meet the SLO.
+   Only the backlog leaves out the time in the consumer's buffer, and uses `due`.
+"""
+
+from typing import Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raftq.spark.analysis import columns
+from raftq.spark.analysis.columns import coalesce, is_among, micros, only_where
+
+_COPIED: Final = (
+    *("subscription", "queue", "partition", "offset", "key", "error", "session", "delivery"),
+    *("is_first", "is_retry", "is_failed", "is_given_back"),
+)
+
+
+class Scope(NamedTuple):
+    """The span and the SLO of an analysis, in microseconds."""
+
+    since: int
+    until: int
+    complete_until: int
+    """A wait that has not ended is known to last only to this time."""
+    slo: int
+
+
+def waits_of(periods: pa.Table, scope: Scope) -> pa.Table:
+    """The table `waits` for some `pairing.PERIODS`. An unknown task is ""."""
+    outcome = periods["outcome"]
+    delivered = micros(periods["delivered_at"])
+    ended = micros(periods["ended_at"])
+    is_attempt = ~np.isnan(delivered)
+    # A message that was due before the source begins has waited at least since it was first seen.
+    due = coalesce(micros(periods["due_at"]), micros(periods["due_by"]))
+    first_due = np.fmin(micros(periods["first_due_at"]), due)
+    wait_end = coalesce(delivered, micros(periods["left_at"]))
+    # A delayed message that is not due yet, or was removed before it was, has not waited.
+    has_waited = due <= coalesce(wait_end, scope.until)
+    waited_until = coalesce(wait_end, np.maximum(due, scope.complete_until))
+    wait = only_where(has_waited, waited_until - first_due)
+    # Nobody wanted a message that its sender withdrew, or whose subscription was deleted.
+    is_withdrawn = is_among(periods["reason"], ["cancelled", "unsubscribed"])
+    is_acked = is_among(outcome, ["acked"])
+    is_dead = is_among(outcome, ["dead"])
+    is_open = is_among(outcome, ["open"])
+    has_raised = is_among(outcome, ["nacked"]) & np.asarray(periods["is_failed"], bool)
+    is_last = is_acked | (is_attempt & is_dead) | is_open | np.isnan(wait_end)
+    began = micros(periods["began_at"])
+    finished = only_where(is_last, coalesce(ended, scope.complete_until))
+    completion = np.maximum(ended - micros(periods["message_due_at"]), 0)
+    times = {
+        "began": began,
+        "due": due,
+        "first_due": first_due,
+        "wait_end": wait_end,
+        "delivered": delivered,
+        "ended": ended,
+        "finished": finished,
+        "wait": wait,
+        "flight": coalesce(ended, scope.until) - delivered,
+        "completion": only_where(is_acked, completion),
+    }
+    return columns.with_columns(
+        periods.select(_COPIED),
+        name=_names(periods),
+        task=periods["task"].fill_null(""),
+        outcome=pc.if_else(is_attempt, outcome, None),
+        is_attempt=is_attempt,
+        is_dead=is_dead,
+        is_open=is_open,
+        is_earlier=delivered < scope.since,
+        is_missed=(wait > scope.slo) & ~np.asarray(periods["is_given_back"], bool),
+        is_late=finished - began > scope.slo,
+        is_waiting=has_waited & np.isnan(wait_end),
+        is_removed=~is_attempt & has_waited & ~np.isnan(wait_end) & ~is_withdrawn,
+        is_handled=is_attempt & (is_acked | is_dead | has_raised),
+        **{name: columns.timestamps(values).cast(pa.int64()) for name, values in times.items()},
+    )
+
+
+def _names(periods: pa.Table) -> pa.ChunkedArray:
+    names = periods["queue_name"]
+    if not names.null_count:
+        return names
+    numbered = pc.binary_join_element_wise("#", periods["queue"].cast(pa.string()), "")
+    return pc.coalesce(names, numbered)

@@ -1,0 +1,299 @@
+"""`raftq analyze --tables`, tasks and completion times. Most tests run Spark's tasks in this process."""
+
+import asyncio
+import json
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, nullcontext
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+import pyarrow.parquet as pq
+from attempts_world import Workload, new_client, rare_cases
+from support.archive_workload import counted, save_both, write_store
+from support.archive_world import archive, archiver, intervals, work
+from support.server_world import World
+from support.small_segments import SMALL
+from typer.testing import CliRunner
+
+from raftq.archive.writer import Sizes
+from raftq.calls.format import Call, encode
+from raftq.cli.main import app
+from raftq.env.stores import open_store
+from raftq.errors import InvalidArgument
+from raftq.sim.backups.store import MemoryStore
+from raftq.spark.analysis import analyze as analyze_module
+from raftq.spark.analysis import excerpts, scans, shards, sources
+from raftq.spark.analysis.analyze import analyze
+from raftq.spark.analysis.error_groups import error_group
+from raftq.spark.analysis.history import read_history
+from raftq.spark.analysis.reading import read_periods
+from raftq.spark.analysis.saved_tables import SavedTables
+from raftq.spark.time_span import ALL_TIME
+
+FEW_ENTRIES = Sizes(interval_entries=9)
+
+
+@pytest.fixture(autouse=True)
+def _no_jvm(monkeypatch):
+    monkeypatch.setattr(analyze_module, "_own_session", lambda _: nullcontext())
+
+
+def run(source, **options):
+    """The report, and how many intervals it replayed."""
+    report = analyze(source, **options).to_map()
+    return report, report.pop("intervals_replayed")
+
+
+def files_in(directory):
+    return {path for path in directory.rglob("*") if path.is_file()}
+
+
+@pytest.fixture(scope="module")
+def varied(tmp_path_factory):
+    """Two groups with delays, redrives, moves, late subscriptions and undelivered messages."""
+    store = MemoryStore()
+
+    async def scenario(client):
+        await rare_cases(client, world)
+        await Workload(world, 1).run(client)
+        await archiver(world, store, sizes=Sizes(interval_entries=50)).run()
+
+    with World("n1", groups=2, seed=1) as world:
+        world.carry_out(scenario, seconds=3_000)
+    root = write_store(store, tmp_path_factory.mktemp("varied"))
+    return SimpleNamespace(root=root, end=intervals(store, 1)[-1].end.log_time / 1e6)
+
+
+@pytest.fixture(scope="module")
+def simple(tmp_path_factory):
+    """An encrypted archive, the same after more work and a prune, and another of the same cluster."""
+    store = MemoryStore()
+    copies = {}
+    with World("n1", groups=1) as world:
+        work(world, 10, partitions=1)
+        for name, destination, options in (
+            ("root", store, {"passphrase": "a long passphrase"}),
+            ("other", MemoryStore(), {}),
+            ("pruned", store, {"passphrase": "a long passphrase", "keep_for": 20}),
+        ):
+            work(world, 7)
+            archive(world, destination, sizes=FEW_ENTRIES, **options)
+            copies[name] = write_store(destination, tmp_path_factory.mktemp(name))
+            world.run(30)
+    return SimpleNamespace(**copies, kept={each.number for each in intervals(store, 1)})
+
+
+def test_tables_serve_any_span_queue_and_slo(varied, tmp_path):
+    _, replayed = run(varied.root, tables=tmp_path, queues="jobs")
+    assert replayed > 4
+    run(varied.root, tables=tmp_path, queues="delayed")
+    for options in (
+        {"slo": 0.5},
+        {"slo": 3, "since": varied.end - 40, "until": varied.end - 12, "queues": "jobs"},
+    ):
+        expected, _ = run(varied.root, **options)
+        report, replayed = run(varied.root, tables=tmp_path, **options)
+        assert report == expected
+        assert replayed <= 2, "only the newest interval of each group is open"
+
+
+def test_the_division_of_the_work_changes_nothing(varied, monkeypatch):
+    expected = run(varied.root, slo=3)
+    monkeypatch.setattr(excerpts, "_CHANGES_MAX", 7)
+    monkeypatch.setattr(shards, "_BLOCK_OFFSETS", 2)
+    monkeypatch.setattr(shards, "shard_count", lambda _: 5)
+    assert run(varied.root, slo=3) == expected
+
+
+def test_excerpts_give_the_periods_of_a_history(spark, varied):
+    options = scans.reader_options(varied.root, None, {})
+    [periods] = read_periods(None, options, ALL_TIME, ExitStack()).periods.collect()
+    with read_history(spark, varied.root) as history:
+        expected = history.periods.toArrow()
+    actual = periods.select(expected.column_names)
+    assert counted(actual.to_pylist()) == counted(expected.to_pylist())
+
+
+def test_spark_writes_tables_that_it_can_query(spark, simple, tmp_path, monkeypatch):
+    expected = run(simple.root)
+    monkeypatch.setattr(shards, "shard_count", lambda _: 2)
+    assert run(simple.root, tables=tmp_path, spark=spark) == expected
+    acks = spark.read.parquet(str(tmp_path / "events")).where("event = 'acked'")
+    messages = spark.read.parquet(str(tmp_path / "messages"))
+    assert 13 <= acks.join(messages, ["queue_name", "partition", "offset"]).count() <= 17
+
+
+def flip_a_bit(path, _other):
+    data = bytearray(path.read_bytes())
+    data[len(data) // 3] ^= 1
+    path.write_bytes(data)
+
+
+HARMS = {
+    "flipped": flip_a_bit,
+    "half": lambda path, _: path.write_bytes(path.read_bytes()[:100]),
+    "missing": lambda path, _: path.unlink(),
+    "of another interval": lambda path, other: shutil.copy(other, path),
+}
+
+
+@pytest.mark.parametrize("harm", HARMS)
+def test_a_harmed_interval_is_replayed_and_saved_again(simple, tmp_path, harm):
+    expected, _ = run(simple.root, tables=tmp_path)
+    _, unsealed = run(simple.root, tables=tmp_path)
+    for patterns in (
+        ["events/*"],
+        ["messages/*"],
+        ["*/*.sha256"],
+        ["ev*/*", "me*/*", "*/*.sha256"],
+    ):
+        for pattern in patterns:
+            HARMS[harm](*sorted(tmp_path.glob(pattern))[1:3])
+        assert run(simple.root, tables=tmp_path) == (expected, unsealed + 1)
+    assert run(simple.root, tables=tmp_path) == (expected, unsealed)
+
+
+def test_tables_of_another_version_are_replaced(simple, tmp_path, monkeypatch):
+    expected = run(simple.root, tables=tmp_path)
+    before = set(tmp_path.glob("*/*.parquet"))
+    monkeypatch.setattr(sources, "SavedTables", partial(SavedTables, version=0))
+    assert run(simple.root, tables=tmp_path) == expected
+    assert not before & files_in(tmp_path)
+
+
+def test_a_prune_deletes_only_the_tables_of_its_intervals(simple, tmp_path):
+    run(simple.other, tables=tmp_path)
+    foreign = files_in(tmp_path)
+    assert run(simple.root, tables=tmp_path) == run(simple.root)
+    oldest = min(set(tmp_path.glob("messages/*")) - foreign)
+    for name in ("notes.txt", "mine.parquet", f"{oldest.name}.bak", f"{oldest.stem}-copy.parquet"):
+        foreign.add(shutil.copy(oldest, oldest.with_name(name)))
+    shutil.copy(oldest, oldest.with_name(f".{oldest.stem}.k1ll3d.unfinished"))
+    assert run(simple.pruned, tables=tmp_path)[0] == run(simple.pruned)[0]
+    assert foreign <= files_in(tmp_path)
+    assert not oldest.exists()
+    numbers = {int(path.name.split("-")[3]) for path in files_in(tmp_path) - foreign if path.suffix}
+    assert numbers
+    assert numbers <= simple.kept
+
+
+def test_analyses_may_share_a_directory_even_across_a_prune(simple, tmp_path):
+    roots = [simple.root, simple.root, simple.pruned, simple.pruned]
+    with ThreadPoolExecutor(len(roots)) as threads:
+        reports = list(threads.map(lambda root: run(root, tables=tmp_path)[0], roots))
+    assert reports == [run(root)[0] for root in roots]
+
+
+def test_a_damaged_interval_is_a_gap_and_is_not_saved(simple, tmp_path):
+    root = shutil.copytree(simple.root, tmp_path / "archive")
+    damaged = intervals(open_store(root), 1)[2]
+    (root / damaged.chunks[0].name).write_bytes(b"altered")
+    for _ in range(2):
+        report, _ = run(root, tables=tmp_path / "tables")
+        assert len(report["gaps"]) == 1
+        assert report["queues"][0]["waiting"] == 0
+
+
+def test_tables_in_s3(simple, s3):
+    expected, replayed = run(simple.root, tables=s3)
+    result = CliRunner().invoke(app, ["analyze", str(simple.root), "--tables", s3, "--json"])
+    report = json.loads(result.stdout)
+    assert report.pop("intervals_replayed") <= 1 < replayed
+    assert report == expected
+    oldest = min(open_store(s3).names("events"))
+    run(simple.pruned, tables=s3)
+    assert oldest not in open_store(s3).names("events")
+
+
+def test_wrong_places_are_refused(simple, tmp_path, monkeypatch):
+    for source, tables, advice in (
+        (tmp_path, tmp_path, "needs a log archive"),
+        (simple.root, "hdfs://tables", "--tables takes a directory"),
+        (simple.root, __file__, "not a writable directory"),
+    ):
+        with pytest.raises(InvalidArgument, match=advice):
+            run(source, tables=tables)
+    monkeypatch.setattr(SavedTables, "prepare", lambda *_: None)
+    with pytest.raises(InvalidArgument, match="an executor does not see"):
+        run(simple.root, tables=tmp_path)
+    assert not files_in(tmp_path)
+
+
+def test_tasks_completion_pauses_and_logs(tmp_path):
+    celery = b'{"headers":{"task":"resize"},"delivery_info":{}}\n[]'
+    mail = encode(Call(task="mail", args=["private" * 500]))
+
+    async def scenario(client):
+        await client.create_queue("jobs", partitions=1)
+        await client.create_queue("log", partitions=1, retain="log")
+        await client.create_queue("secret", partitions=1, encrypted=True)
+        await client.send("log", b"x")
+        async with new_client(world, encryption_keys={"secret": bytes(32)}) as other:
+            await other.send("secret", mail)
+        async with new_client(world, compression="zstd") as other:
+            await other.send("jobs", mail, delay=5)
+        await asyncio.sleep(6)
+        await client.nack(await client.receive("jobs"), delay=4, reason="HTTP 429")
+        retried = await client.receive("jobs", wait=10)
+        await asyncio.sleep(2)
+        await client.ack(retried)
+        await client.send_many("jobs", [celery, b'\xff"task"', encode(Call(task="\ud800"))])
+        await client.update_queue("jobs", paused=True)
+        await asyncio.sleep(3)
+        await client.update_queue("jobs", paused=False)
+        await client.ack(await client.receive("jobs", max_messages=3))
+
+    with World("n1", groups=1) as world:
+        world.carry_out(scenario)
+        archive(world, store := MemoryStore(), sizes=Sizes(interval_entries=3))
+    report = analyze(write_store(store, tmp_path / "archive"), slo=5, tables=tmp_path / "tables")
+    queues = {each.totals.name: each for each in report.queues}
+    jobs = queues["jobs"]
+    completions = {task.name: round(task.completion.max) for task in jobs.details.tasks}
+    assert completions == {"mail": 7, "resize": 3, "\\ud800": 3}
+    assert (jobs.totals.messages, jobs.totals.late, jobs.totals.missed) == (4, 1, 0)
+    assert [round(stop - start) for start, stop in jobs.details.pauses] == [3]
+    assert [name for name, each in queues.items() if each.totals.is_log] == ["log"]
+    assert queues["secret"].details.tasks == []
+    assert "private" not in str(pq.read_table(tmp_path / "tables" / "messages").to_pylist())
+
+
+def test_a_compacted_log_has_the_keys_and_tasks_of_older_messages(tmp_path):
+    async def send(client):
+        await client.create_queue("old", partitions=1, audit_retention=0)
+        await client.send("old", encode(Call(task="mail")), key=b"k")
+
+    async def finish(client):
+        await client.lease("old", visibility_timeout=3_000)
+
+    with World("n1", groups=1, tuning=SMALL) as world:
+        world.carry_out(send)
+        work(world, 60, size=4_000, audit_retention=0)
+        world.run(20)
+        world.carry_out(finish)
+        world.run(1)
+        saved = save_both(world, MemoryStore(), tmp_path)
+    [old] = analyze(saved.directories, queues="old").queues
+    assert (old.details.keys[0].key, old.details.tasks[0].name) == (b"k", "mail")
+    assert sum(each.totals.messages for each in analyze(saved.directories).queues) < 60
+
+
+@pytest.mark.parametrize(
+    ("error", "group"),
+    [
+        ("HTTP 429 for order 500", "HTTP 429 for order #"),
+        ("HTTPError: HTTP Error 503: try in 120 s", "HTTPError: HTTP Error 503: try in # s"),
+        ("404 Client Error: for url /orders/404", "404 Client Error: for url /orders/#"),
+        ("Server error '502 Bad Gateway' for 7", "Server error '502 Bad Gateway' for #"),
+        ("status_code=500, status 5001", "status_code=500, status #"),
+        ("HTTP/1.1 500 from http://192.0.2.1:443", "HTTP/# 500 from http://#"),
+        ("order 404 not found", "order # not found"),
+    ],
+)
+def test_only_an_http_status_is_kept(error, group):
+    assert error_group(error) == group
