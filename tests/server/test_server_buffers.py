@@ -387,6 +387,7 @@ def with_full_memory(scene, scenario, *, through):
     def fill_memory(is_full):
         growth = responses.limit if is_full else -responses.limit
         responses.local_bytes += growth
+        responses.headroom.used += growth
         responses.changed()
 
     for name in set(world.names) - {through}:
@@ -437,11 +438,13 @@ def test_a_cancelled_receive_leaves_the_line_of_the_group_that_its_partition_mov
         client = world.connect(world.leader(caller.home))
         session = client.open_session(caller.home)
         responses.local_bytes += responses.limit
+        responses.headroom.used += responses.limit
         heard = client.ask_receive(session, caller.queue)
         world.until(lambda: responses.waiting)
         client.transport.writelines(client.wire.cancel(heard.stream))
         assert client.delivered(heard, seconds=0.5).deliveries == ()
         responses.local_bytes -= responses.limit
+        responses.headroom.used -= responses.limit
         responses.changed()
         assert bodies_of(client.receive(session, caller.queue)) == [b"moved"]
 

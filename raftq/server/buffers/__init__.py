@@ -18,7 +18,7 @@ from raftq.server.buffers.requests import RequestMemory
 from raftq.server.buffers.responses import ResponseMemory
 
 BUFFER_BYTES_DEFAULT: Final = 256 * MIB
-_BUFFER_BYTES_MIN: Final = 1 * MIB
+BUFFER_BYTES_MIN: Final = 1 * MIB
 _BUFFER_BYTES_MAX: Final = 1024 * 1024 * MIB
 
 
@@ -29,9 +29,9 @@ def read_buffer_memory(given: Size | None, container_bytes: int | None) -> int:
     """
     if given is None:
         quarter = BUFFER_BYTES_DEFAULT if container_bytes is None else container_bytes // 4
-        return max(min(quarter, BUFFER_BYTES_DEFAULT), _BUFFER_BYTES_MIN)
+        return max(min(quarter, BUFFER_BYTES_DEFAULT), BUFFER_BYTES_MIN)
     size = parse_size(given, "buffer_memory")
-    if not _BUFFER_BYTES_MIN <= size <= _BUFFER_BYTES_MAX:
+    if not BUFFER_BYTES_MIN <= size <= _BUFFER_BYTES_MAX:
         raise InvalidArgument(f"buffer_memory must be 1 MiB to 1 TiB, like 128MiB, not {given!r}")
     if container_bytes is not None and size >= container_bytes:
         raise InvalidArgument(

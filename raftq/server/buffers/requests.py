@@ -12,6 +12,8 @@ Rules:
 3. An unfinished request counts with the memory that it occupies, not with the length that it announces.
    Otherwise a few headers without bodies would take everything.
 4. An unfinished request that has stalled is refused when another needs its memory.
+5. A large request leaves as much free as it takes, up to a quarter. Otherwise slow uploads of the largest
+   messages would have every medium one refused.
 """
 
 from collections import OrderedDict
@@ -62,7 +64,8 @@ class RequestMemory:
         """Whether a request of this size would be admitted now."""
         if size <= SMALL_REQUEST_BYTES:
             return self._small_bytes + size <= self._small_limit
-        while self._large_bytes and self._large_bytes + size > self._large_limit:
+        needed = size + min(size, self._large_limit // 4)
+        while self._large_bytes and self._large_bytes + needed > self._large_limit:
             if not self._refuse_stalled_upload():
                 return False
         return True

@@ -289,6 +289,7 @@ class ReceiveDispatcher:
             # Its response cannot be made smaller. It goes first, because its deliveries are running.
             need = need._replace(least=need.wanted)
         on_turn = partial(self._memory_reserved, waiter)
+        waiter.request.queue = waiters.queue
         granted = waiter.request.reserve(need, on_turn, in_front=waiter.is_retry)
         if not granted:
             waiters.without_memory[waiter] = None

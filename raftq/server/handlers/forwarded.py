@@ -19,7 +19,7 @@ from raftq.ids import GroupId
 from raftq.machine import Buffer
 from raftq.queue.structures.message_bytes import SMALL_BATCH_BYTES
 from raftq.server.buffers.requests import SMALL_REQUEST_BYTES
-from raftq.server.buffers.responses import LINK_SHARE
+from raftq.server.buffers.responses import LINK_SHARE, Need
 from raftq.server.context import NodeContext
 from raftq.server.handlers.dispatch import NOTHING
 from raftq.server.routing.request import Request
@@ -51,6 +51,7 @@ class ForwardedReceives:
             max_messages=receive.max_messages,
             max_bytes=receive.max_bytes,
         )
+        request.queue = receive.queue
         granted = self._router.reserve(request, need)
         if not granted:
             if receive.wait_us and not request.is_answered:
@@ -123,12 +124,16 @@ def forward_read(router: Router, request: Request, read: reading.Read, group: Gr
         router.forward(request, group)
         return
     reserved = 0
+    body: Buffer = request.body
     if read.wait_us:
         request.free_memory()
     else:
         expected = max(min(read.max_bytes, LINK_SHARE.response_bytes_max), SMALL_BATCH_BYTES)
-        if not (reserved := router.reserve(request, remote_need(expected))):
+        need = Need(least=expected, wanted=expected, is_remote=True, may_try_small=True)
+        if not (reserved := router.reserve(request, need)):
             return
+        if reserved < expected:
+            body = b"".join(reading.encode_read(read._replace(max_bytes=reserved)))
 
     def answered(kind: int, parts: tuple[Buffer, ...]) -> None:
         error = decode_error(b"".join(parts)) if kind == FrameKind.ERROR else None
@@ -148,4 +153,4 @@ def forward_read(router: Router, request: Request, read: reading.Read, group: Gr
                 return
         request.answer(kind, *parts)
 
-    router.forward(request.attempt(request.body, answered), group)
+    router.forward(request.attempt(body, answered), group)

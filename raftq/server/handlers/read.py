@@ -63,6 +63,7 @@ class ReadHandler:
         key = (read.queue, read.partition)
         group = self._router.leading(group_id)
         request.group = group_id
+        request.queue = read.queue
         if self._router.awaiting_move.intercept(request, group, key):
             return
         if group is None:

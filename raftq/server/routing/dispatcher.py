@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from types import ModuleType
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Final, Generic, TypeVar, overload
 
 from raftq.errors import Busy
 from raftq.observability.logs import logger
@@ -28,7 +28,7 @@ from raftq.server.routing.eager import EagerTasks
 from raftq.server.routing.executors import route
 from raftq.server.routing.metadata_changes import ChangeFilter, MetadataWaiters
 from raftq.server.routing.request import Request
-from raftq.server.routing.response_sizes import read_need, remote_need
+from raftq.server.routing.response_sizes import read_need
 from raftq.server.routing.router import Router
 from raftq.server.routing.server_call import HandedOver, ServerCall, Shared
 from raftq.wire import cbor, errors
@@ -36,6 +36,11 @@ from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind
 
 _log = logger("raftq.server")
+
+_LOOKUPS: Final = frozenset(
+    each.name for each in (ops.READ_KEY, ops.DEAD_LETTERS, ops.GROUP_LETTERS, ops.LOG_FIND)
+)
+"""The operations that change nothing, and whose pages are usually almost empty."""
 
 _Fields = TypeVar("_Fields", bound=Mapping[str, object])
 _Reply = TypeVar("_Reply", bound=Mapping[str, object])
@@ -122,8 +127,10 @@ class OperationDispatcher:
             if check := getattr(handler, "check", None):
                 check(fields)
             if operation.page_bytes:
-                request.remote_need = partial(remote_need, operation.page_bytes)
+                request.queue = fields.get("queue", fields.get("name"))
+                request.remote_need = partial(_remote_page_need, operation)
             elif estimate := getattr(handler, "remote_need", None):
+                request.queue = fields["queue"]
                 request.remote_need = partial(estimate, call.context, fields)
             route(call, operation, fields)
             if operation.page_bytes and not call.router.reserve(
@@ -159,8 +166,13 @@ def _page_need(call: ServerCall, operation: ops.AnyOperation) -> Need:
     """A page has a fixed size, but holds at least one batch."""
     size = operation.page_bytes
     if operation.executor == "all group leaders":
-        return remote_need(size)
+        return _remote_page_need(operation)
     if operation.executor == "partition leader":
         partition = call.machine.partition_state(*call.partition)
         size = read_need(partition, start=0, max_bytes=size).wanted
-    return Need(least=size, wanted=size)
+    return Need(least=size, wanted=size, may_try_small=operation.name in _LOOKUPS)
+
+
+def _remote_page_need(operation: ops.AnyOperation) -> Need:
+    size = operation.page_bytes
+    return Need(least=size, wanted=size, is_remote=True, may_try_small=operation.name in _LOOKUPS)

@@ -1,14 +1,16 @@
 """One in-flight request, from a client connection or another node."""
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from raftq.errors import ConnectionFailed, InvalidArgument, RaftqError
 from raftq.host import Redirect
 from raftq.ids import GroupId
-from raftq.limits import MAX_ANSWER_BYTES
+from raftq.limits import KIB, MAX_ANSWER_BYTES
 from raftq.machine import Buffer
 from raftq.security.permissions import UNRESTRICTED
+from raftq.server.buffers.headroom import Loan
 from raftq.server.buffers.requests import RequestMemory, is_exempt
 from raftq.server.buffers.responses import Need, Recipient, Reservation
 from raftq.wire import cbor, errors
@@ -23,6 +25,9 @@ Response = tuple[int, tuple[Buffer, ...]]
 _STORED_KINDS: Final = frozenset({FrameKind.PUBLISH, FrameKind.COMMIT})
 """Even small ones count, because many may wait for a disk or a link."""
 
+_NEGLIGIBLE_BYTES: Final = KIB
+"""A relayed response up to this size keeps no loan. After an empty one, its parent may wait for long."""
+
 
 class Request:
     """A request, which must be answered exactly once."""
@@ -31,10 +36,12 @@ class Request:
         "_answer",
         "_body_bytes",
         "_body_memory",
+        "_loans",
         "body",
         "flush",
         "group",
         "has_nothing_skipped",
+        "has_outgrown_loan",
         "hops",
         "is_cancelled",
         "is_forwarded",
@@ -44,8 +51,11 @@ class Request:
         "knows_singles",
         "name_queues",
         "on_cancel",
+        "on_outgrown",
         "operation",
+        "parent",
         "principal",
+        "queue",
         "receives",
         "recipient",
         "remote_need",
@@ -88,6 +98,15 @@ class Request:
         self.recipient: Recipient | None = None
         """The connection or link that gets the response; None if it stays in this node."""
         self.reservation: Reservation | None = None
+        self.queue: int | str | None = None
+        """The id or name of the queue that its reservation counts for."""
+        self.parent: Request | None = None
+        """The request whose response will include this one's."""
+        self.on_outgrown: Callable[[], None] | None = None
+        """Repeats a request that has tried a small loan, if its response does not fit that."""
+        self.has_outgrown_loan = False
+        self._loans: tuple[Loan, ...] = ()
+        """The loans that go with its response."""
         self.remote_need: Callable[[], Need] | None = None
         """Estimates the response to a CONTROL request that must reserve before it is forwarded."""
         self._body_memory: RequestMemory | None = None
@@ -112,15 +131,36 @@ class Request:
                 f"the response has {size} bytes, above the frame limit of {MAX_ANSWER_BYTES}; ask for less"
             )
             kind, parts = FrameKind.ERROR, (errors.encode_error(error),)
+        if self.reservation is not None and self.reservation.loan is not None:
+            if self.on_outgrown is not None and size > self.response_room:
+                self.has_outgrown_loan = True
+                self.reservation.free()
+                self.on_outgrown()
+                return
+            self._loans += (self.reservation.hand_over_loan(),)
         answer, self._answer = self._answer, None
-        self.on_cancel = None
-        answer(kind, parts)
+        self.on_cancel = self.on_outgrown = None
+        if self._loans:
+            self._answer_on_loan(partial(answer, kind, parts), size)
+        else:
+            answer(kind, parts)
         # Free the memory last, so that whoever has taken the response has counted it by then.
         if self.reservation is not None:
             self.reservation.free()
             self.reservation = None
         if self._body_memory is not None:
             self._body_memory.free(self._body_bytes)
+
+    def _answer_on_loan(self, respond: Callable[[], None], size: int) -> None:
+        """Pass the loans on with the response, to the parent or to the write buffer."""
+        assert self.recipient is not None, "only a request with a recipient borrows"
+        if self.parent is not None and not self.parent.is_answered and size > _NEGLIGIBLE_BYTES:
+            self.parent._loans += self._loans  # noqa: SLF001
+            respond()
+            return
+        measured_before = self.recipient.measure()
+        respond()
+        self.recipient.keep_until_sent(self._loans, measured_before)
 
     def answer_map(self, values: Mapping[str, object]) -> None:
         """Respond to a CONTROL request, with an error if `values` cannot be encoded."""
@@ -217,7 +257,7 @@ class Request:
         if self.recipient is None:
             return need.wanted
         if self.reservation is None:
-            self.reservation = Reservation(self.recipient, self.cancel)
+            self.reservation = Reservation(self.recipient, self.cancel, self.user_id, self.queue)
         return self.reservation.take(need, on_turn, in_front=in_front)
 
     @property

@@ -67,7 +67,11 @@ class Router:
 
         0 means that the caller is done with the request: it waits for its turn and then starts over.
         """
-        granted = request.reserve(need, partial(self._start_over, request))
+        if request.has_outgrown_loan:
+            need = need._replace(may_try_small=False)
+        start_over = partial(self._start_over, request)
+        granted = request.reserve(need, start_over)
+        request.on_outgrown = start_over if 0 < granted < need.least else None
         if not granted:
             request.on_cancel = partial(request.fail, self._context.buffers.responses.abandoned())
             if request.is_cancelled:

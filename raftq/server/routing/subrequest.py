@@ -21,6 +21,7 @@ class Subrequest:
             self.request.user_id, self.request.principal = parent.user_id, parent.principal
             self.request.name_queues = parent.name_queues
             self.request.recipient = parent.recipient
+            self.request.parent = parent
             # Otherwise this request could wait for memory that its own parent holds.
             parent.free_memory()
             if kind in {FrameKind.RECEIVE, FrameKind.CONTROL}:  # These may wait for memory.

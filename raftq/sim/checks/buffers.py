@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftq.limits import SECOND
+from raftq.queue.structures.message_bytes import SMALL_BATCH_BYTES
 from raftq.server import Node
 from raftq.server.buffers import Buffers
 from raftq.server.buffers.requests import SMALL_REQUEST_BYTES, is_exempt
@@ -140,8 +141,7 @@ class BufferRules:
         waiting: dict[Reservation, None] = {}
         for server in self._servers.values():
             self._budgets[server.context.buffers] = None
-            for recipient in server.context.buffers.responses._line:
-                waiting.update(recipient.waiting)
+            waiting.update(dict.fromkeys(server.context.buffers.responses._line.places))
         for reservation in waiting:
             if reservation not in self._waiting:
                 self._counters[WAITS if reservation.recipient.is_client else LINK_WAITS] += 1
@@ -164,12 +164,15 @@ class BufferRules:
     def _response_bound(self, limit: int) -> int:
         """A request fits if it is the only one that its node serves, whatever other nodes serve for it.
 
-        Those hold half of the memory, or what a single one needs. A response may exceed its reservation
-        by a quarter.
+        Those hold half of the pool, or what a single one needs. The headroom may lend one small response
+        too many. A response may exceed its reservation by a quarter.
         """
-        local = max(limit, self._largest_response)
-        remote = max(limit // 2, self._largest_response)
-        reserved = limit if 2 * self._largest_response <= limit else local + remote
+        headroom = limit // 4
+        pool = limit - headroom
+        local = max(pool, self._largest_response)
+        remote = max(pool // 2, self._largest_response)
+        reserved = pool if 2 * self._largest_response <= pool else local + remote
+        reserved += headroom + SMALL_BATCH_BYTES
         return reserved * 5 // 4
 
     def _check_requests(self, name: str) -> None:
@@ -210,6 +213,7 @@ class BufferRules:
                 "local response bytes": budget.responses.local_bytes,
                 "remote response bytes": budget.responses.remote_bytes,
                 "standing response bytes": budget.responses.standing_bytes,
+                "borrowed response bytes": budget.responses.headroom.used,
                 "waiting requests": budget.responses.waiting,
             }
             if left := [f"{count} {what}" for what, count in counts.items() if count]:

@@ -10,6 +10,8 @@ Rules
 2. Without faults, a message reaches the healthy client right after its delivery. Otherwise its visibility
    timeout has been running while the receive waited for memory.
 3. No request of a hog fails with an internal error or a protocol error.
+4. Hogs are allowed no time at all from small receives and reads on another queue, with any budget that
+   `--buffer-memory` accepts.
 """
 
 import asyncio
@@ -26,6 +28,7 @@ from raftq.ids import GroupId, Offset, Partition, QueueId, SessionId
 from raftq.limits import KIB, MIB, SECOND
 from raftq.queue.replies import Delivered
 from raftq.raft.entry import Entry
+from raftq.server.buffers import BUFFER_BYTES_MIN
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.workloads.probes import CallTimer
@@ -43,6 +46,8 @@ BACKLOG: Final = "backlog"
 """Hogs read and receive its messages again and again, and never acknowledge them."""
 PARCELS: Final = "parcels"
 """The healthy client sends to it and consumes it. Hogs send to it too."""
+NOTES: Final = "notes"
+"""It has only small messages, and hogs leave it alone."""
 
 STALLED: Final = "stalled clients"
 DEAF: Final = "deaf clients"
@@ -84,7 +89,7 @@ class HogLoad(SideLoad):
     """The hogs, of these `kinds`, share one host. `stall_seconds` are the lengths of their stalls."""
 
     name = "hogs"
-    queues = (BACKLOG, PARCELS)
+    queues = (BACKLOG, PARCELS, NOTES)
 
     def __init__(
         self,
@@ -111,7 +116,7 @@ class HogLoad(SideLoad):
     async def start(self) -> None:
         await self._process.spawn(self._create_queues())
         self.timer.start()
-        for turn in (self._send_parcel, self._receive_parcels, self._read_backlog):
+        for turn in (self._send_parcel, self._receive_parcels, self._read_backlog, self._pass_note):
             self._spawn(self._process, self._repeat(turn, _TURN_SECONDS_MAX))
         self._hog_process.spawn(self._send_packs())
 
@@ -124,6 +129,7 @@ class HogLoad(SideLoad):
         backlog = await create(BACKLOG, partitions=1, max_message_bytes=_MESSAGE_BYTES_MAX)
         self._ids[BACKLOG] = QueueId(backlog.id)
         self._ids[PARCELS] = QueueId((await create(PARCELS, partitions=2, visibility_timeout=1)).id)
+        await create(NOTES, partitions=1, max_message_bytes=KIB)
         self._home = GroupId((await self._client.describe_queue(BACKLOG)).partitions[0].group)
         for _ in range(_MESSAGES):
             await self._client.send(BACKLOG, bytes(self._choose.choice(_MESSAGE_BYTES)))
@@ -169,6 +175,19 @@ class HogLoad(SideLoad):
         count = await self.timer.timed("read", count_messages, needs_memory=True)
         if count < _MESSAGES:
             raise ViolationError(f"a reader got {count} of the backlog's {_MESSAGES} messages")
+
+    async def _pass_note(self) -> None:
+        async def read_first() -> None:
+            async with self._client.reader(NOTES, follow=False) as reader:
+                await anext(reader, None)
+
+        budgets = [server.context.config.buffer_bytes for server in self._cluster.servers.values()]
+        may_wait = min(budgets, default=0) < BUFFER_BYTES_MIN
+        await self.timer.timed("send", partial(self._client.send, NOTES, b"note"))
+        await self.timer.timed("small read", read_first, needs_memory=may_wait)
+        receive = partial(self._client.receive, NOTES, wait=self._choose.choice((0, 0.1)))
+        if messages := await self.timer.timed("small receive", receive, needs_memory=may_wait):
+            await self.timer.timed("ack", partial(self._client.ack, messages))
 
     # --- The hogs ------------------------------------------------------------------------------
 

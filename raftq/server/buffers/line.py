@@ -1,0 +1,80 @@
+"""The order in which waiting requests get memory.
+
+Users take turns. A user's turns go to its accounts in rotation, and an account's to its connections. So
+more connections give a queue no more turns, and more queues give a user no more.
+"""
+
+from collections import OrderedDict
+from collections.abc import Hashable, Iterator
+from typing import Generic, NamedTuple, TypeVar
+
+_Waiter = TypeVar("_Waiter")
+
+
+class Account(NamedTuple):
+    """One user's small responses from one queue, or its other responses from that queue."""
+
+    user_id: int
+    queue: Hashable
+    is_small: bool
+
+
+class Line(Generic[_Waiter]):
+    """The waiters, by user, account and connection."""
+
+    def __init__(self) -> None:
+        self._users = OrderedDict[int, OrderedDict[Account, None]]()
+        self._accounts: dict[Account, OrderedDict[Hashable, OrderedDict[_Waiter, None]]] = {}
+        self.places: dict[_Waiter, tuple[Account, Hashable]] = {}
+        """The account and the connection of each waiter."""
+
+    def has(self, account: Account, connection: Hashable) -> bool:
+        return connection in self._accounts.get(account, ())
+
+    def accounts(self) -> Iterator[Account]:
+        """The accounts that have waiters, beginning with the one whose turn it is."""
+        for accounts in self._users.values():
+            yield from accounts
+
+    def heads(self, account: Account) -> Iterator[_Waiter]:
+        """The first waiter of each of the account's connections, in the order of their turns."""
+        if account in self._accounts:
+            for waiters in self._accounts[account].values():
+                yield next(iter(waiters))
+
+    def add(
+        self, waiter: _Waiter, account: Account, connection: Hashable, *, in_front: bool
+    ) -> None:
+        """`in_front` passes only the waiters of the same account."""
+        self.places[waiter] = account, connection
+        self._users.setdefault(account.user_id, OrderedDict()).setdefault(account)
+        connections = self._accounts.setdefault(account, OrderedDict())
+        connections.setdefault(connection, OrderedDict())[waiter] = None
+        if in_front:
+            connections[connection].move_to_end(waiter, last=False)
+            connections.move_to_end(connection, last=False)
+
+    def end_turn(self, waiter: _Waiter) -> None:
+        """Send the waiter's user, account and connection to the back."""
+        account, _ = self.places[waiter]
+        self._users.move_to_end(account.user_id)
+        self._users[account.user_id].move_to_end(account)
+        self.end_turn_of_connection(waiter)
+
+    def end_turn_of_connection(self, waiter: _Waiter) -> None:
+        account, connection = self.places[waiter]
+        self._accounts[account].move_to_end(connection)
+
+    def remove(self, waiter: _Waiter) -> None:
+        if waiter not in self.places:
+            return
+        account, connection = self.places.pop(waiter)
+        connections = self._accounts[account]
+        del connections[connection][waiter]
+        if not connections[connection]:
+            del connections[connection]
+        if not connections:
+            del self._accounts[account]
+            del self._users[account.user_id][account]
+        if not self._users[account.user_id]:
+            del self._users[account.user_id]
