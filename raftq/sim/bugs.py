@@ -395,12 +395,10 @@ def _copying(workload: str, action: str, *mishaps: str) -> Plan:
     return _light(seconds=12, faults=0, crossing=Crossing(workload, action, mishaps, pace=1.5))
 
 
-def _hogging(kind: str, *, nodes: int = 1, seconds: int = 20) -> Plan:
+def _hogging(kind: str, *, nodes: int = 1, seconds: int = 20, budget: int = 256 * KIB) -> Plan:
     """A run without faults, with a small budget for buffers and hogs of one kind that outlast it."""
     hogs = partial(HogLoad, kinds=(kind,), stall_seconds=(seconds,))
-    return _light(
-        nodes=nodes, groups=1, seconds=seconds, faults=0, buffer_bytes=256 * KIB, hogs=hogs
-    )
+    return _light(nodes=nodes, groups=1, seconds=seconds, faults=0, buffer_bytes=budget, hogs=hogs)
 
 
 # The violations that several bugs are expected to cause.
@@ -526,6 +524,7 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     ),
     "no-tunnels": Bug(FailoverPlan(("cut_link",) * 2), _SLOW_FAILOVER),
     "fixed-silence-limit": Bug(Conditions.parse("groups=1 client_round_trip=700ms"), _LATE_CALL),
+    "small-response-waits": Bug(_hogging(SLOW, budget=1024 * KIB), "small " + _SLOW_FAILOVER),
     "upload-not-reported": Bug(
         Conditions.parse("groups=1 client_mbit=4 message=400KB"), _LATE_CALL
     ),

@@ -58,12 +58,12 @@ class Scene:
         read = reading.Read(self.queue["id"], 0, offset, max_bytes, wait_us)
         return client.ask(FrameKind.READ, *reading.encode_read(read))
 
-    def stall(self, count, name=None):
+    def stall(self, count, name=None, reads=4):
         """Clients that ask for the backlog and read nothing."""
         clients = [self.world.connect(name or self.leader) for _ in range(count)]
         for client in clients:
             client.transport.pause_reading()
-            for _ in range(4):
+            for _ in range(reads):
                 self.ask_read(client)
         return clients
 
@@ -505,6 +505,71 @@ def test_a_page_of_dead_letters_is_not_read_from_every_partition(monkeypatch):
         world.carry_out(scenario)
 
 
+# --- Neighbors ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("message_bytes", [10 * KIB, MESSAGE, 3 * MIB])
+@pytest.mark.parametrize(
+    ("slow_at", "quiet_at"),
+    [("leader", "leader"), ("leader", "follower"), ("follower", "follower")],
+)
+def test_a_quiet_queue_does_not_wait_for_slow_clients(slow_at, quiet_at, message_bytes):
+    async def prepare(client):
+        await client.create_queue("jobs", partitions=1, delivery_limit=1)
+        await client.create_queue("events", retain="log", partitions=1, index_keys=True)
+        await client.send("events", b"event", key=b"k")
+
+    async def scenario(client):
+        await client.describe_queue("jobs")
+        async with asyncio.timeout(1):
+            for body in (b"job", bytes(90 * KIB)):
+                await client.send("jobs", body)
+                async with client.reader("jobs", follow=False) as reader:
+                    assert [each.body async for each in reader][-1] == body
+                (message,) = await client.receive("jobs", wait=1)
+                assert message.body == body
+                if body == b"job":
+                    await client.nack([message])
+                    assert len(await client.dead_letters("jobs")) == 1
+                    await client.send("jobs", body)
+                    assert len(await client.lease("jobs")) == 1
+            assert [each.body for each in (await client.read_key("events", b"k")).messages] == [
+                b"event"
+            ]
+        assert scene.buffers(getattr(scene, slow_at)).responses.waiting
+
+    with World(groups=1, buffer_bytes=2 * BUDGET) as world:
+        scene = Scene(world, max_message_bytes=4 * MIB)
+        scene.bodies = [bytes(message_bytes)] * max(MESSAGE // message_bytes, 1)
+        scene.fill()
+        world.carry_out(prepare)
+        scene.stall(60, getattr(scene, slow_at), reads=12)
+        world.run(0.5)
+        world.fabric.partition(["client"], sorted(set(world.names) - {getattr(scene, quiet_at)}))
+        world.carry_out(scenario)
+        scene.until(lambda: True)
+        assert max(scene.peaks.values()) <= BUDGET
+
+
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_a_key_read_that_outgrows_its_loan_waits_for_its_turn(three, through):
+    responses = three.buffers(getattr(three, through)).responses
+
+    async def scenario(client, _fill_memory):
+        await client.create_queue("events", retain="log", partitions=1, index_keys=True)
+        await client.send("events", three.bodies[1], key=b"k")
+        responses.local_bytes += HALF
+        read = asyncio.ensure_future(client.read_key("events", b"k"))
+        await asyncio.sleep(0.5)
+        assert (responses.waiting, responses.headroom.used) == (1, 0)
+        responses.local_bytes -= HALF
+        responses.changed()
+        assert [each.body for each in (await read).messages] == three.bodies[1:2]
+
+    with_full_memory(three, scenario, through=getattr(three, through))
+    three.assert_bounded_and_freed()
+
+
 # --- Requests -----------------------------------------------------------------------------------
 
 
@@ -541,6 +606,14 @@ def test_small_sends_that_wait_for_the_disk_take_only_their_quarter(one):
     with pytest.raises(Busy, match="buffer memory"):
         one.admin.reply(sends[-1])
     one.assert_bounded_and_freed()
+
+
+def test_slow_uploads_of_large_messages_leave_room_for_a_medium_one(one):
+    for _ in range(4):
+        begin_upload(one, one.world.connect(), 500 * KIB, sent=499 * KIB)
+        one.world.run(0.1)
+    assert one.buffers().requests.refused
+    assert one.admin.publish(one.queue, [bytes(MESSAGE)]).base_offset == 0
 
 
 def test_headers_without_bodies_take_no_memory_from_others(one):

@@ -112,6 +112,8 @@ class ResponseMemory:
         self._line = Line["Reservation"]()
         self._is_full = False
         """The request whose turn it is does not fit, so new requests must line up behind it."""
+        self._is_remote_half_full = False
+        """The same, among the requests that other nodes serve."""
         self._is_line_scheduled = False
         self._sending: dict[Recipient, None] = {}
         """The recipients that have unsent responses."""
@@ -152,6 +154,8 @@ class ResponseMemory:
         """The bytes that a new request may reserve; 0 if it must wait."""
         if self._is_full or recipient.waiting or not self._is_within_share(recipient, need):
             return 0
+        if need.is_remote and not self._is_within_remote_half(need):
+            return 0
         return self._grant(recipient, need)
 
     def _share_of(self, recipient: "Recipient") -> int:
@@ -160,10 +164,12 @@ class ResponseMemory:
         return self.limit // recipient.share.parts_when_short
 
     def _is_within_share(self, recipient: "Recipient", need: Need) -> bool:
-        has_other_remote = need.is_remote and self.remote_bytes > 0
-        if has_other_remote and self.remote_bytes + need.least > self._pool_limit // 2:
-            return False
         return not recipient.held or recipient.held + need.least <= self._share_of(recipient)
+
+    def _is_within_remote_half(self, need: Need) -> bool:
+        if self._is_remote_half_full:
+            return False
+        return not self.remote_bytes or self.remote_bytes + need.least <= self._pool_limit // 2
 
     def _grant(self, recipient: "Recipient", need: Need) -> int:
         """The bytes for a request whose turn it is; 0 if not even its least need fits."""
@@ -210,13 +216,14 @@ class ResponseMemory:
 
     def changed(self) -> None:
         """Serve the line in a later callback, because the caller may be in the middle of a handler."""
-        if (self._line.places or self._is_full) and not self._is_line_scheduled:
+        is_stopped = self._is_full or self._is_remote_half_full
+        if (self._line.places or is_stopped) and not self._is_line_scheduled:
             self._is_line_scheduled = True
             self._loop.call_soon(self._serve_line)
 
     def _serve_line(self) -> None:
         self._is_line_scheduled = False
-        self._is_full = False
+        self._is_full = self._is_remote_half_full = False
         while (reservation := self._next_turn()) is not None:
             granted = self._grant(reservation.recipient, reservation.need)
             if not granted:
@@ -228,14 +235,17 @@ class ResponseMemory:
             self._lend_to_waiting(account)
 
     def _next_turn(self) -> "Reservation | None":
-        """The first request in line that is within its recipient's share."""
+        """The first request in line that rules 1 and 3 allow."""
         for account in self._line.accounts():
             for reservation in self._line.heads(account):
                 recipient = reservation.recipient
                 first = recipient.next_in_share or reservation
-                if self._is_within_share(recipient, first.need):
+                if not self._is_within_share(recipient, first.need):
+                    recipient.next_in_share = first
+                elif first.need.is_remote and not self._is_within_remote_half(first.need):
+                    self._is_remote_half_full = True
+                else:
                     return first
-                recipient.next_in_share = first
         return None
 
     def _lend_to_waiting(self, account: Account) -> None:
@@ -443,7 +453,7 @@ class Reservation:
         """
         if self.size and need.is_remote == self.need.is_remote:
             if self.loan is None:
-                self._count(max(need.least - self.size, 0))
+                self._count(max(need.least_loan - self.size, 0))
             if self.size >= need.least_loan:
                 return self.size
         if self.size or self._on_turn is not None:

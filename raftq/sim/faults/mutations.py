@@ -59,6 +59,7 @@ from raftq.raft.messages import Append, AppendReply, Heartbeat
 from raftq.raft.persistence import Persistence
 from raftq.raft.replica import Replica
 from raftq.server.access.guard import Guard
+from raftq.server.buffers.headroom import Headroom
 from raftq.server.buffers.responses import Recipient, Reservation, ResponseMemory
 from raftq.server.controller.partition_moves import PartitionMover
 from raftq.server.handlers import transaction
@@ -609,6 +610,8 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "stalled_client_kept": [Wrap(ResponseMemory, "_disconnect_stalled", _returns(None))],
     # Every client with unsent responses passes for a stalled one.
     "slow_client_dropped": [Wrap(Recipient, "has_stalled", lambda _, it: it.is_client)],
+    # Small responses wait in line behind bulk ones.
+    "small_response_waits": [Wrap(Headroom, "lend", _returns(None))],
     # A request counts only once it is complete.
     "upload_not_counted": [Wrap(ClientConnection, "_count_upload", _returns(None))],
     # Log truncation also drops messages that are still needed.
