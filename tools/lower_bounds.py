@@ -43,10 +43,11 @@ FORMAT_TESTS = (
 """The tests that depend most on what msgspec, cbor2, botocore, urllib3 and Django return and raise."""
 
 SPARK_TEST = "tests/spark/test_spark_pipeline.py::test_a_submitted_job_at_a_site"
-SPARK_FAULTS_TEST = (
-    "tests/spark/test_spark_pipeline.py::test_a_standalone_cluster_that_loses_a_task_and_a_leader"
+SPARK_FAULTS_TESTS = (
+    "tests/spark/test_spark_pipeline.py::test_a_standalone_cluster_that_loses_a_task_and_a_leader",
+    "tests/spark/test_spark_pipeline.py::test_a_lost_executor_changes_no_result",
 )
-"""Too slow for CI. It runs with the pinned Spark."""
+"""Too slow for CI. They run with the pinned Spark."""
 
 RENDER_ALL_HELP = """
 import typer.main, typer.testing
@@ -159,7 +160,7 @@ def run_spark_test(directory: Path, extra: list[str]) -> None:
     run(*PIP, "install", "--no-deps", "--no-compile", "--target", directory, pin)
     pytest = (sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "soak")
     run("env", f"PYTHONPATH={directory}", *pytest, ROOT / SPARK_TEST)
-    run(*pytest, ROOT / SPARK_FAULTS_TEST)
+    run(*pytest, *(ROOT / test for test in SPARK_FAULTS_TESTS))
 
 
 def main() -> None:

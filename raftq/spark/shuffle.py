@@ -13,25 +13,29 @@ so it adds one *result row*, which is told from a block by its negative a:
     result row   -1    number of items   0     the task's result, or its RaftqError
 
 An error travels as data because Spark would wrap a raised one, and the caller could not catch it by type.
+
+When an executor is lost, Spark runs its functions again for their blocks, and nobody sees the new results.
+A function whose input has changed or gone would then leave items out unnoticed. So each row has the number
+of its function in the column `sender`, and `reduce` checks that as many items arrive as each had sent.
 """
 
 import pickle
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial, reduce
 from itertools import groupby
-from operator import attrgetter
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import pyarrow as pa
 
-from raftq.errors import RaftqError
+from raftq.errors import Busy, RaftqError
 from raftq.spark.sorted_blocks import Block, Key, SortedBlocks
 from raftq.spark.tasks import Tasks, task_errors, task_frame
 
 if TYPE_CHECKING:
     from pyspark import StorageLevel
-    from pyspark.sql import DataFrame
+    from pyspark.sql import DataFrame, SparkSession
 
 __all__ = ["Key", "Output", "Shuffle"]
 
@@ -39,8 +43,10 @@ Result = TypeVar("Result")
 _Reducer = Callable[[Iterable[tuple[Key, list[Any]]]], Result]
 
 _KEY_COLUMNS: Final = ("a", "b", "c")
-_COLUMNS: Final = "a long, b long, c long, data binary"
-_SCHEMA: Final = pa.schema([*((name, pa.int64()) for name in _KEY_COLUMNS), ("data", pa.binary())])
+_COLUMNS: Final = "a long, b long, c long, sender long, data binary"
+_SCHEMA: Final = pa.schema(
+    [*((name, pa.int64()) for name in (*_KEY_COLUMNS, "sender")), ("data", pa.binary())]
+)
 _IS_BLOCK: Final = "a >= 0"
 _IS_RESULT_ROW: Final = "a < 0"
 _ITEMS_UNPACKED: Final = 20_000
@@ -81,19 +87,37 @@ class Shuffle:
         """The rows, if there is a session."""
         self._blocks = SortedBlocks()
         """The blocks, if there is none."""
-        self._item_count = 0
+        self._senders = 0
+        self._sent: dict[int, int] = {}
+        """The number of items of each function that ran with a session, unless it has been replaced."""
+        self._substitutes: dict[int, Callable[[Output], object]] = {}
 
-    def map(self, work: Sequence[Callable[[Output], Result]]) -> list[Result]:
-        """Run each function as a task. A RaftqError in one is raised here with its type."""
+    def map(
+        self,
+        work: Sequence[Callable[[Output], Result]],
+        substitutes: Mapping[int, Callable[[Output], object]] | None = None,
+    ) -> list[Result]:
+        """Run each function as a task. A RaftqError in one is raised here with its type.
+
+        `substitutes` are by position in `work`. One runs in this process if the items of its function were
+        lost with an executor, and another executor did not yield them again.
+        """
         if self._spark is None or not work:
             return list(map(self.map_here, work))
-        tasks = [partial(_map_task, function) for function in work]
+        senders = self._new_senders(len(work))
+        for position, substitute in (substitutes or {}).items():
+            self._substitutes[senders[position]] = substitute
+        tasks = [partial(_map_task, *numbered) for numbered in zip(senders, work, strict=True)]
         frame = task_frame(self._spark, tasks, _COLUMNS)
         # Without `persist`, `reduce` would make Spark run every task a second time.
         self._frames.append(frame.persist(_disk_only()))
         result_rows = frame.where(_IS_RESULT_ROW).collect()
-        self._item_count += sum(row.b for row in result_rows)
+        self._sent |= {row.sender: row.b for row in result_rows}
         return _results(result_rows)
+
+    def _new_senders(self, count: int) -> range:
+        self._senders += count
+        return range(self._senders - count, self._senders)
 
     def stream(self, work: Iterable[Callable[[Output], Result]]) -> Iterator[Result]:
         """Do what `map` does, but for a few functions at a time, so that few results are in memory."""
@@ -101,34 +125,55 @@ class Shuffle:
             yield from self.map(window)
 
     def map_here(self, work: Callable[[Output], Result]) -> Result:
-        """Run a function in this process. With a session, its items join those on the executors."""
+        """Run a function in this process. With a session, its items join those of the executors."""
         output = Output()
         with task_errors():
             result = work(output)
-        self._item_count += output.count
         if self._spark is None:
             self._blocks.extend(output.pack())
         elif output.count:
-            table = pa.Table.from_batches([_record_batch(output.pack())])
-            frame = self._spark.createDataFrame(table)
-            # The checkpoint moves the rows to the executors, so that the driver need not keep them.
-            self._frames.append(frame.localCheckpoint(storageLevel=_disk_only()))
+            [sender] = self._new_senders(1)
+            self._sent[sender] = output.count
+            self._frames.append(_kept_by_driver(self._spark, _record_batch(sender, output.pack())))
         return result
 
     def reduce(self, work: _Reducer[Result], tasks_min: int = 1) -> list[Result]:
-        """Call `work` in each of several tasks, with some of the keys, ascending, and all of their items."""
+        """Call `work` in each of several tasks, with some of the keys, ascending, and all of their items.
+
+        Raises: Busy if items were lost with an executor, and their input has changed since.
+        """
         if not self._frames:
-            return [work(_grouped(self._blocks))]
+            return [work(_grouped((block.key, _loads(block.data)) for block in self._blocks))]
+        while True:
+            result_rows = self._reduce_on_spark(work, tasks_min)
+            arrived = Counter[int]()
+            for row in result_rows:
+                arrived.update(_loads(row.arrived))
+            changed = [sender for sender, count in self._sent.items() if arrived[sender] != count]
+            if not changed:
+                return _results(result_rows)
+            for sender in changed:
+                self._replace(sender)
+
+    def _reduce_on_spark(self, work: _Reducer[Result], tasks_min: int) -> list[Any]:
         rows = reduce(lambda one, other: one.union(other), self._frames)
-        task_count = max(tasks_min, 1 + self._item_count // _ITEMS_PER_TASK)
+        if replaced := [sender for sender in range(self._senders) if sender not in self._sent]:
+            rows = rows.where(~rows["sender"].isin(replaced))
+        task_count = max(tasks_min, 1 + sum(self._sent.values()) // _ITEMS_PER_TASK)
         spread = rows.where(_IS_BLOCK).repartition(task_count, *_KEY_COLUMNS)
+        # Without the sender, the order of a key's items would depend on which executor has which.
+        in_order = spread.sortWithinPartitions(*_KEY_COLUMNS, "sender")
+        task = partial(_reduce_task, work)
+        return in_order.mapInArrow(task, "data binary, arrived binary").collect()
 
-        def reduce_task(batches: Any) -> Any:
-            groups = _grouped(_blocks_in(batches))
-            yield pa.record_batch({"data": [_pickled_outcome(partial(work, groups))]})
-
-        in_order = spread.sortWithinPartitions(*_KEY_COLUMNS)
-        return _results(in_order.mapInArrow(reduce_task, "data binary").collect())
+    def _replace(self, sender: int) -> None:
+        if sender not in self._substitutes:
+            raise Busy(
+                "an executor was lost, and what it had read has since changed or become unreadable; "
+                "try again. Audit a running cluster with --url, so that its nodes keep their files"
+            )
+        del self._sent[sender]
+        self.map_here(self._substitutes.pop(sender))
 
     def close(self) -> None:
         self._blocks.close()
@@ -142,27 +187,49 @@ def _disk_only() -> "StorageLevel":
     return StorageLevel.DISK_ONLY
 
 
+def _kept_by_driver(spark: "SparkSession", rows: pa.RecordBatch) -> "DataFrame":
+    """Rows that outlive any executor, because no task could compute them again."""
+    if not hasattr(spark, "sparkContext"):
+        # Spark Connect stores a large table on its server, but sends a function with each query.
+        return spark.createDataFrame(pa.Table.from_batches([rows]))
+    # Spark broadcasts a large function, which can spill to disk. A table would stay in the driver's heap.
+    return task_frame(spark, [lambda: iter([rows])], _COLUMNS)
+
+
 def _loads(data: bytes) -> Any:
     return pickle.loads(data)  # noqa: S301 - from our tasks.
 
 
-def _record_batch(blocks: Sequence[Block]) -> pa.RecordBatch:
-    rows = [(*block.key, block.data) for block in blocks]
+def _record_batch(sender: int, blocks: Sequence[Block]) -> pa.RecordBatch:
+    rows = [(*block.key, sender, block.data) for block in blocks]
     columns = [list(column) for column in zip(*rows, strict=True)]
     return pa.record_batch(columns, schema=_SCHEMA)
 
 
-def _blocks_in(batches: Iterable[pa.RecordBatch]) -> Iterator[Block]:
-    for batch in batches:
-        for row in batch.to_pylist():
-            yield Block(key=(row["a"], row["b"], row["c"]), data=row["data"])
+def _reduce_task(
+    work: _Reducer[object], batches: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    arrived = Counter[int]()
+
+    def unpack() -> Iterator[tuple[Key, list[Any]]]:
+        for batch in batches:
+            for row in batch.to_pylist():
+                items = _loads(row["data"])
+                arrived[row["sender"]] += len(items)
+                yield (row["a"], row["b"], row["c"]), items
+
+    blocks = unpack()
+    outcome = _pickled_outcome(partial(work, _grouped(blocks)))
+    for _ in blocks:  # Those that `work` has not read count too.
+        pass
+    yield pa.record_batch({"data": [outcome], "arrived": [pickle.dumps(arrived)]})
 
 
-def _map_task(work: Callable[[Output], object]) -> Iterator[pa.RecordBatch]:
+def _map_task(sender: int, work: Callable[[Output], object]) -> Iterator[pa.RecordBatch]:
     output = Output()
     outcome = _pickled_outcome(partial(work, output))
     result_row = Block(key=(-1, output.count, 0), data=outcome)
-    yield _record_batch([*output.pack(), result_row])
+    yield _record_batch(sender, [*output.pack(), result_row])
 
 
 def _pickled_outcome(work: Callable[[], object]) -> bytes:
@@ -181,7 +248,7 @@ def _results(rows: Iterable[Any]) -> list[Any]:
     return results
 
 
-def _grouped(blocks: Iterable[Block]) -> Iterator[tuple[Key, list[Any]]]:
-    """Yield each key with all of its items. The blocks must be sorted by key."""
-    for key, blocks_of_key in groupby(blocks, key=attrgetter("key")):
-        yield key, [item for block in blocks_of_key for item in _loads(block.data)]
+def _grouped(blocks: Iterable[tuple[Key, list[Any]]]) -> Iterator[tuple[Key, list[Any]]]:
+    """Yield each key with all of its items. The unpickled blocks must be sorted by key."""
+    for key, blocks_of_key in groupby(blocks, key=itemgetter(0)):
+        yield key, [item for _, items in blocks_of_key for item in items]

@@ -29,9 +29,9 @@ async def read(client, **options):
     return [n async for b in reader._read_range(client, task) for n in b["offset"].to_pylist()]
 
 
-async def export(client, resume):
+async def export(client, resume, interrupted=None):
     recording = await _open_cluster(client, Connection(URL), ["jobs"], None)
-    cursor = Cursor(recording, client, resume, skips_old_gaps=True)
+    cursor = Cursor(recording, client, resume, skips_old_gaps=True, interrupted=interrupted)
     found = [b async for window in cursor.read(*recording.shards) for b in window["jobs", 0]]
     return [n for block in found for n in blocks.offsets_of(block)], cursor.skipped
 
@@ -46,6 +46,8 @@ def test_a_gap_behind_a_dead_letter_is_a_loss_only_if_it_was_asked_for():
                 await read(client, startingOffsets='{"jobs": {"0": 0}}')
             with pytest.raises(OffsetOutOfRange, match="1 to 40"):
                 await export(client, {("jobs", 0): 1})
+            retried = await export(client, {("jobs", 0): 1}, {("jobs", 0): range(1)})
+            assert retried == (found[1:], 82 - len(found))
             overtaken = blocks.OldGaps(client, await client.queue_info("jobs"), 0, 82)
             await overtaken.precedes(range(5))
             assert not await overtaken.precedes(range(41, 42))

@@ -125,13 +125,13 @@ def process(log, *command, **variables):
 
 
 @contextmanager
-def standalone(directory, workers=("worker1", "worker2")):
+def standalone(directory, workers=("worker1", "worker2"), settings=SITE_SETTINGS):
     """A site's installation, with a master and workers of one core; yields the master's URL."""
     home = directory / "site"
     (home / "conf").mkdir(parents=True)
     for name in ("bin", "jars", "python"):
         (home / name).symlink_to(Path(pyspark.__file__).with_name(name))
-    settings = SITE_SETTINGS | {"spark.mine": "site", "spark.sql.warehouse.dir": home / "warehouse"}
+    settings = settings | {"spark.mine": "site", "spark.sql.warehouse.dir": home / "warehouse"}
     lines = [f"{name} {value}\n" for name, value in settings.items()]
     (home / "conf" / "spark-defaults.conf").write_text("".join(lines))
     launcher, log = home / "bin" / "spark-class", directory / "master.log"
@@ -185,6 +185,34 @@ def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
         assert any(
             "Finished task" in path.read_text() for path in (tmp_path / name).rglob("stderr")
         )
+
+
+@pytest.mark.soak
+@pytest.mark.spark
+@pytest.mark.timeout(1800)
+def test_a_lost_executor_changes_no_result(tmp_path):
+    """The only executor is killed, so everything that Spark has cached or shuffled is lost."""
+    log = tmp_path / "driver.log"
+    needed = ("spark.driver.host", "spark.pyspark.python", "spark.executor.extraJavaOptions")
+    settings = {name: SITE_SETTINGS[name] for name in needed}
+    with (
+        standalone(tmp_path, ["worker"], settings) as master,
+        live_cluster(tmp_path / "data") as cluster,
+    ):
+        for ledger in ("rotated-before.jsonl", "rotated-meanwhile.jsonl"):
+            with raftq.Client(cluster.url, ledger=tmp_path / ledger) as client:
+                name = cluster.queue(partitions=2, retain="log")
+                for number in range(20):
+                    client.send(name, b"%d" % number, key=b"%d" % number)
+                client.subscribe(name, "workers", start="earliest")
+                client.ack(client.receive(name, subscription="workers", max_messages=5, wait=20))
+        job = DRIVER.with_name("spark_losing_job.py")
+        with process(log, sys.executable, job, master, tmp_path, cluster.url) as driver:
+            assert driver.wait() == 0, log.read_text()[-9000:]
+    for name in ("audit", "export", "analysis"):
+        assert (tmp_path / f"killed-in-{name}").exists()
+        undisturbed, disturbed = json.loads((tmp_path / f"{name}.json").read_text())
+        assert disturbed == undisturbed, name
 
 
 @pytest.mark.soak

@@ -195,6 +195,41 @@ def test_an_export_is_incremental_and_outlives_retention(source, target, tmp_pat
     assert exported(tmp_path) == sorted(target.numbers(name)) == [*range(30), 40]
 
 
+def test_a_retried_export_task_counts_what_its_first_attempt_skipped(source, tmp_path, monkeypatch):
+    def twice(executors, task, items):
+        once(executors, task, items)
+        return once(executors, task, items)
+
+    once = InProcess.map
+    monkeypatch.setattr(InProcess, "map", twice)
+    name = source.queue(retain="log")
+    for first in (0, 7):
+        source.fill(name, range(first, first + 5))
+        source.expire(name)
+        source.fill(name, [first + 5, first + 6])
+        report = export(source.url, tmp_path, queues=[name], allow_gaps=True)
+        assert (report.messages, report.skipped) == (2, 5)
+    assert exported(tmp_path) == [5, 6, 12, 13]
+
+
+def test_a_late_file_of_an_abandoned_executor_is_removed(source, tmp_path, monkeypatch):
+    def with_late_file(executors, task, items):
+        once(executors, task, items)
+        [path] = tmp_path.rglob("*.parquet")
+        unfinished = path.rename(tmp_path / ".late")
+        source.client.trim(name, before=2, partition=0)
+        results = once(executors, task, items)
+        unfinished.rename(path)
+        return results
+
+    once = InProcess.map
+    monkeypatch.setattr(InProcess, "map", with_late_file)
+    name = source.queue(5, retain="log")
+    report = export(source.url, tmp_path, queues=[name])
+    assert (report.messages, report.skipped) == (3, 2)
+    assert exported(tmp_path) == [2, 3, 4]
+
+
 @pytest.mark.parametrize(("step", "expected"), [("starting Spark", [5, 6]), ("exporting", [])])
 def test_a_first_export_starts_at_what_is_retained_when_it_reads(source, tmp_path, step, expected):
     name = source.queue(5, retain="log")

@@ -42,15 +42,18 @@ def send_ledgers(
 
     Raises: InvalidArgument.
     """
-    splits = ledgers.splits if ledgers else []
-    work = list(beside)
-    work += [partial(_try_rows, send, each) for each in splits]
-    results = shuffle.map(work)
-    for split, survey in zip(splits, results[len(beside) :], strict=True):
-        assert ledgers is not None
-        # Only the driver may have the file, and only it can number the line of an error.
-        found = survey or shuffle.map_here(partial(_send_rows, send, ledgers.numbered(split)))
-        ledgers.include(split, found)
+    if ledgers is None:
+        return shuffle.map(beside)
+    work = [*beside, *(partial(_try_rows, send, each) for each in ledgers.splits)]
+    # Only the driver may have the file, and only it can number the line of an error.
+    on_driver = {
+        position: partial(_send_from_driver, send, ledgers, split)
+        for position, split in enumerate(ledgers.splits, len(beside))
+    }
+    results = shuffle.map(work, on_driver)
+    for position, split in enumerate(ledgers.splits, len(beside)):
+        survey = results[position] or shuffle.map_here(on_driver[position])
+        ledgers.include(split, survey)
     return results[: len(beside)]
 
 
@@ -60,6 +63,10 @@ def _try_rows(send: _Send, split: Split, output: Output) -> Survey | None:
         return _send_rows(send, split, output)
     except InvalidArgument:
         return None
+
+
+def _send_from_driver(send: _Send, ledgers: Ledgers, split: Split, output: Output) -> Survey:
+    return _send_rows(send, ledgers.numbered(split), output)
 
 
 def _send_rows(send: _Send, split: Split, output: Output) -> Survey:

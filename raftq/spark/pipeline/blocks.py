@@ -235,11 +235,19 @@ class OldGaps:
 
     Compaction leaves a gap behind an old message, such as a dead letter. If all that was read since the
     previous gap is still retained, a later read would return the same, so this one was not overtaken.
+    `last_read` has the last consecutive offsets of a failed attempt that this read continues.
     """
 
-    def __init__(self, client: PartitionClient, queue: QueueInfo, partition: int, end: int) -> None:
+    def __init__(
+        self,
+        client: PartitionClient,
+        queue: QueueInfo,
+        partition: int,
+        end: int,
+        last_read: range = range(0),
+    ) -> None:
         self._read, self._end = partial(client.stretches, queue, partition), end
-        self._run = range(0)
+        self._run = last_read
         self._ahead: set[range] = set()
 
     async def precedes(self, offsets: range) -> bool:

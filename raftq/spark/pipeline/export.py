@@ -2,7 +2,7 @@
 
 import fcntl
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -155,7 +155,15 @@ def _export_in_order(
     failures: Failures,
 ) -> int:
     """Write the files, and update `manifest`, which the caller stores. Returns how many offsets were missing."""
-    results = executors.map(partial(_export, root, failures), recording.split(2 * executors.slots))
+    ends = {each.key: each.held.stop for each in _partitions(root, recording)}
+    task = partial(_export, root, failures, ends=ends)
+    results = executors.map(task, recording.split(2 * executors.slots))
+    files = {key: offsets for result in results for key, offsets in result.files.items()}
+    for exported in _partitions(root, recording):
+        for part in _added(exported, ends):
+            # An executor that Spark has given up may still have run, and written the messages a second time.
+            if part.offsets not in files[exported.key]:
+                part.path.unlink()
     first = {each.key: each.held.start for each in _partitions(root, recording)}
     for result in results:
         failures |= result.failures
@@ -166,6 +174,13 @@ def _export_in_order(
     for name in recording.queues.keys() - failures.keys():
         manifest.queues[name].is_unfinished = False
     return sum(result.skipped for result in results)
+
+
+def _added(
+    exported: export_files.ExportedPartition, ends: Mapping[QueuePartition, int]
+) -> list[export_files.ExportedFile]:
+    """The files of this run, which began when the partitions had these ends."""
+    return [part for part in exported.parts if part.start >= ends.get(exported.key, 0)]
 
 
 def _forget_deleted(
@@ -293,25 +308,44 @@ def _partitions(root: Location, recording: Recording) -> list[export_files.Expor
 
 
 class _TaskResult(NamedTuple):
-    """Apart from `failures`, these are the attributes of the task's `Cursor`."""
+    """Apart from `failures` and `files`, these are the attributes of the task's `Cursor`."""
 
     positions: dict[QueuePartition, int]
     skipped: int
     failures: Failures
     removed_since: dict[QueuePartition, list[tuple[int, int]]]
+    files: dict[QueuePartition, set[range]]
+    """The offsets of the files that it wrote, or took over from its failed attempts."""
 
 
-async def _export(root: Location, failures: Failures, recording: Recording) -> _TaskResult:
+async def _export(
+    root: Location,
+    failures: Failures,
+    recording: Recording,
+    *,
+    ends: Mapping[QueuePartition, int] | None = None,
+) -> _TaskResult:
+    """Write the files of some shards. Those beyond `ends` are from failed attempts, which this one continues."""
     exported = _partitions(root, recording)
     queues = export_files.read_manifest(root).queues
     resume = {each.key: each.held.stop for each in exported}
+    ends = resume if ends is None else ends
+    taken_over = {each.key: [part.offsets for part in _added(each, ends)] for each in exported}
+    interrupted = {key: found[-1] for key, found in taken_over.items() if key not in ends}
+    files = {key: set(found) for key, found in taken_over.items()}
     async with recording.client() as client:
-        cursor = Cursor(recording, client, resume, failures, skips_old_gaps=True)
+        cursor = Cursor(
+            recording, client, resume, failures, skips_old_gaps=True, interrupted=interrupted
+        )
         for each in exported:
             name, _ = each.key
             if client is not None and recording.queues[name].config.get("index_keys"):
                 with isolated(name, failures):
                     cursor.removed_since[each.key] = await _forgotten(client, each, queues[name])
+            position = ends.get(each.key, 0)
+            for offsets in taken_over[each.key]:
+                cursor.count_skipped(each.key, range(position, offsets.start))
+                position = offsets.stop
         for shard in recording.shards:
             writers = {
                 key: export_files.PartWriter(root, key, partial(cursor.is_removed, key))
@@ -323,12 +357,13 @@ async def _export(root: Location, failures: Failures, recording: Recording) -> _
                         for key, found in window.items():
                             for block in found:
                                 await _call(root, writers[key].write, block)
-                for writer in writers.values():
+                for key, writer in writers.items():
                     await _call(root, writer.close)
+                    files.setdefault(key, set()).update(writer.finished)
             finally:
                 for writer in writers.values():
                     writer.discard()
-    return _TaskResult(cursor.positions, cursor.skipped, failures, cursor.removed_since)
+    return _TaskResult(cursor.positions, cursor.skipped, failures, cursor.removed_since, files)
 
 
 async def _forgotten(
@@ -375,8 +410,7 @@ def _summary(
         if queue_name == name:
             left_out = manifest.queues[name].left_out_of(number)
             for part in exported.parts:
-                offsets = range(part.start, part.stop)
-                counts[part] = len(offsets) - left_out.count_in(offsets)
+                counts[part] = len(part.offsets) - left_out.count_in(part.offsets)
     added = [part for part in counts if part not in before]
     return QueueExport(
         name=name,

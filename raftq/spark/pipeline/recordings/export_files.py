@@ -139,7 +139,7 @@ def _temporary(root: Path) -> Path:
 
 def remove_unfinished(root: Path) -> None:
     for path in root.glob(f"{_UNFINISHED}*"):
-        path.unlink()
+        path.unlink(missing_ok=True)
 
 
 def _commit(temporary: Path, final: Path) -> None:
@@ -165,6 +165,10 @@ class ExportedFile(NamedTuple):
     start: int
     stop: int
     path: Location
+
+    @property
+    def offsets(self) -> range:
+        return range(self.start, self.stop)
 
     @property
     def size(self) -> int:
@@ -316,6 +320,8 @@ class PartWriter:
         key: QueuePartition,
         is_removed: Callable[[range], bool] = lambda _offsets: False,
     ) -> None:
+        self.finished: list[range] = []
+        """The offsets of each file that it has finished."""
         self._is_removed = is_removed
         self._root = root
         self._queue, self._partition = key
@@ -383,6 +389,7 @@ class PartWriter:
                 final.upload(file)
             else:
                 _commit(cast("Path", self._temporary), final)
+            self.finished.append(range(self._start, self._stop))
             self.discard()
 
     def discard(self) -> None:

@@ -138,7 +138,8 @@ class Cursor:
     missing after that raise OffsetOutOfRange, unless the recording allows gaps. In a live cluster
     the first retained message is the first one that a read returns, since retention goes on.
     With `failures`, an error ends only its own queue. With `skips_old_gaps`, a live partition that is
-    not resumed may have `blocks.OldGaps`. Offsets that a promotion has skipped are neither read nor missing.
+    not resumed may have `blocks.OldGaps`. So may one in `interrupted`, which has the last consecutive offsets
+    of a first read that failed. Offsets that a promotion has skipped are neither read nor missing.
     Nor are removed ones missing, even if they were removed after the recording was opened.
     """
 
@@ -150,9 +151,11 @@ class Cursor:
         failures: Failures | None = None,
         *,
         skips_old_gaps: bool = False,
+        interrupted: Mapping[QueuePartition, range] | None = None,
     ) -> None:
         self._failures = failures
         self._skips_old_gaps = skips_old_gaps
+        self._interrupted = interrupted or {}
         self.positions = dict(resume or {})
         self.skipped = 0
         """Offsets that the recording no longer has, before its start or in gaps."""
@@ -195,9 +198,15 @@ class Cursor:
         if (client := self._client) is None or not self._skips_old_gaps:
             return {}
         return {
-            key: blocks.OldGaps(client, await client.queue_info(key[0]), key[1], offsets.stop)
+            key: blocks.OldGaps(
+                client,
+                await client.queue_info(key[0]),
+                key[1],
+                offsets.stop,
+                self._interrupted.get(key, range(0)),
+            )
             for key, offsets in known.items()
-            if offsets and key not in self.positions
+            if offsets and (key not in self.positions or key in self._interrupted)
         }
 
     def _windows(self, shard: Shard) -> AsyncGenerator[Window, None]:
@@ -215,6 +224,10 @@ class Cursor:
     def _left_out(self, key: QueuePartition, offsets: range) -> Skipped:
         """The skipped and removed ones among `offsets`, and perhaps others."""
         return self._known_at_opening(key, offsets) | self._removed_since(key, offsets)
+
+    def count_skipped(self, key: QueuePartition, passed: range) -> None:
+        """Count the missing ones among offsets that a failed attempt has passed over."""
+        self.skipped += sum(map(len, self._left_out(key, passed).around(passed)))
 
     def is_removed(self, key: QueuePartition, offsets: range) -> bool:
         """Whether these offsets, which precede the last window's, were left out because of a removal."""

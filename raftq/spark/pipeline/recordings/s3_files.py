@@ -70,6 +70,11 @@ class S3Path:
         self.check_lock()
         self.store.write(self.key, data)
 
+    def unlink(self) -> None:
+        """Raises: Busy if the lock is gone, because the file may then be another run's."""
+        self.check_lock()
+        self.store.delete(self.key)
+
     def check_lock(self) -> None:
         if not S3Path(self.store, self.lock).exists():
             raise Busy(f"this export has lost its lock on {self.store}; repeat it")
