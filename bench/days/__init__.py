@@ -3,4 +3,5 @@
 plans   draws a day: its jobs, its workers and perhaps an incident
 fleet   plays the plan of one queue, and notes the events that a replay of its log would give
 score   analyzes days, and compares the findings with the incidents
+real_run    compares the model with real workers
 """

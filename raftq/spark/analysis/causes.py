@@ -1,215 +1,358 @@
-r"""Says why a bad period happened, by comparing the growth of its backlog with the time before.
-
-    backlog            peak
-                      /    \
-    _________________/      \______
-    |--- normal ---|-growth-|
+"""Says why messages were late, by comparing the `phases` of a close-up.
 
 Rules:
 
-1. The time just before the period is the norm, if it was calm. Against a month's mean, every incident
-   in the daily rush hour would look like a rise in arrivals.
-2. Jobs or consumers are blamed only if fewer messages were handled than normally. A backlog fills the
-   consumers' prefetch buffers, so the time in flight also rises in a mere burst.
+1. What the log records comes before what is inferred. During a pause or an outage of the cluster,
+   consumers also seem to be gone, and the senders' retries afterwards look like a burst.
+2. A backlog fills the consumers' prefetch buffers, so the time in flight also rises in a mere burst.
+   Jobs are blamed only if fewer were handled than the consumers have shown that they can.
 3. For the same reason, fewer consumers explain a longer time in flight, and not the other way round.
-4. A rise must exceed chance, and account for a good part of the backlog. In a quiet queue, a single
+4. A change must exceed chance, and account for a good part of the harm. In a quiet queue, a single
    message would otherwise be a burst.
 """
 
 import math
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from itertools import groupby
+from typing import Final, NamedTuple, TypeVar
 
 from raftq.spark.analysis import figures
-from raftq.spark.analysis.aggregates import Activity, BadPeriod, Bucket, Details, activity_of
+from raftq.spark.analysis.aggregates import Activity, Bucket, CloseUp, Stretch, activity_of
+from raftq.spark.analysis.phases import phases_of, pick
 
 ARRIVALS_ROSE: Final = "arrivals_rose"
 JOBS_SLOWED: Final = "jobs_slowed"
+JOBS_FAILED: Final = "jobs_failed"
 CONSUMERS_GONE: Final = "consumers_gone"
 RETRIES_ROSE: Final = "retries_rose"
+HOT_KEY: Final = "hot_key"
+PAUSED: Final = "paused"
+CLUSTER_DOWN: Final = "cluster_down"
+STALLED: Final = "stalled"
+"""Senders and consumers fell silent together, and the log does not say why."""
 OVERLOADED: Final = "overloaded"
 """Consumers were at work and did not keep up, and nothing is known to have changed."""
 
-TITLES: Final = {
-    ARRIVALS_ROSE: "arrivals rose",
-    JOBS_SLOWED: "jobs slowed down",
-    CONSUMERS_GONE: "consumers went away",
-    RETRIES_ROSE: "retries added load",
-    OVERLOADED: "consumers did not keep up",
-}
+_Label = TypeVar("_Label", str, bytes)
 
-_RISE: Final = 1.25
+_RISE: Final = 1.4
 _FALL: Final = 0.8
-_SLOWDOWN: Final = 1.3
+_SLOWDOWN: Final = 1.4
 _CHANCE_DEVIATIONS: Final = 3
-_BACKLOG_EXPLAINED: Final = 0.25
-_GROWTH_BEGINS: Final = 0.05
-"""The backlog is growing once it has risen by this share of its whole rise."""
-_NORMAL_BUCKETS_MIN: Final = 5
+_GOOD_PART: Final = 0.25
+_MOST: Final = 0.8
+_SAMPLE_MIN: Final = 3
+_SILENCED_MIN: Final = 10
+"""A silence means something only if this many messages would normally have arrived in it."""
 _IDLE: Final = 0.01
 """A mean level below this counts as zero."""
 
 
 class Cause(NamedTuple):
-    """`kind` is a key of `TITLES`, and `evidence` a sentence with the figures behind it."""
+    """`evidence` is a sentence with the figures behind it. `task` and `key` are to blame, if any is."""
 
     kind: str
+    title: str
     evidence: str
+    task: str | None = None
+    key: bytes | None = None
 
 
-def causes_of(period: BadPeriod, details: Details, slo_seconds: float) -> list[Cause]:
-    """At least one cause of a period, which is one of those in `details`."""
-    growth = _growth(period)
-    normal = _normal(period, growth[0].start, details, slo_seconds)
-    # A burst can arrive within one bucket, which is too short to measure the consumers in. They
-    # had a backlog at least until the first wait had missed the SLO.
-    strained_until = max(growth[-1].stop, period.start + slo_seconds)
-    strained = [each for each in period.timeline if growth[0].start <= each.start < strained_until]
-    whole = [each for each in period.timeline if growth[0].start <= each.start <= period.stop]
-    unserved = _unserved(whole, slo_seconds)
-    served = [bucket for bucket in strained if bucket not in unserved]
+class Circumstances(NamedTuple):
+    """What is known of a subscription beyond a close-up."""
 
-    causes = []
-    if unserved:
-        seconds = figures.duration(activity_of(unserved).seconds)
+    slo_seconds: float
+    has_attempts: bool
+    pauses: Sequence[Stretch]
+    outages: Sequence[Stretch]
+
+
+def causes_of(close_up: CloseUp, stretch: Stretch, circumstances: Circumstances) -> list[Cause]:
+    """The causes of the late messages in `stretch`, with the main one first. There may be none."""
+    evidence = _Evidence(close_up, stretch, circumstances)
+    if sole := evidence.pause() or evidence.outage() or evidence.stall() or evidence.hot_key():
+        return [sole]
+    weakness = evidence.failures() or evidence.absence() or evidence.weakness()
+    causes = list(filter(None, [weakness, evidence.burst(), evidence.retries()]))
+    return causes or list(filter(None, [evidence.overload()]))
+
+
+class _Evidence:
+    """One close-up. Each public method returns a cause if the close-up shows it."""
+
+    def __init__(self, close_up: CloseUp, stretch: Stretch, circumstances: Circumstances) -> None:
+        timeline = close_up.timeline
+        phases = phases_of(timeline, stretch, circumstances.slo_seconds)
+        self._close_up = close_up
+        self._stretch = stretch
+        self._circumstances = circumstances
+        self._phases = phases
+        self._whole = pick(timeline, phases.whole)
+        self._late = sum(bucket.late for bucket in self._whole)
+        self._growth = activity_of(pick(timeline, phases.growth))
+        self._strain = activity_of(pick(timeline, phases.strain))
+        self._normal = activity_of(pick(timeline, phases.normal)) if phases.normal else None
+
+    def pause(self) -> Cause | None:
+        pause = self._longest(self._circumstances.pauses)
+        if pause is None:
+            return None
+        evidence = f"Deliveries were paused for {figures.duration(pause.seconds)}."
+        return Cause(PAUSED, "deliveries were paused", evidence)
+
+    def outage(self) -> Cause | None:
+        """An idle group's log is silent too, so this subscription must have had work and done none."""
+        outage = self._longest(list(filter(self._interrupts, self._circumstances.outages)))
+        if outage is None:
+            return None
+        seconds = figures.duration(outage.seconds)
+        evidence = f"The log has no entry for {seconds}, and goes on under a newly elected leader."
+        return Cause(CLUSTER_DOWN, "the cluster was down", evidence)
+
+    def _interrupts(self, outage: Stretch) -> bool:
+        if not outage.overlap(self._stretch):
+            return False
+        timeline = self._close_up.timeline
+        before = Stretch(outage.start - self._circumstances.slo_seconds, outage.start).of(timeline)
+        was_served = any(bucket.delivered or bucket.in_flight for bucket in before)
+        return was_served and all(map(_is_still, outage.of(timeline)[1:-1]))
+
+    def stall(self) -> Cause | None:
+        """Consumers that hold their messages through a silence, and go on after it, never left."""
+
+        def is_silent(bucket: Bucket) -> bool:
+            return _is_still(bucket) and not bucket.arrived and not _is_unserved(bucket)
+
+        silence = self._longest(_runs(self._whole, is_silent))
+        if silence is None or self._normal is None:
+            return None
+        expected = self._normal.arrival_rate * silence.seconds
+        around = Stretch(silence.start - silence.seconds / 4, silence.stop + silence.seconds / 4)
+        buckets = around.of(self._close_up.timeline)
+        resumes = any(bucket.arrived for bucket in buckets if bucket.start > silence.start)
+        if expected < _SILENCED_MIN or not resumes:
+            return None
+        evidence = (
+            f"For {figures.duration(silence.seconds)}, nothing was sent, delivered or acknowledged, "
+            f"although about {expected:,.0f} messages would normally arrive. Look at the nodes and the network."
+        )
+        return Cause(STALLED, "senders and consumers stood still", evidence)
+
+    def _longest(self, halts: Sequence[Stretch]) -> Stretch | None:
+        """The longest of the halts that can have made the messages late.
+
+        One that began when most were late already cannot, such as the workers' exit at the end of a run.
+        """
+        slo_seconds = self._circumstances.slo_seconds
+        longest_wait = max(bucket.longest_wait for bucket in self._whole)
+        seconds_min = max(slo_seconds / 2, _GOOD_PART * min(longest_wait, self._stretch.seconds))
+
+        def explains(halt: Stretch) -> bool:
+            earlier = sum(each.late for each in self._whole if each.stop < halt.start - slo_seconds)
+            return halt.overlap(self._stretch) >= seconds_min and earlier <= self._late / 2
+
+        return max(filter(explains, halts), key=self._stretch.overlap, default=None)
+
+    def hot_key(self) -> Cause | None:
+        """Most late messages have one key, of which more arrived, while the others were on time."""
+        key = self._culprit(self._close_up.keys, "late")
+        if key is None:
+            return None
+        own = self._close_up.keys[key]
+        late = self._count(own, "late")
+        others = self._count(self._close_up.timeline, "arrived") - self._count(own, "arrived")
+        others_late = self._late - late
+        if others < _SAMPLE_MIN or others_late > others / 2:
+            return None
+        if self._count(own, "raised") > _GOOD_PART * late:
+            return None
+        if self._normal is not None and not self._excess(own, "arrived") and self.weakness():
+            return None
+        name = figures.quoted(key.decode("utf-8", "backslashreplace"))
+        evidence = (
+            f"{late:,} of the late messages had this key, whereas {others_late:,} of "
+            f"{figures.counted(others, 'other message')} were late."
+        )
+        task = self._culprit(self._close_up.tasks, "late")
+        return Cause(HOT_KEY, f"messages piled up behind the key {name}", evidence, task, key)
+
+    def failures(self) -> Cause | None:
+        timeline = self._close_up.timeline
+        raised = self._count(timeline, "raised")
+        handled = self._count(timeline, "handled")
+        normal = pick(timeline, self._phases.normal)
+        usual_share = sum(each.raised for each in normal) / max(sum(each.handled for each in normal), 1)
+        expected = usual_share * handled
+        if raised - 2 * expected < max(_SAMPLE_MIN, self._late / 2):
+            return None
+        # A task's passing errors are in proportion to its attempts.
+        excesses = {
+            task: self._count(own, "raised") - usual_share * self._count(own, "handled")
+            for task, own in self._close_up.tasks.items()
+        }
+        task = _with_most(excesses, raised - expected)
+        evidence = f"{raised:,} of {figures.counted(handled, 'attempt')} failed"
+        evidence += f", against {figures.percentage(usual_share)} normally." if normal else "."
+        errors = {error: self._count(own, "raised") for error, own in self._close_up.errors.items()}
+        if any(errors.values()):
+            error = max(errors, key=errors.__getitem__)
+            evidence += f" {errors[error]:,} ended with {figures.quoted(error)}."
+        key = self._culprit(self._close_up.keys, "raised")
+        return Cause(JOBS_FAILED, f"{task or 'jobs'} failed", evidence, task, key)
+
+    def absence(self) -> Cause | None:
+        if not self._circumstances.has_attempts:
+            evidence = "Nothing was delivered in the whole span. Start a consumer, or unsubscribe."
+            return Cause(CONSUMERS_GONE, "no consumer took any message", evidence)
+        absence = self._longest(_runs(self._whole, _is_unserved))
+        if absence is None:
+            return None
+        seconds = figures.duration(absence.seconds)
         evidence = f"For {seconds}, messages were due and no consumer took any."
-        causes.append(Cause(CONSUMERS_GONE, evidence))
-    # The buckets at the edges of an outage are only partly served, and say nothing about speed.
-    is_mostly_unserved = len(served) < len(strained) / 3
-    if normal is not None and served and not is_mostly_unserved:
-        weakness = _weakness(activity_of(served), normal)
-        if weakness is not None and weakness.kind not in {cause.kind for cause in causes}:
-            causes.append(weakness)
-    # Without consumers any arrivals make a backlog. They are news only if there were some before.
-    if normal is not None and (normal.arrival_rate > 0 or not unserved):
-        causes += _added_load(activity_of(growth), normal, growth[-1].backlog_at_end)
-    if not causes:
-        causes.append(_overload(activity_of(growth), activity_of(strained)))
-    return causes
+        had_any = any(each.in_flight for each in self._close_up.timeline if each.start < absence.start)
+        title = "consumers went away" if had_any else "no consumer was at work"
+        return Cause(CONSUMERS_GONE, title, evidence)
 
-
-def _growth(period: BadPeriod) -> Sequence[Bucket]:
-    """The buckets from where the backlog began to rise to its peak. There is at least one."""
-    timeline = period.timeline
-    backlogs = [bucket.backlog_at_end for bucket in timeline]
-    inside = [
-        number
-        for number, bucket in enumerate(timeline)
-        if bucket.stop > period.start and bucket.start <= period.stop
-    ]
-    peak = max(inside, key=backlogs.__getitem__)
-    first = inside[0]
-    lowest = min(backlogs[: first + 1])
-    threshold = lowest + _GROWTH_BEGINS * (backlogs[peak] - lowest)
-    while first > 0 and backlogs[first - 1] > threshold:
-        first -= 1
-    return timeline[first : peak + 1]
-
-
-def _normal(
-    period: BadPeriod, growth_start: float, details: Details, slo_seconds: float
-) -> Activity | None:
-    """The calm time before the growth, or else that of the whole span. None if there is none."""
-
-    def is_calm(bucket: Bucket) -> bool:
-        in_bad_period = any(
-            bucket.stop > other.start and bucket.start < other.stop for other in details.periods
-        )
-        return bucket.longest_wait <= slo_seconds and not in_bad_period
-
-    # A slowdown first fills the idle slots, so it begins a while before the backlog grows.
-    normal_until = growth_start - slo_seconds
-    before = [each for each in period.timeline if each.stop <= normal_until and is_calm(each)]
-    # The time before the first message may predate the queue, and would dilute the rates.
-    busy_from = next((each.start for each in details.timeline if each.arrived), -math.inf)
-    began = [bucket for bucket in before if bucket.start >= busy_from]
-    if len(began) >= _NORMAL_BUCKETS_MIN:
-        return activity_of(began)
-    calm = [
-        bucket
-        for bucket in details.timeline
-        if is_calm(bucket) and not normal_until < bucket.stop <= period.stop
-    ]
-    return activity_of(calm) if len(calm) >= _NORMAL_BUCKETS_MIN else None
-
-
-def _unserved(buckets: Sequence[Bucket], slo_seconds: float) -> list[Bucket]:
-    """The longest run of buckets with a backlog and no consumer at work, if it lasts half the SLO.
-
-    Messages stay in flight with a consumer that has vanished until they expire, but its session ends.
-    """
-    longest: list[Bucket] = []
-    run: list[Bucket] = []
-    for bucket in buckets:
-        is_still = bucket.delivered == 0 and bucket.handled == 0
-        is_abandoned = bucket.in_flight < _IDLE or bucket.sessions < _IDLE
-        run = [*run, bucket] if bucket.backlog > 0 and is_still and is_abandoned else []
-        longest = max(longest, run, key=len)
-    return longest if sum(bucket.seconds for bucket in longest) >= slo_seconds / 2 else []
-
-
-def _weakness(strained: Activity, normal: Activity) -> Cause | None:
-    """What kept the consumers from handling as much as they normally do, if anything did."""
-    if strained.handling_rate >= _FALL * normal.handling_rate:
+    def weakness(self) -> Cause | None:
+        """What kept the consumers from handling as much as they can, if anything did."""
+        normal = self._normal
+        if normal is None or normal.in_flight_seconds is None:
+            return None
+        strain = self._strain
+        recovery = self._recovery()
+        capacity = max(normal.handling_rate / _FALL, _FALL * recovery.handling_rate)
+        is_weak = strain.handling_rate < capacity
+        due, handled = figures.rates(strain.arrival_rate, strain.handling_rate)
+        rates = f"Messages arrived at {due}, and were handled at {handled}."
+        if is_weak and strain.sessions < _FALL * normal.sessions:
+            change = f"from {normal.sessions:.3g} to {strain.sessions:.3g}"
+            return Cause(CONSUMERS_GONE, "consumers went away", f"Consumers' sessions fell {change}. {rates}")
+        task = self._slow_task()
+        timeline = self._close_up.tasks[task] if task else self._close_up.timeline
+        usual, seconds = self._times_in_flight(timeline)
+        if task or (is_weak and seconds > _SLOWDOWN * usual):
+            change = f"from {figures.duration(usual)} to {figures.duration(seconds)}"
+            evidence = f"The time in flight, which includes prefetching, rose {change}. {rates}"
+            return Cause(JOBS_SLOWED, f"{task or 'jobs'} slowed down", evidence, task)
+        if strain.in_flight_seconds is None and strain.in_flight >= _IDLE and not strain.handling_rate:
+            held = figures.counted(round(strain.in_flight), "message")
+            return Cause(JOBS_SLOWED, "jobs slowed down", f"Consumers held {held} and took no more.")
+        if is_weak and strain.in_flight < _FALL * normal.in_flight:
+            change = f"from {figures.number(normal.in_flight)} to {figures.number(strain.in_flight)}"
+            evidence = f"Despite the backlog, the number in flight fell {change}. {rates}"
+            return Cause(CONSUMERS_GONE, "consumers went away", evidence)
         return None
-    rate, normal_rate = figures.rates(strained.handling_rate, normal.handling_rate)
-    handled = f"{rate} were handled instead of {normal_rate}"
-    if strained.sessions < _FALL * normal.sessions:
-        before = figures.number(round(normal.sessions, 1))
-        after = figures.number(round(strained.sessions, 1))
-        return Cause(
-            CONSUMERS_GONE, f"Consumers' sessions fell from {before} to {after}, and {handled}."
-        )
-    usual_seconds = normal.in_flight_seconds
-    seconds = strained.in_flight_seconds
-    if seconds is None and strained.in_flight >= _IDLE:
-        held = figures.counted(round(strained.in_flight), "message")
-        return Cause(JOBS_SLOWED, f"Consumers held {held} and took no more, and {handled}.")
-    if usual_seconds is not None and seconds is not None and seconds > _SLOWDOWN * usual_seconds:
-        return Cause(
-            JOBS_SLOWED,
-            f"The time in flight, which includes prefetching, rose from "
-            f"{figures.duration(usual_seconds)} to {figures.duration(seconds)}, and {handled}.",
-        )
-    if strained.in_flight < _FALL * normal.in_flight:
-        return Cause(
-            CONSUMERS_GONE,
-            f"Despite the backlog, the number in flight fell from {figures.number(normal.in_flight)} "
-            f"to {figures.number(strained.in_flight)}, and {handled}.",
-        )
-    return None
 
+    def _recovery(self) -> Activity:
+        """The time in which the consumers worked off the backlog, and so showed what they can handle."""
+        steps = [step for step in self._phases.whole if step > self._phases.strain[-1]]
+        return activity_of(pick(self._close_up.timeline, steps)) if steps else self._strain
 
-def _added_load(growth: Activity, normal: Activity, peak_backlog: int) -> list[Cause]:
-    def has_risen(rate: float, normal_rate: float) -> bool:
-        expected = normal_rate * growth.seconds
-        excess = rate * growth.seconds - expected
-        # Both rates are estimates, and the shorter the normal time, the less certain is its rate.
-        variance = (expected + 1) * (1 + growth.seconds / normal.seconds)
-        return (
-            rate > _RISE * normal_rate
-            and excess > _CHANCE_DEVIATIONS * math.sqrt(variance)
-            and excess > _BACKLOG_EXPLAINED * peak_backlog
+    def _times_in_flight(self, timeline: Sequence[Bucket]) -> tuple[float, float]:
+        """The means in the normal time and under the strain; 0 without deliveries."""
+        normal = activity_of(pick(timeline, self._phases.normal))
+        strain = activity_of(pick(timeline, self._phases.strain))
+        return normal.in_flight_seconds or 0, strain.in_flight_seconds or 0
+
+    def _slow_task(self) -> str | None:
+        """A full buffer adds the same time to all tasks, and a general slowdown the same factor."""
+        lost_seconds = {}
+        deliveries = {}
+        factors = {}
+        for task, own in self._close_up.tasks.items():
+            usual, seconds = self._times_in_flight(own)
+            if usual and seconds:
+                deliveries[task] = sum(bucket.timed for bucket in pick(own, self._phases.strain))
+                lost_seconds[task] = (seconds - usual) * deliveries[task]
+                factors[task] = seconds / usual
+        if len(factors) < 2:
+            return None
+        slowest = max(lost_seconds, key=lost_seconds.__getitem__)
+        lost = lost_seconds.pop(slowest)
+        count = deliveries.pop(slowest)
+        others = sum(deliveries.values())
+        others_factor = sum(factors[task] * deliveries[task] for task in deliveries) / others
+        stands_out = factors[slowest] > 2 * max(others_factor, 1)
+        exceeds_buffering = lost / count > 2 * sum(lost_seconds.values()) / others
+        matters = lost > _GOOD_PART * self._strain.in_flight * self._strain.seconds
+        return slowest if stands_out and exceeds_buffering and matters else None
+
+    def burst(self) -> Cause | None:
+        excess = self._excess(self._close_up.timeline, "arrived")
+        if self._normal is None or not excess:
+            return None
+        # Without consumers any arrivals make a backlog. They are news only if there were some before.
+        if not self._normal.arrival_rate and self.absence():
+            return None
+        tasks = self._close_up.tasks
+        task = _with_most({task: self._excess(own, "arrived") for task, own in tasks.items()}, excess)
+        evidence = f"Arrivals rose {self._change(self._normal.arrival_rate, self._growth.arrival_rate)}."
+        title = f"arrivals of {task} rose" if task else "arrivals rose"
+        return Cause(ARRIVALS_ROSE, title, evidence, task)
+
+    def retries(self) -> Cause | None:
+        if self._normal is None or not self._excess(self._close_up.timeline, "retried"):
+            return None
+        if not any(bucket.missed for bucket in self._whole):
+            return None
+        evidence = f"Retries rose {self._change(self._normal.retry_rate, self._growth.retry_rate)}."
+        return Cause(RETRIES_ROSE, "retries added load", evidence)
+
+    def overload(self) -> Cause | None:
+        if not any(bucket.missed for bucket in self._whole):
+            return None
+        due_rate = self._growth.arrival_rate + self._growth.retry_rate
+        due, handled = figures.rates(due_rate, self._strain.handling_rate)
+        evidence = (
+            f"Messages became due at {due} and were handled at {handled}, with no clear change from before. "
+            "There may be too few consumers, or ordering or a limit may have held messages back."
         )
+        return Cause(OVERLOADED, "consumers did not keep up", evidence)
 
-    def change(rate: float, normal_rate: float) -> str:
+    def _change(self, normal_rate: float, rate: float) -> str:
         before, after = figures.rates(normal_rate, rate)
-        return f"from {before} to {after} for {figures.duration(growth.seconds)}"
+        return f"from {before} to {after} for {figures.duration(self._growth.seconds)}"
 
-    causes = []
-    if has_risen(growth.arrival_rate, normal.arrival_rate):
-        evidence = f"Arrivals rose {change(growth.arrival_rate, normal.arrival_rate)}."
-        causes.append(Cause(ARRIVALS_ROSE, evidence))
-    if has_risen(growth.retry_rate, normal.retry_rate):
-        evidence = f"Retries rose {change(growth.retry_rate, normal.retry_rate)}."
-        causes.append(Cause(RETRIES_ROSE, evidence))
-    return causes
+    def _excess(self, timeline: Sequence[Bucket], field: str) -> float:
+        """By how much a count was above normal during the growth; 0 unless it meets rule 4."""
+        phases = self._phases
+        if not phases.normal:
+            return 0
+        proportion = len(phases.growth) / len(phases.normal)
+        expected = _total(timeline, phases.normal, field) * proportion
+        excess = _total(timeline, phases.growth, field) - expected
+        # Both rates are estimates, and the shorter the normal time, the less certain is its rate.
+        chance = _CHANCE_DEVIATIONS * math.sqrt((expected + 1) * (1 + proportion))
+        return excess if excess > max((_RISE - 1) * expected, chance, _GOOD_PART * phases.rise) else 0
+
+    def _count(self, timeline: Sequence[Bucket], field: str) -> int:
+        return _total(timeline, self._phases.whole, field)
+
+    def _culprit(self, parts: Mapping[_Label, Sequence[Bucket]], field: str) -> _Label | None:
+        counts = {label: self._count(own, field) for label, own in parts.items()}
+        return _with_most(counts, self._count(self._close_up.timeline, field))
 
 
-def _overload(growth: Activity, strained: Activity) -> Cause:
-    due, handled = figures.rates(growth.arrival_rate + growth.retry_rate, strained.handling_rate)
-    return Cause(
-        OVERLOADED,
-        f"Messages became due at {due} and were handled at {handled}, with no clear change from before. "
-        "There may be too few consumers, or ordering or a limit may have held messages back.",
-    )
+def _total(timeline: Sequence[Bucket], steps: Sequence[int], field: str) -> int:
+    return sum(getattr(timeline[step], field) for step in steps)
+
+
+def _with_most(amounts: Mapping[_Label, float], total: float) -> _Label | None:
+    """The task or key that accounts for most of the total, if one does."""
+    least = max(_MOST * total, _SAMPLE_MIN)
+    return next((label for label, amount in amounts.items() if amount >= least), None)
+
+
+def _runs(buckets: Sequence[Bucket], matches: Callable[[Bucket], bool]) -> list[Stretch]:
+    runs = (list(run) for is_match, run in groupby(buckets, key=matches) if is_match)
+    return [Stretch(run[0].start, run[-1].stop) for run in runs]
+
+
+def _is_still(bucket: Bucket) -> bool:
+    return not bucket.delivered and not bucket.handled
+
+
+def _is_unserved(bucket: Bucket) -> bool:
+    """Messages stay in flight with a consumer that has vanished until they expire, but its session ends."""
+    is_abandoned = bucket.in_flight < _IDLE or bucket.sessions < _IDLE
+    return bucket.backlog > 0 and _is_still(bucket) and is_abandoned

@@ -7,6 +7,7 @@ from typing import Final
 NOTHING: Final = "-"
 
 _UNITS: Final = (("d", 86_400), ("h", 3_600), ("min", 60))
+_QUOTED_CHARACTERS_MAX: Final = 120
 
 
 def number(value: float) -> str:
@@ -46,6 +47,12 @@ def percentage(share: float | None) -> str:
 
 def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
+
+
+def quoted(text: str) -> str:
+    if len(text) > _QUOTED_CHARACTERS_MAX:
+        text = f"{text[:_QUOTED_CHARACTERS_MAX]}..."
+    return f'"{text}"'
 
 
 def moment(seconds: float, pattern: str = "%Y-%m-%d %H:%M:%S") -> str:
