@@ -92,7 +92,9 @@ async def _compare(directory: Path) -> None:
     cluster = Cluster(1, data=directory, groups=1)
     await cluster.start()
     try:
-        runs = await asyncio.gather(*(_play(cluster.url, each, _INCIDENTS[each.name]) for each in plans))
+        runs = await asyncio.gather(
+            *(_play(cluster.url, each, _INCIDENTS[each.name]) for each in plans)
+        )
     finally:
         await cluster.stop()
     for plan, real in zip(plans, runs, strict=True):

@@ -26,7 +26,11 @@ if TYPE_CHECKING:
     from raftq.spark.analysis.report import AnalysisReport
 
 _ROWS_MAX: Final = 20
+_TASKS_MAX: Final = 5
+_NOTES_MAX: Final = 3
 _FINDINGS_MAX: Final = 10
+_EXPLAINED_MAX: Final = 3
+"""Later findings get one line each, so that they do not push the table off the screen."""
 _GAPS_MAX: Final = 10
 
 SourceArgument = Annotated[
@@ -146,21 +150,20 @@ def _check_writable(path: Path) -> None:
 def show(report: "AnalysisReport") -> None:
     """Print the table, and below it, where the eye rests, what needs attention."""
     from raftq.spark.analysis import figures  # noqa: PLC0415 - slow to import.
-    from raftq.spark.analysis.report import COLUMNS, GAP_NOTE, PREFETCH_NOTE, label  # noqa: PLC0415
+    from raftq.spark.analysis.report import GAP_NOTE, label  # noqa: PLC0415
 
     print_text(report.scope())
     if report.queues:
-        print_table(COLUMNS, [queue.cells() for queue in report.queues[:_ROWS_MAX]])
-        _print_rest(len(report.queues) + report.omitted_subscriptions - _ROWS_MAX)
-        print_text(PREFETCH_NOTE)
+        _show_tables(report)
     print_text("")
     print_text(f"{report.headline()}{':' if report.findings else '.'}")
-    for finding in report.findings[:_FINDINGS_MAX]:
+    for number, finding in enumerate(report.findings[:_FINDINGS_MAX]):
         heading = f"{label(finding.name, finding.subscription)}: {finding.title}"
         if finding.start is not None and finding.stop is not None:
             heading += f", {figures.span(finding.start, finding.stop)}"
         print_text(f"- {heading}")
-        print_text(f"  {finding.text}")
+        if number < _EXPLAINED_MAX:
+            print_text(f"  {finding.text}")
     _print_rest(len(report.findings) - _FINDINGS_MAX)
     if report.gaps:
         print_text("")
@@ -170,6 +173,22 @@ def show(report: "AnalysisReport") -> None:
         for gap in report.gaps[:_GAPS_MAX]:
             print_text(f"- {gap}")
         _print_rest(len(report.gaps) - _GAPS_MAX)
+
+
+def _show_tables(report: "AnalysisReport") -> None:
+    from raftq.spark.analysis import report as layout  # noqa: PLC0415 - slow to import.
+
+    print_table(layout.COLUMNS, [queue.cells() for queue in report.queues[:_ROWS_MAX]])
+    _print_rest(len(report.queues) + report.omitted_subscriptions - _ROWS_MAX)
+    noted = [queue for queue in report.queues if queue.note]
+    for queue in noted[:_NOTES_MAX]:
+        print_text(f"{layout.label(queue.totals.name, queue.totals.subscription)}: {queue.note}")
+    if tasks := layout.task_rows(report.queues):
+        print_text("")
+        print_table(layout.TASK_COLUMNS, tasks[:_TASKS_MAX])
+        _print_rest(len(tasks) - _TASKS_MAX)
+    print_text(layout.PREFETCH_NOTE)
+    print_text(layout.DONE_NOTE)
 
 
 def _print_rest(count: int) -> None:

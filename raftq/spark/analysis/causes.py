@@ -181,7 +181,9 @@ class _Evidence:
         raised = self._count(timeline, "raised")
         handled = self._count(timeline, "handled")
         normal = pick(timeline, self._phases.normal)
-        usual_share = sum(each.raised for each in normal) / max(sum(each.handled for each in normal), 1)
+        usual_share = sum(each.raised for each in normal) / max(
+            sum(each.handled for each in normal), 1
+        )
         expected = usual_share * handled
         if raised - 2 * expected < max(_SAMPLE_MIN, self._late / 2):
             return None
@@ -209,7 +211,9 @@ class _Evidence:
             return None
         seconds = figures.duration(absence.seconds)
         evidence = f"For {seconds}, messages were due and no consumer took any."
-        had_any = any(each.in_flight for each in self._close_up.timeline if each.start < absence.start)
+        had_any = any(
+            each.in_flight for each in self._close_up.timeline if each.start < absence.start
+        )
         title = "consumers went away" if had_any else "no consumer was at work"
         return Cause(CONSUMERS_GONE, title, evidence)
 
@@ -226,7 +230,9 @@ class _Evidence:
         rates = f"Messages arrived at {due}, and were handled at {handled}."
         if is_weak and strain.sessions < _FALL * normal.sessions:
             change = f"from {normal.sessions:.3g} to {strain.sessions:.3g}"
-            return Cause(CONSUMERS_GONE, "consumers went away", f"Consumers' sessions fell {change}. {rates}")
+            return Cause(
+                CONSUMERS_GONE, "consumers went away", f"Consumers' sessions fell {change}. {rates}"
+            )
         task = self._slow_task()
         timeline = self._close_up.tasks[task] if task else self._close_up.timeline
         usual, seconds = self._times_in_flight(timeline)
@@ -234,11 +240,19 @@ class _Evidence:
             change = f"from {figures.duration(usual)} to {figures.duration(seconds)}"
             evidence = f"The time in flight, which includes prefetching, rose {change}. {rates}"
             return Cause(JOBS_SLOWED, f"{task or 'jobs'} slowed down", evidence, task)
-        if strain.in_flight_seconds is None and strain.in_flight >= _IDLE and not strain.handling_rate:
+        if (
+            strain.in_flight_seconds is None
+            and strain.in_flight >= _IDLE
+            and not strain.handling_rate
+        ):
             held = figures.counted(round(strain.in_flight), "message")
-            return Cause(JOBS_SLOWED, "jobs slowed down", f"Consumers held {held} and took no more.")
+            return Cause(
+                JOBS_SLOWED, "jobs slowed down", f"Consumers held {held} and took no more."
+            )
         if is_weak and strain.in_flight < _FALL * normal.in_flight:
-            change = f"from {figures.number(normal.in_flight)} to {figures.number(strain.in_flight)}"
+            change = (
+                f"from {figures.number(normal.in_flight)} to {figures.number(strain.in_flight)}"
+            )
             evidence = f"Despite the backlog, the number in flight fell {change}. {rates}"
             return Cause(CONSUMERS_GONE, "consumers went away", evidence)
         return None
@@ -285,8 +299,12 @@ class _Evidence:
         if not self._normal.arrival_rate and self.absence():
             return None
         tasks = self._close_up.tasks
-        task = _with_most({task: self._excess(own, "arrived") for task, own in tasks.items()}, excess)
-        evidence = f"Arrivals rose {self._change(self._normal.arrival_rate, self._growth.arrival_rate)}."
+        task = _with_most(
+            {task: self._excess(own, "arrived") for task, own in tasks.items()}, excess
+        )
+        evidence = (
+            f"Arrivals rose {self._change(self._normal.arrival_rate, self._growth.arrival_rate)}."
+        )
         title = f"arrivals of {task} rose" if task else "arrivals rose"
         return Cause(ARRIVALS_ROSE, title, evidence, task)
 
@@ -323,7 +341,9 @@ class _Evidence:
         excess = _total(timeline, phases.growth, field) - expected
         # Both rates are estimates, and the shorter the normal time, the less certain is its rate.
         chance = _CHANCE_DEVIATIONS * math.sqrt((expected + 1) * (1 + proportion))
-        return excess if excess > max((_RISE - 1) * expected, chance, _GOOD_PART * phases.rise) else 0
+        return (
+            excess if excess > max((_RISE - 1) * expected, chance, _GOOD_PART * phases.rise) else 0
+        )
 
     def _count(self, timeline: Sequence[Bucket], field: str) -> int:
         return _total(timeline, self._phases.whole, field)

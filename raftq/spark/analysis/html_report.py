@@ -10,16 +10,22 @@ from typing import Final
 
 from raftq.spark.analysis import charts, figures
 from raftq.spark.analysis.aggregates import DETAILED_MAX, Details, Totals
-from raftq.spark.analysis.findings import FAILURES, SLOW_IN_FLIGHT, ExplainedPeriod, Problem
+from raftq.spark.analysis.episodes import needs_no_consumer
+from raftq.spark.analysis.findings import FAILURES, ExplainedPeriod, Problem
 from raftq.spark.analysis.report import (
     COLUMNS,
+    DONE_NOTE,
     GAP_NOTE,
     PREFETCH_NOTE,
+    TASK_COLUMNS,
     AnalysisReport,
     SubscriptionReport,
     label,
+    task_rows,
 )
 
+_LEADING_FINDINGS_MAX: Final = 5
+"""This many get a line above the table of queues, which must begin on the first screen."""
 _FINDINGS_MAX: Final = 50
 _CHARTED_FINDINGS_MAX: Final = 8
 _GAPS_MAX: Final = 50
@@ -40,6 +46,7 @@ header { margin-bottom: 1em } section { border-top: 2px solid #d1d9e0; margin-to
 .quiet, dd { color: #59636e; font-size: .9em } dt { font-weight: 600; font-size: .9em; margin-top: .4em } dd { margin: 0 }
 .card { border: 1px solid #d1d9e0; border-left: 5px solid #cf222e; border-radius: 6px; padding: .6em 1em; margin: .7em 0; break-inside: avoid }
 .card h2, .card h3 { margin: 0 } .card h3 .quiet { font-weight: 400; font-size: .85em; margin-left: .8em; display: inline-block }
+ol.card { padding-left: 2.4em } ol.card a { font-weight: 600; margin-right: .5em }
 .minor { border-left-color: #bf8700 } .gaps { background: #fff8c5; border-color: #bf8700 }
 .charts { display: grid; gap: .4em 1em; margin-top: .5em; grid-template-columns: repeat(auto-fit, minmax(230px, 1fr)) }
 section .charts { grid-template-columns: repeat(auto-fit, minmax(min(320px, 100%), 1fr)) }
@@ -63,6 +70,8 @@ _TERMS: Final = {
         "percentiles cover deliveries; what was never delivered is in the backlog and the SLO share."
     ),
     "Time in flight": PREFETCH_NOTE,
+    "Done": "From when a message is first due to its success, through retries and consumers' buffers.",
+    "Late": "The messages that had neither succeeded nor died within the SLO of being first due.",
     "Met SLO": (
         "The share of messages none of whose waits was longer than the SLO. A message that still waits "
         "counts against it once it is overdue, and so does one that was removed while it was due."
@@ -77,7 +86,7 @@ def render_html(report: AnalysisReport) -> str:
     anchors = {
         (queue.totals.name, queue.totals.subscription): f"subscription-{number}"
         for number, queue in enumerate(report.queues)
-        if queue.details is not None
+        if queue.details is not None and not needs_no_consumer(queue.totals)
     }
     is_well = bool(report.queues) and not report.findings and not report.gaps
     terms = "".join(f"<dt>{term}</dt><dd>{meaning}</dd>" for term, meaning in _TERMS.items())
@@ -90,12 +99,13 @@ def render_html(report: AnalysisReport) -> str:
         f'<h1 class="{"green" if is_well else ""}">{report.headline()}</h1>',
         f'<p class="quiet">{report.scope()}</p></header>',
         *_gaps(report.gaps),
-        *_findings(report, anchors),
+        *_leading_findings(report.findings),
         *_overview(report, anchors),
+        *_findings(report, anchors),
     ]
     for queue in report.queues:
-        if queue.details is not None:
-            anchor = anchors[queue.totals.name, queue.totals.subscription]
+        anchor = anchors.get((queue.totals.name, queue.totals.subscription))
+        if queue.details is not None and anchor is not None:
             parts += _subscription(queue, queue.details, anchor, report.slo_seconds)
     parts.append(f"<section><h2>Terms</h2><dl>{terms}</dl></section></body></html>\n")
     return "\n".join(parts)
@@ -130,6 +140,10 @@ def _table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, text_column
     return '<div class="scroll"><table>' + "\n".join(lines) + "</table></div>"
 
 
+def _with_separators(cells: Sequence[str]) -> list[str]:
+    return [f"{int(cell):,}" if cell.isdecimal() else cell for cell in cells]
+
+
 def _gaps(gaps: Sequence[str]) -> Iterator[str]:
     if gaps:
         yield f'<div class="card gaps"><h2>The source has {figures.counted(len(gaps), "gap")}</h2>'
@@ -138,16 +152,31 @@ def _gaps(gaps: Sequence[str]) -> Iterator[str]:
         yield f"</ul>{_more(len(gaps) - _GAPS_MAX, 'gap')}</div>"
 
 
+def _leading_findings(problems: Sequence[Problem]) -> Iterator[str]:
+    if not problems:
+        return
+    yield '<ol class="card">'
+    for number, problem in enumerate(problems[:_LEADING_FINDINGS_MAX]):
+        heading = _text(f"{label(problem.name, problem.subscription)}: {problem.title}")
+        yield f"<li>{_link(heading, f'finding-{number}')} {_when(problem)}</li>"
+    yield "</ol>"
+
+
+def _when(problem: Problem) -> str:
+    if problem.start is None or problem.stop is None:
+        return ""
+    return f'<span class="quiet">{figures.span(problem.start, problem.stop)}</span>'
+
+
 def _findings(report: AnalysisReport, anchors: dict[tuple[str, str], str]) -> Iterator[str]:
+    if report.findings:
+        yield "<h2>Findings</h2>"
     for number, problem in enumerate(report.findings[:_FINDINGS_MAX]):
         name = _text(label(problem.name, problem.subscription))
-        heading = (
-            f"{_link(name, anchors.get((problem.name, problem.subscription)))}: {problem.title}"
-        )
-        if problem.start is not None and problem.stop is not None:
-            heading += f'<span class="quiet">{figures.span(problem.start, problem.stop)}</span>'
-        is_minor = problem.kind in {FAILURES, SLOW_IN_FLIGHT}
-        yield f'<div class="card{" minor" if is_minor else ""}"><h3>{heading}</h3>'
+        link = _link(name, anchors.get((problem.name, problem.subscription)))
+        heading = f"{link}: {_text(problem.title)}{_when(problem)}"
+        is_minor = problem.kind == FAILURES
+        yield f'<div id="finding-{number}" class="card{" minor" if is_minor else ""}"><h3>{heading}</h3>'
         yield f"<p>{_text(problem.text)}</p>"
         if number < _CHARTED_FINDINGS_MAX:
             yield _finding_charts(problem, report.slo_seconds)
@@ -171,20 +200,26 @@ def _overview(report: AnalysisReport, anchors: dict[tuple[str, str], str]) -> It
         return
     rows = []
     for queue in report.queues[:_ROWS_MAX]:
-        name, subscription, *cells, share = queue.cells()
-        numbers = [f"{int(cell):,}" if cell.isdecimal() else cell for cell in cells]
-        if queue.totals.missed:
+        name, subscription, *cells = queue.cells()
+        *numbers, share, done, late = _with_separators(cells)
+        if queue.totals.missed and not queue.note:
             share = f'<b class="red">{share}</b>'
+        if queue.totals.late and not queue.note:
+            late = f'<b class="red">{late}</b>'
         link = _link(_text(name), anchors.get((name, subscription)))
-        rows.append([link, _text(subscription), *numbers, share])
+        rows.append([link, _text(subscription), *numbers, share, done, late])
     yield "<h2>Queues</h2>"
     yield _table(COLUMNS, rows, text_columns=2)
-    yield f'<p class="quiet">{PREFETCH_NOTE}</p>'
+    yield f'<p class="quiet">{PREFETCH_NOTE} {DONE_NOTE}</p>'
+    for queue in report.queues[:DETAILED_MAX]:
+        if queue.note:
+            name = _text(label(queue.totals.name, queue.totals.subscription))
+            yield f'<p class="quiet"><b>{name}</b>: {queue.note}</p>'
     yield _more(len(report.queues) - _ROWS_MAX, "subscription")
     if report.omitted_subscriptions:
         omitted = figures.counted(report.omitted_subscriptions, "more subscription")
         yield f'<p class="quiet">The analysis leaves out {omitted}, which fared no worse.</p>'
-    if len(anchors) < len(report.queues):
+    if any(queue.details is None for queue in report.queues):
         yield (
             f'<p class="quiet">The first {DETAILED_MAX} have details below. For those of another, '
             "analyze its queue with <code>--queue</code>.</p>"
@@ -203,6 +238,7 @@ def _subscription(
         for chart in _SUBSCRIPTION_CHARTS
     )
     yield f'<div class="charts">{"".join(drawn)}</div>'
+    yield from _tasks(queue)
     yield from _periods(queue.periods)
     yield from _failures(totals, details)
     yield from _keys(details)
@@ -220,6 +256,7 @@ def _tiles(totals: Totals) -> str:
         f"met the SLO; {totals.missed:,} missed it": figures.percentage(totals.slo_share),
         "wait: p50 / p99 / max": durations(*totals.wait),
         "in flight, with prefetching: p50 / p99 / max": durations(*totals.in_flight),
+        "done: p50 / p99 / max": durations(*totals.completion),
         waiting: f"{totals.waiting:,}",
     }
     cells = (
@@ -229,13 +266,20 @@ def _tiles(totals: Totals) -> str:
     return f'<div class="tiles">{"".join(cells)}</div>'
 
 
+def _tasks(queue: SubscriptionReport) -> Iterator[str]:
+    rows = [[_text(task), *_with_separators(cells)] for _, task, *cells in task_rows([queue])]
+    if rows:
+        yield "<h3>Tasks</h3>"
+        yield _table(TASK_COLUMNS[1:], rows, text_columns=1)
+
+
 def _periods(periods: Sequence[ExplainedPeriod]) -> Iterator[str]:
     if not periods:
         return
     rows = [
         [
             figures.span(explained.period.start, explained.period.stop),
-            explained.title,
+            _text(explained.title),
             f"{explained.period.missed:,}",
             figures.duration(explained.period.longest_wait),
             f"{explained.peak_backlog:,}",

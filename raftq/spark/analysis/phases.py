@@ -41,7 +41,9 @@ def phases_of(timeline: Sequence[Bucket], stretch: Stretch, slo_seconds: float) 
     peak = max(range(first, last + 1), key=levels.__getitem__)
     usual = min(median(levels[:first] or [0]), levels[peak])
     rise = levels[peak] - usual
-    top = next(step for step in range(first, peak + 1) if levels[step] >= usual + _GROWTH_ENDS * rise)
+    top = next(
+        step for step in range(first, peak + 1) if levels[step] >= usual + _GROWTH_ENDS * rise
+    )
     onset = top
     while onset > 0 and levels[onset - 1] > usual + _GROWTH_BEGINS * rise:
         onset -= 1

@@ -16,20 +16,28 @@ from raftq.spark.analysis.aggregates import (
     KeyLoad,
     Totals,
 )
+from raftq.spark.analysis.episodes import needs_no_consumer
 from raftq.spark.analysis.findings import (
     ExplainedPeriod,
     Problem,
-    explain,
-    most_urgent_first,
-    problems_of,
+    most_harmful_first,
+    verdict_on,
 )
 
 PREFETCH_NOTE: Final = "Time in flight runs from delivery to ack or nack, and includes prefetching."
+DONE_NOTE: Final = (
+    "Done runs from first due to success, through retries. Late is longer than the SLO."
+)
 GAP_NOTE: Final = "The figures leave out what happened there, and can be wrong next to it."
 
 COLUMNS: Final = (
     *("queue", "subscription", "messages", "attempts", "dead", "waiting"),
     *("wait p50", "wait p99", "in flight p50", "in flight p99", "met SLO"),
+    *("done p99", "late"),
+)
+TASK_COLUMNS: Final = (
+    *("queue", "task", "messages", "failed", "dead"),
+    *("wait p99", "in flight p50", "done p50", "done p99", "late"),
 )
 
 
@@ -39,18 +47,23 @@ class SubscriptionReport(NamedTuple):
     totals: Totals
     details: Details | None
     periods: Sequence[ExplainedPeriod]
+    note: str | None = None
+    """Why its late messages are no finding."""
 
     def cells(self) -> tuple[str, ...]:
         """Its row under `COLUMNS`."""
         totals = self.totals
         counts = (totals.messages, totals.attempts, totals.dead, totals.waiting)
         durations = (totals.wait.p50, totals.wait.p99, totals.in_flight.p50, totals.in_flight.p99)
+        is_judged = not needs_no_consumer(totals)
         return (
             totals.name,
             totals.subscription,
             *map(str, counts),
             *map(figures.duration, durations),
-            figures.percentage(totals.slo_share),
+            figures.percentage(totals.slo_share if is_judged else None),
+            figures.duration(totals.completion.p99),
+            str(totals.late) if is_judged else figures.NOTHING,
         )
 
 
@@ -108,19 +121,38 @@ def make_report(source: str, aggregates: Aggregates) -> AnalysisReport:
     queues = []
     problems: list[Problem] = []
     for totals, details in aggregates.subscriptions:
-        periods = explain(details, slo_seconds) if details else []
-        queues.append(SubscriptionReport(totals, details, periods))
-        problems += problems_of(totals, details, periods, slo_seconds=slo_seconds)
+        verdict = verdict_on(totals, details, slo_seconds=slo_seconds, outages=aggregates.outages)
+        queues.append(SubscriptionReport(totals, details, verdict.periods, verdict.note))
+        problems += verdict.problems
     return AnalysisReport(
         source=source,
         since=aggregates.since,
         until=aggregates.until,
         slo_seconds=slo_seconds,
         gaps=aggregates.gaps,
-        findings=most_urgent_first(problems),
+        findings=most_harmful_first(problems),
         queues=queues,
         omitted_subscriptions=aggregates.omitted,
     )
+
+
+def task_rows(queues: Sequence[SubscriptionReport]) -> list[tuple[str, ...]]:
+    """The rows under `TASK_COLUMNS`, beginning with the tasks that had the most dead and late messages."""
+    tasks = [
+        (label(queue.totals.name, queue.totals.subscription), task)
+        for queue in queues
+        if queue.details is not None and not needs_no_consumer(queue.totals)
+        for task in queue.details.tasks
+    ]
+    tasks.sort(key=lambda pair: (pair[1].dead + pair[1].late, pair[1].messages), reverse=True)
+    rows = []
+    for queue_label, task in tasks:
+        counts = map(str, (task.messages, task.failed, task.dead))
+        seconds = (task.wait.p99, task.in_flight.p50, task.completion.p50, task.completion.p99)
+        rows.append(
+            (queue_label, task.name, *counts, *map(figures.duration, seconds), str(task.late))
+        )
+    return rows
 
 
 def label(name: str, subscription: str) -> str:
@@ -140,6 +172,8 @@ def _problem_map(problem: Problem) -> dict[str, Any]:
         "text": problem.text,
         "count": problem.count,
         "causes": list(problem.causes),
+        "task": problem.task,
+        **_key_fields(problem.key),
         "ongoing": problem.is_ongoing,
         "since": _time(problem.start),
         "until": _time(problem.stop),
@@ -152,11 +186,26 @@ def _subscription_map(subscription: SubscriptionReport) -> dict[str, Any]:
     return {
         "name": totals.name,
         "subscription": totals.subscription,
+        **_figures_map(totals),
+        "note": subscription.note,
+        "detailed": subscription.details is not None,
+        "worst_periods": list(map(_period_map, subscription.periods)),
+        "errors": list(map(_error_map, details.errors)),
+        "keys": list(map(_key_map, details.keys)),
+        "timeline": list(map(_bucket_map, details.timeline)),
+        "tasks": [{"name": task.name, **_figures_map(task)} for task in details.tasks],
+    }
+
+
+def _figures_map(totals: Totals) -> dict[str, Any]:
+    return {
         "messages": totals.messages,
         "attempts": totals.attempts,
         "dead": totals.dead,
         "wait_seconds": totals.wait._asdict(),
         "in_flight_seconds": totals.in_flight._asdict(),
+        "completion_seconds": totals.completion._asdict(),
+        "late": totals.late,
         "slo_share": totals.slo_share,
         "slo_met": totals.met,
         "slo_missed": totals.missed,
@@ -168,11 +217,6 @@ def _subscription_map(subscription: SubscriptionReport) -> dict[str, Any]:
         "failed": totals.failed,
         "failed_seconds": totals.failed_seconds,
         "retries": totals.retries._asdict(),
-        "detailed": subscription.details is not None,
-        "worst_periods": list(map(_period_map, subscription.periods)),
-        "errors": list(map(_error_map, details.errors)),
-        "keys": list(map(_key_map, details.keys)),
-        "timeline": list(map(_bucket_map, details.timeline)),
     }
 
 
@@ -194,13 +238,19 @@ def _error_map(group: ErrorGroup) -> dict[str, Any]:
 
 
 def _key_map(load: KeyLoad) -> dict[str, Any]:
-    """As in the other commands, a key that is not UTF-8 is given as `key_base64`."""
     fields = load._asdict()
     del fields["key"]
+    return _key_fields(load.key) | fields
+
+
+def _key_fields(key: bytes | None) -> dict[str, Any]:
+    """As in the other commands, a key that is not UTF-8 is given as `key_base64`."""
+    if key is None:
+        return {"key": None}
     try:
-        return {"key": load.key.decode(), **fields}
+        return {"key": key.decode()}
     except UnicodeDecodeError:
-        return {"key_base64": base64.b64encode(load.key).decode(), **fields}
+        return {"key_base64": base64.b64encode(key).decode()}
 
 
 def _bucket_map(bucket: Bucket) -> dict[str, Any]:
