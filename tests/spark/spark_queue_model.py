@@ -1,14 +1,17 @@
 """A model of one subscription and its fleet, and the aggregates of its waits, computed without Spark.
 
-The aggregates are computed from their definitions, bucket by bucket, so they also check the queries.
+`aggregate_rows` runs the queries. `aggregates_of` follows the definitions, bucket by bucket, to check them.
 """
 
 import heapq
 import random
 from collections import defaultdict, deque
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from typing import NamedTuple
+
+import pyarrow as pa
 
 from raftq.spark.analysis import timelines
 from raftq.spark.analysis.aggregates import (
@@ -20,8 +23,14 @@ from raftq.spark.analysis.aggregates import (
     SubscriptionAggregates,
     Totals,
 )
+from raftq.spark.analysis.columns import TIME
+from raftq.spark.analysis.datasets import dataset_of
+from raftq.spark.analysis.pairing import PERIODS
+from raftq.spark.analysis.queries import aggregate
+from raftq.spark.analysis.waits import Scope
 
 EPOCH = 1_700_000_000
+SLO = 10
 
 
 class Wait(NamedTuple):
@@ -75,7 +84,50 @@ def run_fleet(
     return [*waits, *map(Wait, ready)]
 
 
-def aggregates_of(waits, *, seconds, slo, name="jobs"):
+def at(seconds):
+    if seconds is None:
+        return None
+    return datetime.fromtimestamp(EPOCH, UTC) + timedelta(seconds=seconds)
+
+
+def aggregate_rows(rows, *, seconds, lag=0):
+    """The rows give times in seconds, and are by default different messages of the queue `jobs`."""
+    defaults = {"queue_name": "jobs", "subscription": "default", "queue": 1, "partition": 0}
+    defaults |= {"is_first": True, "is_retry": False, "is_failed": False, "is_given_back": False}
+    complete = [
+        defaults
+        | {"offset": offset, "began_at": at(row.get("due_at"))}
+        | {
+            name: at(value) if PERIODS.field(name).type == TIME else value
+            for name, value in row.items()
+        }
+        for offset, row in enumerate(rows)
+    ]
+    periods = dataset_of(None, [pa.Table.from_pylist(complete, PERIODS)])
+    scope = Scope(micros(0), micros(seconds), micros(seconds - lag), slo=SLO * 1_000_000)
+    return aggregate(periods, scope, tasks=3)
+
+
+def micros(seconds):
+    return round((EPOCH + seconds) * 1_000_000)
+
+
+def attempt(due, delivered, ended, outcome="acked", **columns):
+    times = {"due_at": due, "delivered_at": delivered, "ended_at": ended}
+    ending = {"outcome": "open" if ended is None else outcome, "is_failed": outcome == "nacked"}
+    return times | ending | columns
+
+
+def rows_of(waits):
+    return [
+        attempt(wait.due, wait.delivered, wait.ended, session=wait.session)
+        if wait.delivered is not None
+        else {"due_at": wait.due, "outcome": "waiting"}
+        for wait in waits
+    ]
+
+
+def aggregates_of(waits, *, seconds, slo):
     def length(wait):
         return (seconds if wait.delivered is None else wait.delivered) - wait.due
 
@@ -93,20 +145,10 @@ def aggregates_of(waits, *, seconds, slo, name="jobs"):
             longest_wait=max(last.longest_wait, length(wait)),
         )
     span = {"since": EPOCH, "until": EPOCH + seconds}
-    worst = [
-        replace(
-            period,
-            timeline=timeline_of(
-                waits, timelines.close_up(period, slo_seconds=slo, **span), seconds
-            ),
-        )
-        for period in sorted(periods, key=lambda each: (not each.is_ongoing, -each.missed))[
-            :PERIODS_MAX
-        ]
-    ]
+    worst = sorted(periods, key=lambda each: (not each.is_ongoing, -each.missed))[:PERIODS_MAX]
     delivered = [wait for wait in waits if wait.delivered is not None]
     totals = Totals(
-        name=name,
+        name="jobs",
         subscription="default",
         messages=len(waits),
         attempts=len(delivered),
@@ -156,7 +198,7 @@ def timeline_of(waits, window, seconds):
             lives[wait.session] += [wait.delivered, ended]
     for times in lives.values():
         cover("sessions", min(times), max(times))
-    counts = {*timelines.COUNTS, "backlog_at_end"}
+    counts = {"arrived", "delivered", "handled", "timed", "backlog_at_end"}
     return [
         Bucket(
             start=EPOCH + origin + number * step,

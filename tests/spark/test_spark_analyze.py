@@ -15,7 +15,18 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from spark_queue_model import EPOCH, aggregates_of, during, run_fleet
+from spark_queue_model import (
+    EPOCH,
+    SLO,
+    aggregate_rows,
+    aggregates_of,
+    at,
+    attempt,
+    during,
+    micros,
+    rows_of,
+    run_fleet,
+)
 from spark_workload import POISON, Shop
 from typer.testing import CliRunner
 
@@ -26,18 +37,13 @@ from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.spark.analysis import aggregates, parquet_files
 from raftq.spark.analysis import analyze as analyze_module
 from raftq.spark.analysis.analyze import analyze
-from raftq.spark.analysis.columns import TIME
 from raftq.spark.analysis.datasets import dataset_of
 from raftq.spark.analysis.error_groups import error_group
 from raftq.spark.analysis.html_report import render_html
 from raftq.spark.analysis.pairing import PERIODS
-from raftq.spark.analysis.queries import aggregate
 from raftq.spark.analysis.reading import Reading
 from raftq.spark.analysis.report import make_report
-from raftq.spark.analysis.waits import Scope
 from raftq.spark.pipeline.connection import loop_thread
-
-SLO = 10
 
 
 class ShopWithHandovers(Shop):
@@ -223,51 +229,11 @@ def test_a_failed_write_leaves_the_earlier_files(tmp_path):
     assert list(tmp_path.iterdir()) == [earlier]
 
 
-def at(seconds):
-    if seconds is None:
-        return None
-    return datetime.fromtimestamp(EPOCH, UTC) + timedelta(seconds=seconds)
-
-
-def aggregate_rows(rows, *, seconds, lag=0):
-    """The rows give times in seconds, and are by default different messages of the queue `jobs`."""
-    defaults = {"queue_name": "jobs", "subscription": "default", "queue": 1, "partition": 0}
-    defaults |= {"is_first": True, "is_retry": False, "is_failed": False, "is_given_back": False}
-    complete = [
-        defaults
-        | {"offset": offset}
-        | {
-            name: at(value) if PERIODS.field(name).type == TIME else value
-            for name, value in row.items()
-        }
-        for offset, row in enumerate(rows)
-    ]
-    periods = dataset_of(None, [pa.Table.from_pylist(complete, PERIODS)])
-    scope = Scope(micros(0), micros(seconds), micros(seconds - lag), slo=SLO * 1_000_000)
-    return aggregate(periods, scope, tasks=3)
-
-
-def micros(seconds):
-    return round((EPOCH + seconds) * 1_000_000)
-
-
-def attempt(due, delivered, ended, outcome="acked", **columns):
-    times = {"due_at": due, "delivered_at": delivered, "ended_at": ended}
-    ending = {"outcome": "open" if ended is None else outcome, "is_failed": outcome == "nacked"}
-    return times | ending | columns
-
-
 def test_periods_and_timelines_equal_their_definitions():
     waits = run_fleet(
         seconds=600, seed=1, prefetch=2, job=during(100, 160, 6, 1), fleet=during(500, 600, 0, 4)
     )
-    rows = [
-        attempt(wait.due, wait.delivered, wait.ended, session=wait.session)
-        if wait.delivered is not None
-        else {"due_at": wait.due, "outcome": "waiting"}
-        for wait in waits
-    ]
-    [(totals, details)] = aggregate_rows(rows, seconds=600).subscriptions
+    [(totals, details)] = aggregate_rows(rows_of(waits), seconds=600).subscriptions
     [(expected_totals, expected)] = aggregates_of(waits, seconds=600, slo=SLO).subscriptions
     assert (totals.met, totals.missed) == (expected_totals.met, expected_totals.missed)
     assert [each.missed for each in details.periods] == [each.missed for each in expected.periods]

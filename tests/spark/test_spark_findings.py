@@ -1,4 +1,4 @@
-"""From aggregates to findings, and from findings to HTML and text. None of this needs Spark."""
+"""From aggregates to findings, and from findings to HTML and text. None of this starts Spark."""
 
 import json
 import random
@@ -7,7 +7,10 @@ from dataclasses import replace
 from html.parser import HTMLParser
 
 import pytest
-from spark_queue_model import EPOCH, Wait, aggregates_of, during, run_fleet
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+from spark_queue_model import EPOCH, SLO, Wait, aggregate_rows, during, rows_of, run_fleet
 
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import (
@@ -22,7 +25,6 @@ from raftq.spark.analysis.html_report import render_html
 from raftq.spark.analysis.report import make_report
 
 SECONDS = 1200
-SLO = 10
 
 INCIDENTS = {
     "slow": ({"job": during(600, 720, 6, 1)}, ["jobs_slowed"]),
@@ -47,7 +49,7 @@ INCIDENTS = {
 
 
 def report_of(waits, seconds=SECONDS):
-    return make_report("archive", aggregates_of(waits, seconds=seconds, slo=SLO))
+    return make_report("archive", aggregate_rows(rows_of(waits), seconds=seconds))
 
 
 @pytest.mark.campaign("seed")
@@ -128,7 +130,7 @@ def summaries(*totals):
     return make_report("archive", aggregates)
 
 
-def test_totals_alone_give_findings_with_the_most_urgent_first():
+def test_totals_alone_give_findings_with_the_most_harmful_first():
     report = summaries(
         Totals(name="flaky", subscription="default", attempts=100, failed=30),
         Totals(name="fine", subscription="default", attempts=1000, failed=30),
@@ -137,10 +139,10 @@ def test_totals_alone_give_findings_with_the_most_urgent_first():
         Totals(name="behind", subscription="default", missed=2),
     )
     assert [(finding.name, finding.kind) for finding in report.findings] == [
-        ("behind", "slo_missed"),
         ("expiring", "removed"),
         ("poisoned", "dead_letters"),
         ("flaky", "failures"),
+        ("behind", "slo_missed"),
     ]
 
 
@@ -176,8 +178,9 @@ MARKUP = '"><script>x</script><img src=x>[red]'
 def unruly():
     """A report with markup and control characters in every text that a user chooses."""
     text = f"{MARKUP}\x1b[2J\u202e\n"
-    waits = run_fleet(seconds=300, seed=1, fleet=during(200, 240, 0, 4))
-    aggregates = aggregates_of(waits, seconds=300, slo=SLO, name=text)
+    waits = run_fleet(seconds=300, seed=1, batch=(80, 100), fleet=during(200, 240, 0, 4))
+    rows = [row | {"queue_name": text, "task": text} for row in rows_of(waits)]
+    aggregates = aggregate_rows(rows, seconds=300)
     [(totals, details)] = aggregates.subscriptions
     error = ErrorGroup(text, f"{text}1", 90, dead=1, in_flight_seconds=1, first_at=0, last_at=1)
     keys = [
@@ -204,6 +207,7 @@ def test_users_text_stays_text_in_a_page_that_stands_alone(unruly):
 def test_the_page_leads_with_gaps_and_then_findings(unruly):
     text = Page(render_html(unruly)).text
     assert text.index("has 1 gap") < text.index("consumers went away") < text.index("Queues")
+    assert text.index("Queues") < text.index("no consumer took any")
 
 
 def test_users_text_stays_text_in_the_terminal(unruly, capsys):

@@ -234,8 +234,9 @@ class _Evidence:
                 CONSUMERS_GONE, "consumers went away", f"Consumers' sessions fell {change}. {rates}"
             )
         task = self._slow_task()
-        timeline = self._close_up.tasks[task] if task else self._close_up.timeline
-        usual, seconds = self._times_in_flight(timeline)
+        usual, seconds = (
+            self._times_in_flight(self._close_up.tasks[task]) if task else self._times_of_mix()
+        )
         if task or (is_weak and seconds > _SLOWDOWN * usual):
             change = f"from {figures.duration(usual)} to {figures.duration(seconds)}"
             evidence = f"The time in flight, which includes prefetching, rose {change}. {rates}"
@@ -268,6 +269,21 @@ class _Evidence:
         strain = activity_of(pick(timeline, self._phases.strain))
         return normal.in_flight_seconds or 0, strain.in_flight_seconds or 0
 
+    def _times_of_mix(self) -> tuple[float, float]:
+        """Likewise for the mix of tasks under the strain, so that a burst of a long task is no slowdown."""
+        usual_total = 0.0
+        total = 0.0
+        deliveries = 0
+        for own in self._close_up.tasks.values():
+            usual, seconds = self._times_in_flight(own)
+            count = _total(own, self._phases.strain, "timed")
+            usual_total += count * (usual or seconds)
+            total += count * seconds
+            deliveries += count
+        if deliveries <= _total(self._close_up.timeline, self._phases.strain, "timed") / 2:
+            return self._times_in_flight(self._close_up.timeline)
+        return usual_total / deliveries, total / deliveries
+
     def _slow_task(self) -> str | None:
         """A full buffer adds the same time to all tasks, and a general slowdown the same factor."""
         lost_seconds = {}
@@ -276,7 +292,7 @@ class _Evidence:
         for task, own in self._close_up.tasks.items():
             usual, seconds = self._times_in_flight(own)
             if usual and seconds:
-                deliveries[task] = sum(bucket.timed for bucket in pick(own, self._phases.strain))
+                deliveries[task] = _total(own, self._phases.strain, "timed")
                 lost_seconds[task] = (seconds - usual) * deliveries[task]
                 factors[task] = seconds / usual
         if len(factors) < 2:

@@ -8,7 +8,15 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.spark.analysis.aggregates import BadPeriod, Details, LateMinute, Stretch, Totals
+from raftq.spark.analysis.aggregates import (
+    BadPeriod,
+    Bucket,
+    CloseUp,
+    Details,
+    LateMinute,
+    Stretch,
+    Totals,
+)
 
 EPISODES_MAX: Final = 10
 
@@ -18,6 +26,9 @@ _STRAY_SHARE: Final = 0.02
 """In a busy queue, passing errors make a message late in every minute. Those must not form one episode."""
 _UNUSUAL_FACTOR: Final = 3
 _ROUTINE_SHARE: Final = 0.2
+_DENSE_SHARE: Final = 0.1
+_DENSE_EXCESS_MIN: Final = 4
+"""Late messages are *dense* where they exceed that share of the arrivals by this many."""
 _PARTS: Final = 8
 """The span is cut into this many parts. What is usual happens in all of them but one."""
 
@@ -53,6 +64,33 @@ def episodes_of(totals: Totals, details: Details, slo_seconds: float) -> list[Ep
             episodes.append(piece)
     episodes = [each for each in episodes if each.periods or each.late >= _LATE_MIN]
     return sorted(episodes, key=lambda each: (not each.periods, -each.late))[:EPISODES_MAX]
+
+
+def narrowed(episode: Episode, close_up: CloseUp) -> Episode | None:
+    """The episode from where its late messages become dense, in all or in one task or key.
+
+    None if they never do and it has no bad period. That is how passing errors look if the backoff
+    exceeds the SLO.
+    """
+    stretch = episode.stretch
+    starts = [period.start for period in episode.periods]
+    for timeline in (close_up.timeline, *close_up.tasks.values(), *close_up.keys.values()):
+        start = _dense_from(stretch.of(timeline))
+        if start is not None:
+            starts.append(max(start, stretch.start))
+    return episode._replace(stretch=Stretch(min(starts), stretch.stop)) if starts else None
+
+
+def _dense_from(buckets: Sequence[Bucket]) -> float | None:
+    excess = 0.0
+    start = None
+    for bucket in buckets:
+        if not excess:
+            start = bucket.start
+        excess = max(excess + bucket.late - _DENSE_SHARE * bucket.arrived, 0)
+        if excess >= _DENSE_EXCESS_MIN:
+            return start
+    return None
 
 
 def _joined(earlier: Episode, later: Episode) -> Episode:

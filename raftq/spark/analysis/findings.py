@@ -11,8 +11,17 @@ from typing import Final, NamedTuple
 
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import BadPeriod, Bucket, CloseUp, Details, Stretch, Totals
-from raftq.spark.analysis.causes import ARRIVALS_ROSE, OVERLOADED, Cause, Circumstances, causes_of
-from raftq.spark.analysis.episodes import Episode, episodes_of, needs_no_consumer
+from raftq.spark.analysis.causes import (
+    ARRIVALS_ROSE,
+    CLUSTER_DOWN,
+    CONSUMERS_GONE,
+    OVERLOADED,
+    PAUSED,
+    Cause,
+    Circumstances,
+    causes_of,
+)
+from raftq.spark.analysis.episodes import Episode, episodes_of, narrowed, needs_no_consumer
 
 SLO_MISSED: Final = "slo_missed"
 LATE: Final = "late"
@@ -31,10 +40,10 @@ _HARM_OF_LOSS: Final = 10
 _HARM_OF_FAILURE: Final = 0.1
 _HARM_MIN: Final = 12
 """Passing errors and long jobs do less harm than this at a time."""
-_RIPPLE_SLOS: Final = 2
-"""Bursty traffic alone can delay messages by up to this many SLOs."""
+_HARM_OF_LOAD_MIN: Final = 60
+"""The peaks of ordinary, bursty traffic do less harm than this."""
+_STUCK_SLOS: Final = 10
 _MISSED_SHARE: Final = 0.02
-"""In a quiet subscription, a few missed waits are a finding if they are this share of all messages."""
 _BATCH_SPAN_SECONDS_MIN: Final = 1_800
 """A shorter span cannot show that a subscription is idle between batches."""
 
@@ -102,14 +111,17 @@ def verdict_on(
     explained = {}
     batches = []
     episodes = episodes_of(totals, details, slo_seconds)
-    for episode, close_up in zip(episodes, details.close_ups, strict=True):
+    for coarse, close_up in zip(episodes, details.close_ups, strict=True):
+        episode = narrowed(coarse, close_up)
+        if episode is None:
+            continue
         causes = causes_of(close_up, episode.stretch, circumstances)
         for period in episode.periods:
             explained[period] = ExplainedPeriod(replace(period, timeline=close_up.timeline), causes)
         lateness = _Lateness(episode, close_up, causes, slo_seconds)
         if lateness.is_batch(details.timeline):
             batches.append(episode.stretch.seconds)
-        elif lateness.needs_attention(totals):
+        elif lateness.needs_attention(totals, is_first=not problems and not batches):
             problems.append(lateness.problem(totals))
     note = None
     if batches:
@@ -156,12 +168,18 @@ class _Lateness:
         is_worked_off = self._is_only_load and not self._episode.is_ongoing
         return in_batch >= _ATTEMPTS_MIN and is_alone and is_worked_off
 
-    def needs_attention(self, totals: Totals) -> bool:
-        if self._missed >= _MISSED_SHARE * totals.messages:
+    def needs_attention(self, totals: Totals, *, is_first: bool) -> bool:
+        if self._harm >= (_HARM_OF_LOAD_MIN if self._is_only_load else _HARM_MIN):
             return True
-        if self._is_only_load and self._mean_seconds < _RIPPLE_SLOS * self._slo_seconds:
-            return False
-        return self._harm >= _HARM_MIN
+        # A quiet subscription has too few messages for much harm, however bad things are.
+        is_halted = any(
+            cause.kind in {CONSUMERS_GONE, PAUSED, CLUSTER_DOWN} for cause in self._causes
+        )
+        is_stuck = self._longest_wait > _STUCK_SLOS * self._slo_seconds
+        # Many small episodes add up, and the worst stands for them.
+        missed = totals.missed if is_first else self._missed
+        is_common = missed >= _MISSED_SHARE * totals.messages
+        return self._missed > 0 and (is_halted or is_stuck or is_common)
 
     def problem(self, totals: Totals) -> Problem:
         kind, count = self._kind_and_count()

@@ -1,0 +1,116 @@
+"""The findings on generated days, through the real pairing and roll-ups. None of this starts Spark."""
+
+from dataclasses import replace
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+from bench.days.fleet import EPOCH
+from bench.days.plans import DAY, INCIDENTS, MAIN_QUEUE, Incident, Job, QueuePlan, plan
+from bench.days.score import mark, play
+from raftq.spark.analysis.aggregates import Stretch
+from raftq.spark.analysis.report import make_report
+
+SEED = 5
+
+
+def steady(seconds, rate, **options):
+    """Two tasks in turn, which keep half of four slots busy."""
+    jobs = [
+        Job(number / rate, "mail" if number % 2 else "charge", 2 / rate)
+        for number in range(round(seconds * rate))
+    ]
+    return QueuePlan(name=MAIN_QUEUE, jobs=jobs, workers=2, concurrency=2, **options)
+
+
+def report_of(queue, *, seed=1, outages=None, **options):
+    aggregates = play([queue], seed=seed, **options).aggregates
+    return make_report(
+        "day", aggregates if outages is None else replace(aggregates, outages=outages)
+    )
+
+
+@pytest.mark.parametrize("incident", [None, *INCIDENTS])
+def test_a_day_gets_its_cause_and_its_culprit(incident):
+    assert mark(play(plan(SEED, incident), seed=SEED)) == "right"
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("incident", [None, "failing dependency"])
+def test_thirty_days_have_no_finding_but_their_incident(incident):
+    played = play(plan(1, incident, days=30), seed=1, seconds=30 * DAY)
+    assert mark(played) == "right"
+    assert len(make_report("month", played.aggregates).findings) == (incident is not None)
+
+
+def test_a_short_outage_reads_the_same_in_an_hour_and_in_a_month():
+    queue = steady(1800, 1, incident=Incident("failing dependency", 1000, 1120, task="charge"))
+    hour, month = (report_of(queue, seconds=seconds).to_map() for seconds in (3600, 30 * 86_400))
+    [finding] = hour["findings"]
+    assert (finding["kind"], finding["causes"], finding["task"]) == (
+        "late",
+        ["jobs_failed"],
+        "charge",
+    )
+    assert "ConnectionError" in finding["text"]
+    assert month["findings"] == [finding]
+    charge, mail = hour["queues"][0]["tasks"]
+    assert (charge["late"], mail["late"]) == (finding["count"], 0)
+    assert mail["completion_seconds"]["max"] < 30 < charge["completion_seconds"]["p99"]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_one_minute_tells_an_outage_from_errors_whose_backoff_exceeds_the_slo(seed):
+    queue = steady(60, 10, error_share=0.02)
+    healthy = report_of(queue, seed=seed, seconds=75, slo=2)
+    assert healthy.findings == []
+    assert "in no clear incident" in healthy.queues[0].note
+    queue.incident = Incident("failing dependency", 30, 34)
+    finding = report_of(queue, seed=seed, seconds=75, slo=2).findings[0]
+    assert (finding.causes, finding.task) == (["jobs_failed"], None)
+    assert 25 < finding.start - EPOCH < 31
+
+
+def test_a_batch_is_a_finding_only_if_it_delays_other_jobs_or_is_not_served():
+    batch = [Job(1000, "digest", 2)] * 300
+    alone = replace(steady(0, 1), jobs=batch)
+    report = report_of(alone)
+    assert report.findings == []
+    assert "batches" in report.queues[0].note
+    alone.incident = Incident("whole fleet lost", 900, 1300)
+    assert report_of(alone).findings[0].causes == ["consumers_gone"]
+    shared = steady(1800, 1)
+    shared.jobs += batch
+    assert [each.title for each in report_of(shared).findings] == ["arrivals of digest rose"]
+
+
+def test_only_a_log_may_have_no_consumer():
+    aggregates = play([replace(steady(100, 1), workers=0)], seed=1).aggregates
+    assert make_report("log", aggregates).findings == []
+    unserved = steady(100, 1, incident=Incident("whole fleet lost", 0, DAY))
+    assert [each.title for each in report_of(unserved).findings] == ["no consumer took any message"]
+
+
+def test_workers_that_exit_at_the_end_are_not_blamed_for_an_earlier_slowdown():
+    slow = Incident("all twice as slow", 600, 1200, strength=3)
+    report = report_of(steady(1200, 1, incident=slow, deploys=[(1170, DAY)]), seconds=1260)
+    assert report.findings[0].causes == ["jobs_slowed"]
+
+
+def test_an_election_in_an_idle_group_is_not_blamed():
+    queue = steady(1200, 1, incident=Incident("whole fleet lost", 600, 800))
+    report = report_of(queue, outages=[Stretch(EPOCH + 100, EPOCH + 790)])
+    assert report.findings[0].causes == ["consumers_gone"]
+
+
+def test_a_frozen_node_is_not_blamed_on_the_consumers():
+    queue = steady(1200, 1, incident=Incident("cluster down", 600, 800))
+    assert report_of(queue, outages=[]).findings[0].causes == ["stalled"]
+
+
+def test_late_jobs_without_evidence_get_figures_and_no_cause():
+    queue = QueuePlan(name="new", jobs=[Job(0, "import", 200)] * 40, workers=1, concurrency=40)
+    [finding] = report_of(queue, seconds=201).findings
+    assert finding.causes == []
+    assert "40 messages took longer than the SLO" in finding.text
