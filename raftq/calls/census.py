@@ -27,6 +27,8 @@ _QUEUES_MAX: Final = 200
 _FAILING_SECONDS: Final = 3.0
 _BACKLOG_SECONDS: Final = 1.5
 _REQUESTS_MAX: Final = 8
+_WALKS_MAX: Final = 12
+"""A walk holds the messages of its last read while it waits for a turn."""
 _VARYING: Final = re.compile(r"\b[0-9a-f-]{8,}\b|\d+")
 """Errors that differ only in ids and numbers count as one."""
 
@@ -106,6 +108,7 @@ class Census:
         self.coverage = {stats.name: Coverage(stats) for stats in in_use}
         self._scan = scan
         self._turns = asyncio.Semaphore(_REQUESTS_MAX)
+        self._walks = asyncio.Semaphore(_WALKS_MAX)
 
     async def take(self) -> None:
         queues = list(self.coverage.values())[:_QUEUES_MAX]
@@ -131,8 +134,9 @@ class Census:
         assert queue.open_legs is not None
         # Requests that wait for a missing leader must not take the turns of other queues.
         turns = asyncio.Semaphore() if queue.stats.unavailable_partitions else self._turns
+        walks = asyncio.Semaphore() if queue.stats.unavailable_partitions else self._walks
         with suppress(RaftqError):
-            async with aclosing(self._scan.walk(leg)) as steps:
+            async with walks, aclosing(self._scan.walk(leg)) as steps:
                 while True:
                     async with turns:
                         limit = MESSAGES_MAX if queue.has_jobs or leg.tried else _FOREIGN_MAX

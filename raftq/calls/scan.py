@@ -63,6 +63,13 @@ class Listing:
     unreadable: int = 0
     seen_tasks: set[str] = field(default_factory=set)
     """The tasks of all the jobs that were examined, selected or not."""
+    body_bytes: int = 0
+    max_bytes: int | None = None
+    """The list ends early once the bodies of its jobs have this size."""
+
+    def is_full(self, limit: int | None) -> bool:
+        is_large = self.max_bytes is not None and self.body_bytes >= self.max_bytes
+        return is_large or len(self.jobs) == limit
 
 
 def legs_of(messages: HeldMessages, states: Collection[str]) -> list[Leg]:
@@ -145,12 +152,13 @@ class JobScan:
                 listing.unreadable += found.unreadable
                 listing.seen_tasks.update(job.call.task for job in found.jobs)
                 for job in filter(selection.has, found.jobs):
-                    if len(listing.jobs) == limit:
+                    if listing.is_full(limit):
                         listing.next = Cursor(number, job.held.message.offset)
                         return
                     if job.id not in listed:
                         listed.add(job.id)
                         listing.jobs.append(job)
+                        listing.body_bytes += len(job.held.message.body)
                 listing.next = Cursor(number, found.stop)
             listing.next = Cursor(number + 1)
         listing.next = None

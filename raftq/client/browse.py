@@ -28,6 +28,8 @@ from raftq.wire.reading import StoredBatch
 
 MAX_MESSAGES: Final = 50_000
 MAX_BYTES: Final = 64 * MIB
+PAGE_BYTES: Final = 4 * MIB
+"""A page ends early once its bodies have this size."""
 MAX_SECONDS: Final = 3.0
 _REQUEST_SECONDS: Final = 5.0
 _SLICE_MESSAGES: Final = 500
@@ -94,6 +96,10 @@ class Page:
     """Partitions that were skipped."""
     next: Position | None = None
 
+    def is_full(self, limit: int) -> bool:
+        size = sum(len(each.message.body) for each in self.found)
+        return len(self.found) == limit or size >= PAGE_BYTES
+
 
 class Browser:
     """One search of one subscription."""
@@ -134,7 +140,7 @@ class Browser:
                 if peeked is None:
                     continue
                 if await matches(peeked):
-                    if len(page.found) == limit:
+                    if page.is_full(limit):
                         page.next = position
                         break
                     page.found.append(peeked)

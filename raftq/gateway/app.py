@@ -17,6 +17,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.gateway.clients import Clients
 from raftq.gateway.hosts import HostCheck
+from raftq.gateway.memory import Memory
 from raftq.gateway.metrics import Metrics
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.endpoint import SqsEndpoint
@@ -35,8 +36,9 @@ def create_app(settings: Settings, shared_directory: Path | None = None) -> Star
     if tls is not None:
         tls.expect_hosts(public_hosts(settings))
     metrics, usage = Metrics(tls), UsageLog(settings.usage_log)
-    sqs = SqsEndpoint(settings, clients, metrics, usage, stopping)
-    dashboard = Dashboard(settings, clients, shared_directory)
+    memory = Memory()
+    sqs = SqsEndpoint(settings, clients, metrics, usage, stopping, memory)
+    dashboard = Dashboard(settings, clients, shared_directory, memory)
 
     @asynccontextmanager
     async def lifespan(_app: Starlette) -> AsyncIterator[dict[str, Any]]:

@@ -13,6 +13,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
 from raftq.env.entropy import RealEntropy
 from raftq.errors import RaftqError
+from raftq.gateway.memory import Claim, Memory, Owner
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.call import QueueCache, SqsCall
 from raftq.gateway.sqs.errors import SqsError, translate
@@ -48,8 +49,11 @@ class Gateway:
         self._lease_changer = LeaseChanger()
         self._settings = Settings(url=cluster.url)
 
-    async def call(self, operation, url, *, user="admin", gone=None, **fields):
-        """The response, or {"Error": code}. The caller disconnects when the event `gone` is set."""
+    async def call(self, operation, url, *, user="admin", gone=None, claim=None, **fields):
+        """The response, or {"Error": code}. The caller disconnects when the event `gone` is set.
+
+        The response counts as unread until its `claim` is released.
+        """
         call = SqsCall(
             settings=self._settings,
             cache=self.cache,
@@ -64,6 +68,7 @@ class Gateway:
             publisher=self._publisher,
             pollers=self.pollers,
             lease_changer=self._lease_changer,
+            response_claim=claim or Claim(Memory().responses, Owner(user)),
         )
         request = msgspec.convert(fields | {"QueueUrl": url}, _SHAPES[operation])
         try:

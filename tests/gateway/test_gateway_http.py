@@ -15,7 +15,6 @@ import raftq
 from raftq.env.tls import certificates
 from raftq.gateway import protocol, usage
 from raftq.gateway.settings import read_key_file
-from raftq.gateway.sqs import endpoint as sqs_endpoint
 
 
 @pytest.fixture(scope="module")
@@ -141,9 +140,15 @@ def test_deep_pipelining_closes_the_connection(endpoint):
 
 
 def test_overload_is_refused(endpoint, monkeypatch):
-    monkeypatch.setattr(sqs_endpoint, "MAX_BUFFERED_BYTES", 50_000)
-    sizes = (60_000, 40_000, 40_000)
-    assert [exchange(endpoint, post(b"{}".ljust(size)))[0] for size in sizes] == [503, 200, 200]
+    def status(size):
+        return exchange(endpoint, post(b"{}".ljust(size)))[0]
+
+    with ExitStack() as uploads:
+        for _ in range(6):
+            uploads.enter_context(dial(endpoint)).sendall(post(bytes(4_000_000))[:-1])
+        until(lambda: status(40_000) == 503)
+        assert status(4_000) == 200
+    until(lambda: status(40_000) == 200)
     monkeypatch.setattr(protocol, "MAX_CONNECTIONS", 0)
     assert exchange(endpoint, head())[0] == 503
 

@@ -48,9 +48,9 @@ class Authenticator:
         return frozenset(key.id for key in await self._clients.own.list_access_keys())
 
     async def verify(
-        self, request: Request, signature: Signature, read: Callable[[], Awaitable[bytes]]
+        self, request: Request, signature: Signature, read: Callable[[str], Awaitable[bytes]]
     ) -> tuple[str, bytes]:
-        """The user and the body, which is read only if the key exists. Raises: SqsError."""
+        """The user and the body, which is read for the key's user if there is one. Raises: SqsError."""
         host = request.client.host if request.client else ""
         scope = (signature.access_key_id, signature.region)
         key = None
@@ -65,7 +65,7 @@ class Authenticator:
             error = _throttled()
         if key is None:
             raise self._failed(host, error)
-        body = await read()
+        body = await read(key.user)
         try:
             signature.verify(key.key, request, body, self._public)
         except SqsError as mismatch:

@@ -14,6 +14,7 @@ from raftq.client.encryption import Keyring
 from raftq.errors import InvalidQueueName, QueueNotFound
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.listing import queue_names
+from raftq.gateway.memory import Claim, Memory, Owner
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError, invalid
 from raftq.gateway.sqs.lease_changes import LeaseChanger
@@ -106,6 +107,8 @@ class SqsCall:
     """This and the next two are the same in calls that may share requests to the cluster."""
     pollers: Pollers = field(default_factory=Pollers)
     lease_changer: LeaseChanger = field(default_factory=LeaseChanger)
+    response_claim: Claim = field(default_factory=lambda: Claim(Memory().responses, Owner(None)))
+    """The memory that the response takes."""
     warning: str = ""
     """For the response's header `x-raftq-warning`."""
     queue_name: str | None = None

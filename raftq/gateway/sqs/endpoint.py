@@ -17,6 +17,7 @@ from raftq.env.entropy import RealEntropy
 from raftq.errors import RaftqError
 from raftq.federation.receiving import race
 from raftq.gateway.clients import Clients
+from raftq.gateway.memory import Claim, Memory, Owner, counted, overloaded
 from raftq.gateway.metrics import Metrics
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs import replies, requests
@@ -29,21 +30,22 @@ from raftq.gateway.sqs.publishing import Publisher
 from raftq.gateway.sqs.requests import OPERATIONS
 from raftq.gateway.sqs.signature import Signature
 from raftq.gateway.usage import UsageLog
-from raftq.limits import KIB, MIB
 from raftq.observability.logs import logger
 from raftq.tasks import cancel_all
 
-MAX_BUFFERED_BYTES: Final = 64 * MIB
-"""Request bodies in one worker. Small requests are always admitted, so consumers keep working."""
-_SMALL_BYTES: Final = 8 * KIB
+_NOBODY: Final = Owner(None)
+_READ_ONLY: Final = ("Get", "List")
+"""Operations with these prefixes change nothing, so they can still be refused when they are done."""
 
 _log = logger("raftq.gateway")
 
 
 @dataclass(slots=True)
 class _Progress:
-    """How far a request got, for metrics and usage records."""
+    """How far a request got, for metrics and usage records, and the memory that it holds."""
 
+    body_claim: Claim
+    response_claim: Claim
     operation: str = "Unknown"
     received: int = 0
     call: SqsCall | None = None
@@ -59,6 +61,7 @@ class SqsEndpoint:
         metrics: Metrics,
         usage: UsageLog,
         stopping: asyncio.Event,
+        memory: Memory,
     ) -> None:
         self._settings = settings
         self._clients = clients
@@ -72,10 +75,14 @@ class SqsEndpoint:
         self._lease_changer = LeaseChanger()
         self._keyring = Keyring(settings.encryption_keys, RealEntropy())
         self._tasks: set[asyncio.Task[None]] = set()
-        self._buffered = 0
+        self._memory = memory
 
     async def handle(self, request: Request) -> Response:
-        started, progress = time.monotonic(), _Progress()
+        started = time.monotonic()
+        progress = _Progress(
+            body_claim=Claim(self._memory.requests, _NOBODY),
+            response_claim=Claim(self._memory.responses, _NOBODY),
+        )
         reply = requests.format_of(request)
         request_id = _new_request_id()
         headers = {"x-amzn-RequestId": request_id, "cache-control": "no-store"}
@@ -84,13 +91,18 @@ class SqsEndpoint:
         try:
             result = await self._serve(request, progress, is_json=reply is replies.JSON)
             body = reply.result(progress.operation, result, request_id)
+            if progress.operation.startswith(_READ_ONLY):
+                _require_room(progress.response_claim, len(body))
         except Exception as raised:
             error = _as_sqs_error(raised, request_id)
             status, code = error.status, error.name
             body = reply.error(error, request_id)
             headers["x-amzn-query-error"] = f"{error.code};{error.fault}"
+            # Its frames hold the request's body, and may be part of a reference cycle.
+            raised.__traceback__ = None
         finally:
-            self._buffered -= progress.received
+            progress.body_claim.release()
+            progress.response_claim.release()
             self._metrics.in_progress.dec()
         call = progress.call
         count = call.messages if call else 0
@@ -100,7 +112,7 @@ class SqsEndpoint:
             self._usage.record(subject, count, progress.received, len(body))
             if call.warning:
                 headers["x-raftq-warning"] = call.warning
-        return Response(body, status, headers, reply.media_type)
+        return counted(Response(body, status, headers, reply.media_type), progress.response_claim)
 
     async def _serve(self, request: Request, progress: _Progress, *, is_json: bool) -> Json:
         headers, scope = request.headers, request.scope
@@ -110,7 +122,7 @@ class SqsEndpoint:
         if await self._clients.is_open():
             if not is_json:
                 _refuse_other_sites(request)
-            body = await self._read(request, progress)
+            body = await self._read(request, progress, None)
         else:
             signature = Signature.parse(request, time.time(), is_json=is_json)
             read = partial(self._read, request, progress)
@@ -133,21 +145,22 @@ class SqsEndpoint:
                 self._publisher,
                 self._pollers,
                 self._lease_changer,
+                progress.response_claim,
             )
             if is_json:
                 fields = requests.decode_json(progress.operation, body or b"{}")
             else:
                 progress.operation, form = requests.read_form(request, body)
                 fields = requests.decode_form(progress.operation, form)
+            del body  # The operation may wait for long, and `fields` has a copy.
             return await OPERATIONS[progress.operation](call, fields) or {}
 
-    async def _read(self, request: Request, progress: _Progress) -> bytes:
+    async def _read(self, request: Request, progress: _Progress, user: str | None) -> bytes:
+        progress.body_claim.owner = progress.response_claim.owner = Owner(user)
         body = bytearray()
         async for chunk in request.stream():
             progress.received += len(chunk)
-            self._buffered += len(chunk)
-            if self._buffered > MAX_BUFFERED_BYTES and progress.received > _SMALL_BYTES:
-                raise SqsError("ServiceUnavailable", "The gateway is overloaded; retry later.")
+            _require_room(progress.body_claim, progress.received)
             body += chunk
         return bytes(body)
 
@@ -186,6 +199,11 @@ class SqsEndpoint:
     async def _end_long_polls_when_stopping(self) -> None:
         await self._stopping.wait()
         self._pollers.end_long_polls()
+
+
+def _require_room(claim: Claim, size: int) -> None:
+    if not claim.try_resize(size):
+        raise SqsError("ServiceUnavailable", str(overloaded()))
 
 
 def _new_request_id() -> str:

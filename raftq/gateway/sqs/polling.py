@@ -25,6 +25,8 @@ Rules:
 6. A poll waits for another's take at most `LINGER_SECONDS`, and gets only the errors of its own.
 7. Takes and watches tell the cluster how many polls they stand for. It would otherwise count all of the
    workers as one consumer.
+8. A take first waits for as much memory as the queue's last one needed. If it returns more, and that does
+   not fit, its messages are requeued as in rule 5. A due poll that gets no memory fails.
 """
 
 import asyncio
@@ -38,7 +40,9 @@ from raftq.client.consuming.leases import Lease
 from raftq.client.sharing import LINGER_SECONDS, own_copy
 from raftq.errors import RaftqError
 from raftq.gateway.federation import GatewayClient, GatewayLeaseSource, lease_source
+from raftq.gateway.memory import Claim, Owner, overloaded
 from raftq.gateway.sqs.subscriptions import SqsSubscription
+from raftq.limits import MIB
 from raftq.observability.logs import logger
 from raftq.tasks import cancel_all
 
@@ -47,6 +51,9 @@ _TAKE_MESSAGES_MAX: Final = 200
 _RECOUNT_SECONDS: Final = 0.5
 """A watch is replaced at most this often to correct its number of polls."""
 _CLOSING_SECONDS: Final = 1.0
+_MEMORY_WAIT_SECONDS: Final = 5.0
+_FIRST_TAKE_BYTES: Final = MIB
+_REMEMBERED_QUEUES_MAX: Final = 1_000
 
 _Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
@@ -64,12 +71,39 @@ class Poll(NamedTuple):
     """From the attempt id of a FIFO receive."""
 
 
+class _TakeSizes:
+    """The bytes that the last take returned, for the queues that were polled most recently."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[Owner, int] = {}
+
+    def expected(self, owner: Owner) -> int:
+        return self._sizes.get(owner, _FIRST_TAKE_BYTES)
+
+    def record(self, owner: Owner, size: int) -> None:
+        self._sizes.pop(owner, None)
+        self._sizes[owner] = size
+        if len(self._sizes) > _REMEMBERED_QUEUES_MAX:
+            del self._sizes[next(iter(self._sizes))]
+
+
+def _size_of(leases: list[Lease]) -> int:
+    size = 0
+    for lease in leases:
+        size += len(lease.message.body)
+        for value in lease.message.headers.values():
+            if isinstance(value, str | bytes):
+                size += len(value)
+    return size
+
+
 class _Waiter:
     """A poll that has no result yet."""
 
-    __slots__ = ("is_due", "is_in_take", "poll", "result")
+    __slots__ = ("claim", "is_due", "is_in_take", "poll", "result")
 
-    def __init__(self, poll: Poll) -> None:
+    def __init__(self, poll: Poll, claim: Claim) -> None:
+        self.claim = claim
         self.poll = poll
         self.is_due = not poll.wait
         self.is_in_take = False
@@ -85,6 +119,7 @@ class _Waiter:
 
     def answer(self, leases: list[Lease]) -> None:
         if self.is_waiting:
+            self.claim.resize(_size_of(leases))
             self.result.set_result(leases)
 
     def fail(self, error: Exception) -> None:
@@ -95,7 +130,10 @@ class _Waiter:
 class _Poller:
     """Takes and watches for polls that differ only in their wait times and counts."""
 
-    def __init__(self, source: GatewayLeaseSource, first_poll: Poll, spawn: _Spawn) -> None:
+    def __init__(
+        self, source: GatewayLeaseSource, first_poll: Poll, spawn: _Spawn, sizes: _TakeSizes
+    ) -> None:
+        self._sizes = sizes
         self._source = source
         self._visibility_timeout = first_poll.visibility_timeout
         self._request_id = first_poll.request_id
@@ -182,7 +220,7 @@ class _Poller:
         members = self._choose_members()
         try:
             if members:
-                await self._serve(members)
+                await self._serve_in_turn(members)
         except Exception as error:
             for member in members:
                 member.fail(error)
@@ -207,7 +245,23 @@ class _Poller:
                 wanted += waiter.poll.max_messages
         return members
 
-    async def _serve(self, members: list[_Waiter]) -> None:
+    async def _serve_in_turn(self, members: list[_Waiter]) -> None:
+        """Serve the members once there is memory for their messages (rule 8)."""
+        budget, owner = members[0].claim.budget, members[0].claim.owner
+        claim = Claim(budget, owner)
+        expected = self._sizes.expected(owner)
+        try:
+            if not await budget.reserve(claim, expected, seconds=_MEMORY_WAIT_SECONDS):
+                self._may_have_messages = True
+                for member in members:
+                    if member.is_due:
+                        member.fail(overloaded())
+            elif remaining := [member for member in members if member.is_waiting]:
+                await self._serve(remaining, claim)
+        finally:
+            claim.release()
+
+    async def _serve(self, members: list[_Waiter], claim: Claim) -> None:
         wanted = sum(member.poll.max_messages for member in members)
         request_id = self._request_id
         if len(members) > 1:
@@ -219,6 +273,15 @@ class _Poller:
             visibility_timeout=self._visibility_timeout,
             request_id=request_id,
         )
+        size = _size_of(leases)
+        self._sizes.record(claim.owner, size)
+        if not claim.try_resize(size):
+            requeuing = self.requeue(leases)
+            del leases
+            if requeuing is not None:
+                await requeuing  # Otherwise the next take could find the queue empty.
+            self._may_have_messages = True
+            return
         if len(leases) == wanted:
             self._may_have_messages = True
         if leases:
@@ -228,16 +291,17 @@ class _Poller:
             if member.is_due:
                 member.answer([])
 
-    def requeue(self, leases: list[Lease]) -> None:
+    def requeue(self, leases: list[Lease]) -> asyncio.Task[None] | None:
         """Requeue, in the background, messages that no poll has got (rule 5)."""
         are_hidden = self._visibility_timeout != 0
         has_attempt_id = self._request_id is not None
         if leases and are_hidden and not has_attempt_id:
-            self._spawn(self._requeue(leases))
+            return self._spawn(self._requeue([lease.handle for lease in leases]))
+        return None
 
-    async def _requeue(self, leases: list[Lease]) -> None:
+    async def _requeue(self, handles: list[str]) -> None:
         try:
-            await self._source.requeue([lease.handle for lease in leases])
+            await self._source.requeue(handles)
         except RaftqError as error:
             _log.warning("cannot requeue the messages of an abandoned receive", error=str(error))
 
@@ -257,11 +321,12 @@ def _hand_out(leases: list[Lease], members: list[_Waiter]) -> list[Lease]:
 
 
 class Pollers:
-    """The pollers of one gateway worker. It keeps nothing for a subscription without polls."""
+    """The pollers of one gateway worker. A subscription without polls has none."""
 
     def __init__(self) -> None:
         self._by_lane: dict[Hashable, _Poller] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
+        self._sizes = _TakeSizes()
         self._is_stopping = False
 
     async def receive(
@@ -270,16 +335,20 @@ class Pollers:
         subscription: SqsSubscription,
         poll: Poll,
         abandoned: Callable[[], Coroutine[Any, Any, None]],
+        claim: Claim,
     ) -> list[Lease]:
-        """The poll's messages, or none as soon as `abandoned` returns. Raises: RaftqError."""
+        """The poll's messages, or none as soon as `abandoned` returns. Raises: RaftqError.
+
+        `claim` gets their size, and the caller must release it.
+        """
         if self._is_stopping and poll.wait:
             return []
         lane = _lane_of(client, subscription, poll)
         poller = self._by_lane.get(lane)
         if poller is None:
             source = lease_source(client, subscription.queue.name, subscription.name)
-            poller = self._by_lane[lane] = _Poller(source, poll, self._spawn)
-        waiter = _Waiter(poll)
+            poller = self._by_lane[lane] = _Poller(source, poll, self._spawn, self._sizes)
+        waiter = _Waiter(poll, claim)
         leaving = asyncio.create_task(abandoned())
         leaving.add_done_callback(lambda _: waiter.answer([]))
         timer = None

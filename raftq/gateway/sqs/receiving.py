@@ -4,6 +4,7 @@ from typing import Final
 
 from raftq.client.consuming.leases import Lease
 from raftq.errors import InvalidArgument
+from raftq.gateway.memory import Owner
 from raftq.gateway.sqs import attributes, content, subscriptions
 from raftq.gateway.sqs.batches import MAX_BATCH
 from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
@@ -54,8 +55,11 @@ async def receive_message(call: SqsCall, request: _Receive) -> Json:
         visibility_timeout=visibility,
         request_id=f"{call.user} {attempt}" if attempt and queue.is_fifo else None,
     )
+    call.response_claim.owner = Owner(call.user, queue.name)
     try:
-        leases = await call.pollers.receive(call.client, subscription, poll, call.abandoned)
+        leases = await call.pollers.receive(
+            call.client, subscription, poll, call.abandoned, call.response_claim
+        )
     except InvalidArgument:  # The cluster has no error of its own for a missing subscription.
         await subscriptions.require_existing(call.client, subscription)
         raise

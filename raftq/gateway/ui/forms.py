@@ -10,6 +10,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from raftq.errors import InvalidArgument
+from raftq.gateway.memory import Claim, overloaded
 from raftq.limits import KIB
 
 SESSION_COOKIE: Final = "raftq_session"
@@ -24,8 +25,10 @@ def csrf_token(request: Request, nonce: str) -> str:
     return hmac.new(session.encode(), nonce.encode(), "sha256").hexdigest()
 
 
-async def read_form(request: Request, public_url: str | None, max_bytes: int) -> dict[str, str]:
-    """The posted fields. Raises: HTTPException unless they come from one of our own pages."""
+async def read_form(
+    request: Request, public_url: str | None, max_bytes: int, claim: Claim
+) -> dict[str, str]:
+    """The posted fields. Raises: HTTPException unless they come from one of our own pages; Busy."""
     if not _is_same_origin(request, public_url):
         raise HTTPException(403, "Requests from other sites are not accepted.")
     body = bytearray()
@@ -33,6 +36,8 @@ async def read_form(request: Request, public_url: str | None, max_bytes: int) ->
         body += chunk
         if len(body) > max_bytes:
             raise HTTPException(413, f"A form can have at most {max_bytes} bytes.")
+        if not claim.try_resize(len(body)):
+            raise overloaded()
     if body.count(b"&") >= _MAX_FIELDS:
         raise HTTPException(400, f"A form can have at most {_MAX_FIELDS} fields.")
     form = dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))

@@ -12,6 +12,7 @@ from raftq.calls.resolving import find_job
 from raftq.calls.scan import Cursor, JobScan, Listing, Selection
 from raftq.calls.seen import RESULTS_LOG, STATES
 from raftq.client.administration.stats import QueueStats
+from raftq.client.browse import PAGE_BYTES
 from raftq.errors import InvalidArgument, JobNotFound, RaftqError
 from raftq.gateway.ui import pages
 from raftq.gateway.ui.forms import integer
@@ -110,7 +111,7 @@ async def listing(visit: Visit, params: Params) -> Context:
     scan = JobScan(visit.client)
     legs = await scan.legs(selection.queue, selection.states)
     start = Cursor(integer(params, "leg") or 0, integer(params, "offset") or 0)
-    found = Listing(start)
+    found = Listing(start, max_bytes=PAGE_BYTES)
     with suppress(TimeoutError):
         async with asyncio.timeout(_LIST_SECONDS):
             await scan.fill(found, legs, selection, JOBS_PER_PAGE)
@@ -121,7 +122,7 @@ async def listing(visit: Visit, params: Params) -> Context:
         "states": STATES,
         "listing": found,
         "is_first": not any(start),
-        "is_full": len(found.jobs) == JOBS_PER_PAGE,
+        "is_full": found.is_full(JOBS_PER_PAGE),
         "hidden": scan.denied,
     }
 

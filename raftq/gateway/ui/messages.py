@@ -100,7 +100,7 @@ async def page(visit: Visit, params: Params) -> Context:
         "letters": await dead_letters.details(visit, queue.name, subscription, found.found),
         "redriven": integer(params, "redriven"),
         "search": urlencode(query | {"from": f"{start.partition}:{start.offset}"}),
-        "is_full": len(found.found) == pages.MESSAGES_PER_PAGE,
+        "is_full": found.is_full(pages.MESSAGES_PER_PAGE),
         "start": start,
         "first_url": queue_url(queue.name, "messages", **query),
         "next_url": following and queue_url(queue.name, "messages", **query, **following),

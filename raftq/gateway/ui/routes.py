@@ -33,6 +33,7 @@ from raftq.errors import (
     Throttled,
 )
 from raftq.gateway.clients import Clients
+from raftq.gateway.memory import Budget, Claim, Memory, Owner, counted, overloaded
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError
 from raftq.gateway.ui import dead_letters, jobs, messages, pages, queue_forms, users
@@ -49,6 +50,7 @@ from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
 from raftq.gateway.ui.sampler import Sampler
 from raftq.gateway.ui.sessions import SESSION_SECONDS, VisitorSessions
 from raftq.gateway.ui.visit import Context, Params, Reveal, Visit, visit_of
+from raftq.limits import MIB
 from raftq.tasks import cancel_all
 
 _Handler = Callable[[Request, Params], Awaitable[Response]]
@@ -88,6 +90,13 @@ _DONE: Final = {
 }
 """A URL selects a confirmation by name, so that a link cannot put words on a page."""
 
+_DASHBOARD: Final = Owner(None, "/ui")
+"""All visitors together have the share of one queue in the memory for forms and responses."""
+_READS_MESSAGES: Final = frozenset({"messages", "dead", "jobs", "job_list", "job"})
+_READING_BYTES: Final = 12 * MIB
+"""What a page with one of these templates reserves while it reads. A user gets two of three turns."""
+_TURN_SECONDS: Final = 15.0
+
 
 class _Page(NamedTuple):
     template: str
@@ -103,11 +112,17 @@ class Dashboard:
     """
 
     def __init__(
-        self, settings: Settings, clients: Clients, shared_directory: Path | None = None
+        self,
+        settings: Settings,
+        clients: Clients,
+        shared_directory: Path | None = None,
+        memory: Memory | None = None,
     ) -> None:
         self._settings = settings
         self._prefix = settings.public_path
         self._clients = clients
+        self._memory = memory or Memory()
+        self._reading = Budget(3 * _READING_BYTES)
         self._sessions = VisitorSessions(clients)
         self._keyring = Keyring(settings.encryption_keys, RealEntropy())
         self._sampler = Sampler(clients, shared_directory)
@@ -205,11 +220,15 @@ class Dashboard:
 
     async def _handle(self, handler: _Handler, max_bytes: int, request: Request) -> Response:
         is_post = request.method == "POST"
+        form_claim = Claim(self._memory.requests, _DASHBOARD)
+        response_claim = Claim(self._memory.responses, _DASHBOARD)
         try:
             params = dict(request.query_params)
             if is_post:
-                params = await read_form(request, self._settings.public_url, max_bytes)
+                params = await read_form(request, self._settings.public_url, max_bytes, form_claim)
             response = await handler(request, params | request.path_params)
+            if not (is_post or response_claim.try_resize(len(response.body))):
+                raise overloaded()
         except AuthenticationFailed:
             response = self._to_login(request)
         except (RaftqError, SqsError) as error:
@@ -218,8 +237,10 @@ class Dashboard:
             response = self._error(request, error.status_code, error.detail)
         except ClientDisconnect:
             response = Response(status_code=400)
+        finally:
+            form_claim.release()
         response.headers.update(SECURITY_HEADERS)
-        return response
+        return counted(response, response_claim)
 
     def _to_login(self, request: Request) -> Response:
         path = request.url.path
@@ -244,20 +265,35 @@ class Dashboard:
                 spawn=self._spawn,
             )
 
+    @asynccontextmanager
+    async def _turn(self, page: _Page, visit: Visit) -> AsyncIterator[None]:
+        """Wait for the memory in which the page reads messages, if it does. Raises: Busy."""
+        claim = Claim(self._reading, Owner(visit.user.name, _DASHBOARD.queue))
+        size = _READING_BYTES if page.template in _READS_MESSAGES else 0
+        try:
+            if not await self._reading.reserve(claim, size, seconds=_TURN_SECONDS):
+                raise overloaded()
+            yield
+        finally:
+            claim.release()
+
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _page(self, page: _Page, request: Request, params: Params) -> Response:
-        async with self._visit(request, status_only=page.works_without_quorum) as visit:
+        async with (
+            self._visit(request, status_only=page.works_without_quorum) as visit,
+            self._turn(page, visit),
+        ):
             context = await page.load(visit, params)
         context["done"] = _DONE.get(params.get("done", ""))
         return self._html(request, page.template, context, 400 if "error" in context else 200)
 
     async def _act(self, act: _Action, form: _Page, request: Request, params: Params) -> Response:
         """A refused action shows its form again, with the error and what was typed."""
-        async with self._visit(request) as visit:
+        async with self._visit(request) as visit, self._turn(form, visit):
             try:
                 result = await act(visit, params)
             except AuthenticationFailed:

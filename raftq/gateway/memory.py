@@ -1,0 +1,156 @@
+"""Bounds the bytes that one gateway worker holds for requests and for responses.
+
+Each has a `Budget`, of which a request holds a `Claim` for its *owner*: a user and a queue.
+
+Rules:
+
+1. A user has room while holding less than three times what is free, and one of the user's queues while
+   holding less than is free. So neither can take all, however many connections it has.
+2. An owner with room may add a claim of any size. Otherwise a large message would wait forever.
+3. Small requests and responses need no room, so deletes and small messages always pass.
+4. A response counts until its client has read it.
+"""
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from raftq.errors import Busy
+from raftq.limits import KIB, MIB
+
+REQUEST_BYTES_MAX: Final = 24 * MIB
+"""A body exists in several forms on its way to the cluster, so it takes a multiple of this."""
+RESPONSE_BYTES_MAX: Final = 48 * MIB
+SMALL_BYTES: Final = 8 * KIB
+_CHUNK_BYTES: Final = 64 * KIB
+
+
+def overloaded() -> Busy:
+    return Busy("The gateway is overloaded; retry later.")
+
+
+class Owner(NamedTuple):
+    """`user` is None in an open cluster and before a login, and `queue` is None where none is known."""
+
+    user: str | None
+    queue: str | None = None
+
+
+class Budget:
+    """Bytes that owners share."""
+
+    def __init__(self, limit: int) -> None:
+        self.used = 0
+        self._limit = limit
+        self._held = Counter[Owner]()
+        self._waiting: dict[asyncio.Future[None], tuple[Claim, int]] = {}
+        self._is_admitting = False
+
+    def has_room(self, owner: Owner) -> bool:
+        free = self._limit - self.used
+        if self._held[Owner(owner.user)] >= 3 * free:
+            return False
+        return owner.queue is None or self._held[owner] < free
+
+    def add(self, owner: Owner, size: int) -> None:
+        """A negative size frees bytes."""
+        self.used += size
+        for each in {owner, Owner(owner.user)}:
+            self._held[each] += size
+            if not self._held[each]:
+                del self._held[each]
+        if size < 0 and self._waiting and not self._is_admitting:
+            # Not at once, because the bytes may only be passing from one claim to another.
+            self._is_admitting = True
+            asyncio.get_running_loop().call_soon(self._admit)
+
+    async def reserve(self, claim: "Claim", size: int, *, seconds: float) -> bool:
+        """Wait in line to give a claim this size. Returns False if it got no turn in `seconds`."""
+        if size <= SMALL_BYTES or (not self._is_admitting and self.has_room(claim.owner)):
+            claim.resize(size)
+            return True
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting[turn] = (claim, size)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await turn
+        finally:
+            del self._waiting[turn]
+        return not turn.cancelled()
+
+    def _admit(self) -> None:
+        self._is_admitting = False
+        for turn, (claim, size) in self._waiting.items():
+            if not turn.done() and self.has_room(claim.owner):
+                claim.resize(size)
+                turn.set_result(None)
+
+
+class Claim:
+    """A part of a budget. Its `owner` may be changed while it is empty."""
+
+    __slots__ = ("budget", "owner", "size")
+
+    def __init__(self, budget: Budget, owner: Owner) -> None:
+        self.budget = budget
+        self.owner = owner
+        self.size = 0
+
+    def resize(self, size: int) -> None:
+        """Hold `size` bytes, with or without room. A small size counts as none (rule 3)."""
+        held = size if size > SMALL_BYTES else 0
+        if held != self.size:
+            self.budget.add(self.owner, held - self.size)
+            self.size = held
+
+    def try_resize(self, size: int) -> bool:
+        """Hold `size` bytes if the other claims leave room, and otherwise none."""
+        if size > max(self.size, SMALL_BYTES):
+            self.release()
+            if not self.budget.has_room(self.owner):
+                return False
+        self.resize(size)
+        return True
+
+    def release(self) -> None:
+        self.resize(0)
+
+
+class Memory:
+    """The budgets of one worker."""
+
+    def __init__(self) -> None:
+        self.requests = Budget(REQUEST_BYTES_MAX)
+        self.responses = Budget(RESPONSE_BYTES_MAX)
+
+
+class _CountedResponse(Response):
+    """A response that is written only as fast as it is read, and then releases its claim."""
+
+    def __init__(self, response: Response, claim: Claim) -> None:
+        super().__init__(response.body, response.status_code)
+        self.raw_headers = response.raw_headers
+        self._claim = claim
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
+        head = {"status": self.status_code, "headers": self.raw_headers}
+        try:
+            await send({"type": "http.response.start", **head})
+            for start in range(0, len(self.body), _CHUNK_BYTES):
+                chunk = self.body[start : start + _CHUNK_BYTES]
+                await send({"type": "http.response.body", "body": chunk, "more_body": True})
+            # uvicorn waits for a full transport before each write, so this waits for the last chunk.
+            await send({"type": "http.response.body"})
+        finally:
+            self._claim.release()
+
+
+def counted(response: Response, claim: Claim) -> Response:
+    """Return the response in a form that holds the claim until it is read (rule 4)."""
+    claim.resize(len(response.body))
+    return _CountedResponse(response, claim) if claim.size else response

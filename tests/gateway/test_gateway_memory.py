@@ -1,0 +1,74 @@
+"""The gateway's budgets for requests and responses."""
+
+import asyncio
+
+import pytest
+from gateway_world import now, run
+from starlette.responses import Response
+
+from raftq.gateway.memory import Budget, Claim, Owner, counted
+from raftq.limits import KIB, MIB
+
+
+def test_neither_a_user_nor_a_queue_takes_all_the_room():
+    budget = Budget(16 * MIB)
+
+    def fill(owner):
+        return sum(Claim(budget, owner).try_resize(MIB) for _ in range(100))
+
+    assert fill(Owner("shop", "orders")) == 8
+    assert fill(Owner("shop")) == 4
+    assert fill(Owner("billing")) == 3
+    assert Claim(budget, Owner("shop")).try_resize(KIB)
+
+
+def test_a_response_counts_until_its_last_write():
+    budget, body = Budget(MIB), bytes(range(256)) * 999
+    written = []
+
+    async def send(message):
+        assert budget.used == len(body)
+        written.append(message.get("body", b""))
+
+    asyncio.run(counted(Response(body), Claim(budget, Owner(None)))({}, None, send))
+    assert b"".join(written) == body
+    assert budget.used == 0
+
+
+@pytest.mark.parametrize("options", [{}, {"ordering": "key"}])
+@pytest.mark.parametrize("wait", [0, 3])
+def test_unread_responses_are_bounded_and_cost_no_message_a_receive(options, wait):
+    budget = Budget(4 * MIB)
+
+    async def scenario(gateway):
+        claims = []
+
+        async def poll(queue):
+            claims.append(Claim(budget, Owner(None)))
+            fields = {"WaitTimeSeconds": wait, "AttributeNames": ["All"], "VisibilityTimeout": 600}
+            return await gateway.call("ReceiveMessage", queue, claim=claims[-1], **fields)
+
+        await gateway.admin.create_queue("large", **options)
+        await gateway.admin.create_queue("quiet")
+        assert await poll("large") == {}  # So the next takes expect too little.
+        for number in range(30):
+            await gateway.admin.send("large", b"x" * 512 * KIB, key=b"%d" % number)
+        replies = await asyncio.gather(*(poll("large") for _ in range(5)))
+        replies += await asyncio.gather(*(poll("large") for _ in range(25)))
+        assert 2 * MIB <= budget.used < 3 * MIB
+        assert {reply.get("Error") for reply in replies} == {None, "ServiceUnavailable"}
+
+        began = now()
+        await gateway.admin.send("quiet", b"y" * 100 * KIB)
+        assert (await poll("quiet"))["Messages"]
+        assert now() - began < 1
+
+        messages = [message for reply in replies for message in reply.get("Messages", ())]
+        while len(messages) < 30:
+            for claim in claims:
+                claim.release()
+            assert budget.used == 0
+            messages += (await poll("large"))["Messages"]
+        assert {each["Attributes"]["ApproximateReceiveCount"] for each in messages} == {"1"}
+
+    run(scenario)
