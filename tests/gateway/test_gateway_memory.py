@@ -72,3 +72,17 @@ def test_unread_responses_are_bounded_and_cost_no_message_a_receive(options, wai
         assert {each["Attributes"]["ApproximateReceiveCount"] for each in messages} == {"1"}
 
     run(scenario)
+
+
+def test_small_messages_pass_a_full_budget():
+    budget = Budget(MIB)
+    Claim(budget, Owner("other")).resize(MIB)
+
+    async def scenario(gateway):
+        await gateway.admin.create_queue("quiet")
+        await gateway.send("quiet", "small")
+        began = now()
+        assert await gateway.receive("quiet", claim=Claim(budget, Owner(None)))
+        assert now() - began < 1
+
+    run(scenario)

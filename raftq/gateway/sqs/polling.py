@@ -52,7 +52,7 @@ _RECOUNT_SECONDS: Final = 0.5
 """A watch is replaced at most this often to correct its number of polls."""
 _CLOSING_SECONDS: Final = 1.0
 _MEMORY_WAIT_SECONDS: Final = 5.0
-_FIRST_TAKE_BYTES: Final = MIB
+_UNKNOWN_TAKE_BYTES: Final = 2 * MIB
 _REMEMBERED_QUEUES_MAX: Final = 1_000
 
 _Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
@@ -78,7 +78,11 @@ class _TakeSizes:
         self._sizes: dict[Owner, int] = {}
 
     def expected(self, owner: Owner) -> int:
-        return self._sizes.get(owner, _FIRST_TAKE_BYTES)
+        """A queue's first take expects nothing, or a quiet queue could wait for memory forever."""
+        if owner not in self._sizes:
+            self.record(owner, _UNKNOWN_TAKE_BYTES)
+            return 0
+        return self._sizes[owner]
 
     def record(self, owner: Owner, size: int) -> None:
         self._sizes.pop(owner, None)
@@ -251,7 +255,9 @@ class _Poller:
         claim = Claim(budget, owner)
         expected = self._sizes.expected(owner)
         try:
-            if not await budget.reserve(claim, expected, seconds=_MEMORY_WAIT_SECONDS):
+            has_turn = await budget.reserve(claim, expected, seconds=_MEMORY_WAIT_SECONDS)
+            # Another take may have found meanwhile that the queue needs no room.
+            if not (has_turn or claim.try_resize(self._sizes.expected(owner))):
                 self._may_have_messages = True
                 for member in members:
                     if member.is_due:

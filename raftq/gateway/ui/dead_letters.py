@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 from urllib.parse import parse_qsl
 
-from raftq.client.browse import Peeked, Position
+from raftq.client.browse import PAGE_BYTES, Peeked, Position
 from raftq.client.results import DEFAULT_SUBSCRIPTION, DeadLetter
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.gateway.sqs.moves import HISTORY
@@ -12,6 +12,7 @@ from raftq.gateway.ui import pages, single_redrive
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
+from raftq.limits import DEFAULT_MESSAGE_BYTES
 
 
 async def page(visit: Visit, params: Params) -> Context:
@@ -24,17 +25,24 @@ async def page(visit: Visit, params: Params) -> Context:
     first, after = integer(params, "partition") or 0, integer(params, "after")
     description = await client.describe_queue(name, subscription=subscription)
     letters: list[DeadLetter] = []
-    size = pages.MESSAGES_PER_PAGE
+    largest = description.config.get("max_message_bytes", DEFAULT_MESSAGE_BYTES)
+    step = min(max(PAGE_BYTES // largest, 1), pages.MESSAGES_PER_PAGE + 1)
     for row in sorted(description.partitions, key=lambda row: row.partition)[first:]:
         counts = row.subscriptions.get(subscription)
-        if may_peek and counts and counts.dead and len(letters) <= size:
-            letters += await client.dead_letters(
+        offset = after if row.partition == first else None
+        while may_peek and counts and counts.dead and len(letters) <= _page_length(letters):
+            found = await client.dead_letters(
                 name,
                 subscription=subscription,
                 partition=row.partition,
-                after_offset=after if row.partition == first else None,
-                limit=size + 1 - len(letters),
+                after_offset=offset,
+                limit=step,
             )
+            letters += found
+            if len(found) < step:
+                break
+            offset = found[-1].offset
+    size = _page_length(letters)
     return context | {
         "queue_id": description.id,
         "letters": letters[:size],
@@ -42,6 +50,16 @@ async def page(visit: Visit, params: Params) -> Context:
         "target": None if context["lost_target"] else description.config.get("dead_letter_queue"),
         "redriven": integer(params, "redriven"),
     }
+
+
+def _page_length(letters: list[DeadLetter]) -> int:
+    """The number of letters on a page that begins with these."""
+    size = 0
+    for count, letter in enumerate(letters[: pages.MESSAGES_PER_PAGE], 1):
+        size += len(letter.body)
+        if size >= PAGE_BYTES:
+            return count
+    return pages.MESSAGES_PER_PAGE
 
 
 async def details(

@@ -90,8 +90,8 @@ _DONE: Final = {
 }
 """A URL selects a confirmation by name, so that a link cannot put words on a page."""
 
-_DASHBOARD: Final = Owner(None, "/ui")
-"""All visitors together have the share of one queue in the memory for forms and responses."""
+_DASHBOARD: Final = Owner(user="/ui", queue="/ui")
+"""All visitors together count as one user with one queue in the memory for forms and responses."""
 _READS_MESSAGES: Final = frozenset({"messages", "dead", "jobs", "job_list", "job"})
 _READING_BYTES: Final = 12 * MIB
 """What a page with one of these templates reserves while it reads. A user gets two of three turns."""
