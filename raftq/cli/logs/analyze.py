@@ -86,14 +86,7 @@ def analyze(
     to: ToOption = None,
     tables: TablesOption = None,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
-    url: TablesOption = Annotated[
-    str | None,
-    typer.Option(
-        **DIRECTORY | {"parser": given_source},
-        help="Keep tables of an archive's intervals in this directory or s3:// URL, to replay each only once.",
-    ),
-]
-UrlOption = DEFAULT_URL,
+    url: UrlOption = DEFAULT_URL,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
     as_json: JsonOption = False,
 ) -> None:
