@@ -17,7 +17,7 @@ from raftq.spark.analysis.analyze import analyze
 from raftq.spark.ledger import Ledgers
 from raftq.spark.pipeline import export
 from raftq.spark.pipeline.recordings import export_files
-from raftq.spark.run import audit_with
+from raftq.spark.run import audit, audit_with
 from raftq.spark.session import session
 from raftq.spark.shuffle import Shuffle
 
@@ -58,8 +58,7 @@ def audits(spark):
             lose_executor(spark, "audit")
         return reduce(*arguments)
 
-    def run(engine):
-        report = audit_with(spark, url=URL, ledger=[before, meanwhile], engine=engine)
+    def summary(report):
         assert report.verdict == "passed", report
         [compared] = [each for each in report.audits if each.name == "acknowledged"]
         return [report.messages, repr(replace(compared, seconds=0))]
@@ -67,12 +66,12 @@ def audits(spark):
     before, meanwhile = sorted(DIRECTORY.glob("rotated-*.jsonl"))
     add = Ledgers.add
     reduce = Shuffle.reduce
-    yield run("in-process")
+    yield summary(audit(url=URL, ledger=[before, meanwhile], engine="in-process"))
     with (
         patch.object(Ledgers, "add", add_and_rotate),
         patch.object(Shuffle, "reduce", lose_and_reduce),
     ):
-        yield run("spark")
+        yield summary(audit_with(spark, url=URL, ledger=[before, meanwhile]))
 
 
 async def dying_export(*arguments, **options):
