@@ -19,6 +19,8 @@ from raftq.client.transport.connection import Connection
 from raftq.env.disk import RealFile
 from raftq.env.disk_threads import DiskThreads
 from raftq.host.group import Group
+from raftq.host.snapshots.keeper import Keeper
+from raftq.host.snapshots.retention import Retention
 from raftq.host.transport.connection import PeerConnection
 from raftq.server.events import Event
 from raftq.server.listener import ClientConnection
@@ -26,6 +28,8 @@ from raftq.server.listener import ClientConnection
 IDLE: Final = "idle"
 NO_CORE: Final = "waiting for a core"
 BLOCKED: Final = "blocked by the GIL, the kernel or the hypervisor"
+_STEPS: Final = ((Retention, "tick"), (Keeper, "tick"), (Group, "_apply"))
+"""These parts of a Ready loop are recorded by themselves."""
 
 
 class Span(NamedTuple):
@@ -81,6 +85,8 @@ class Recorder:
             _patch(protocol, "buffer_updated", partial(self._run, f"{protocol.__name__} reads"))
         _patch(Event, "listen", partial(self._register, 1))
         _patch(Group, "iterate", self._iterate)
+        for owner, method in _STEPS:
+            _patch(owner, method, partial(self._run, f"{owner.__name__}.{method}"))
         _patch(RealFile, "sync", self._sync)
         _patch(DiskThreads, "submit", self._submit)
         gc.callbacks.append(self._collect)

@@ -1,9 +1,10 @@
 """Ranks what nodes and clients were doing during the slowest single jobs. Needs Linux.
 
-    python -m bench.tail [--seconds S] [--creating]
+    python -m bench.tail [--seconds S] [--creating | --neighbour KIND]
 
 By default it sends 100 jobs a second to five waiting workers, as `jobs-5` does. With `--creating` it
-times single sends while eight connections create queues, as `raftq bench queues` does.
+times single sends while eight connections create queues, as `raftq bench queues` does. With `--neighbour`
+it times the sends of `raftq bench neighbours`.
 """
 
 import argparse
@@ -26,6 +27,8 @@ from bench.activity import Recorder, Span
 from raftq.bench.brokers.job_queue import Features, job_body, job_numbers
 from raftq.bench.brokers.ours_jobs import RaftqQueue
 from raftq.bench.child import Parent, child
+from raftq.bench.isolation.kinds import NEIGHBOURS, Neighbour
+from raftq.bench.isolation.measuring import beside
 from raftq.bench.jobs import JOBS_PER_SECOND
 from raftq.bench.many_queues import CREATORS
 from raftq.bench.results import percentile
@@ -166,19 +169,33 @@ async def record(data: Path, seconds: float, *, creating: bool) -> tuple[list[Jo
     return jobs, [Span(*span[:2], f"client: {span.cause}") for span in spans + recorder.spans()]
 
 
+async def record_beside(neighbour: Neighbour, data: Path, seconds: float) -> list[Job]:
+    async with RecordedProcesses(data=data, groups=1, erase_within=neighbour.erase_within) as nodes:
+        sample = await beside(neighbour, nodes, seconds)
+    return [(round(job.began_at * 1e9), round(job.sent_at * 1e9)) for job in sample.jobs]
+
+
 def main() -> None:
     if sys.argv[1:2] == ["node"]:
         _run_node()
         return
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=int, default=15)
-    parser.add_argument("--creating", action="store_true")
+    workload = parser.add_mutually_exclusive_group()
+    workload.add_argument("--creating", action="store_true")
+    workload.add_argument("--neighbour", choices=NEIGHBOURS)
     options = parser.parse_args()
     if options.seconds < 1:
         parser.error("--seconds is at least 1")
     with tempfile.TemporaryDirectory(prefix="raftq-tail-") as directory:
         os.environ[SPANS_VARIABLE] = directory
-        jobs, spans = run(record(Path(directory), options.seconds, creating=options.creating))
+        spans: list[Span] = []
+        if options.neighbour:
+            jobs = run(
+                record_beside(NEIGHBOURS[options.neighbour], Path(directory), options.seconds)
+            )
+        else:
+            jobs, spans = run(record(Path(directory), options.seconds, creating=options.creating))
         for file in Path(directory).glob("*.spans"):
             spans += itertools.starmap(Span, json.loads(file.read_text()))
     p50, p99 = (percentile([(end - begin) / 1e6 for begin, end in jobs], q) for q in (0.5, 0.99))

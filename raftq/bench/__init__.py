@@ -13,6 +13,7 @@ A case is a named workload. It runs on a cluster from `clusters`, through a driv
     fairness, recorded, ageing
     many_queues, shards         the cost of a number of queues (`raftq bench queues`)
     applications/               SQS, transactions and event stores (`raftq bench applications`)
+    isolation/                  a quiet queue beside each kind of neighbour (`raftq bench neighbours`)
     results, metering, disk     a row: client figures, node costs, and the disk's own throughput
     summary, histogram, plots   statistics and charts over several rounds
     warm_up                     waits for a JVM broker's JIT compiler

@@ -65,6 +65,16 @@ def percentile(values: Sequence[float], share: float) -> float:
     return sorted(values)[int(len(values) * share)]
 
 
+def provenance() -> Row:
+    """Where and when a row was measured."""
+    return {
+        "at": datetime.now(UTC).isoformat(timespec="seconds"),
+        "raftq": VERSION,
+        "python": platform.python_version(),
+        "machine": f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores",
+    }
+
+
 def row_of(measured: Measured) -> Row:
     """The client's figures, and where and when they were measured.
 
@@ -74,10 +84,7 @@ def row_of(measured: Measured) -> Row:
     if not messages:
         raise InvalidArgument("a case completed no message; give it more --seconds")
     return {
-        "at": datetime.now(UTC).isoformat(timespec="seconds"),
-        "raftq": VERSION,
-        "python": platform.python_version(),
-        "machine": f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores",
+        **provenance(),
         "messages": messages,
         "seconds": round(seconds, 3),
         "messages_per_second": round(measured.rate),

@@ -4,7 +4,7 @@ from typing import Any
 
 from typer.core import TyperGroup
 
-from raftq.cli.bench import applications, commands, compare, scenarios
+from raftq.cli.bench import applications, commands, compare, neighbours, scenarios
 from raftq.cli.framework.declared import App
 
 
@@ -32,6 +32,7 @@ app.command()(scenarios.backup)
 app.command()(scenarios.standby)
 app.command()(scenarios.fair)
 app.command()(scenarios.ageing)
+app.command()(neighbours.neighbours)
 app.command()(applications.applications)
 app.command()(compare.queues)
 app.command()(compare.compare)

@@ -9,6 +9,7 @@ from raftq.bench import many_queues
 from raftq.bench.applications.turns import FIGURE, summarise_variants
 from raftq.bench.cases import BACKLOGS, CASES, FAILED_JOBS, FLOODS, JOBS, Case
 from raftq.bench.features import BASELINE
+from raftq.bench.isolation.measuring import COLUMNS, describe_work
 from raftq.bench.results import Row
 from raftq.bench.summary import CaseSummary, Ratio, summarise
 from raftq.cli.framework.output import print_text
@@ -128,6 +129,8 @@ def print_results(rows: Sequence[Row]) -> None:
         _print_counts([row for row in rows if row["case"] == many_queues.CASE])
         if rows[-1]["case"] != many_queues.CASE:
             print_results(rows[-1:])
+    elif "neighbour_work" in rows[0]:
+        _print_neighbours(rows)
     elif "variant" in rows[0]:
         _print_variants(rows)
     elif "broker" in rows[0]:
@@ -149,6 +152,14 @@ def _print_counts(rows: Sequence[Row]) -> None:
             if row[name]:
                 print_text(f"{row['count']:,} {name.replace('_', ' ')}: {row[name]}")
         print_text("")
+
+
+def _print_neighbours(rows: Sequence[Row]) -> None:
+    """Below the table is what each neighbour did."""
+    lines = [[row["case"], *(_number(row[name]) for name in COLUMNS)] for row in rows]
+    print_table(["neighbour", *COLUMNS.values()], lines)
+    for row in rows:
+        print_text(f"{row['case']}: {describe_work(row['neighbour_work'])}")
 
 
 def _print_cases(rows: Sequence[Row]) -> None:
