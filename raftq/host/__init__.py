@@ -23,6 +23,7 @@ Layout, highest first
     proposals/, transport/           pending writes and reads; links to other nodes
     delays/                          measures what is slow, and stretches timeouts to fit
     lag, catch_up, alarms            follower readiness; the catch-up budget; operator warnings
+    background                       the time that background jobs share
     identity, roster                 the node's identity file and the member list in it
     steady_clock, tuning             a wall clock that delays jumps; settings
 

@@ -22,6 +22,7 @@ from typing import Any, Protocol, TypeVar
 from raftq.env import Environment
 from raftq.errors import Busy, RaftqError, StorageFull
 from raftq.host.alarms import DiskAlarm, LogTimeAlarm, full_text
+from raftq.host.background import BackgroundAllowance
 from raftq.host.catch_up import CatchUpBudget, CatchUpShare
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.lag import FollowerLag
@@ -212,6 +213,7 @@ class Group:
         observer: Observer[Effect],
         budget: CatchUpBudget,
         delays: DelayMonitor,
+        background: BackgroundAllowance,
         copy_turn: CopyTurn,
         node_level: Callable[[], int],
         may_vote: bool = True,
@@ -234,6 +236,7 @@ class Group:
         self._observer: Observer[Any] = observer  # The signature matches it with `machine`.
         self._hooks = hooks
         self.delays = delays
+        self.background = background
         self._proposals = Proposals()
         self.predictor = Predictor(group, machine)
         self.held = HeldProposals()
@@ -824,7 +827,9 @@ class Group:
         last = entries[-1]
         self.raft.applied(last.index)
         self.log.set_commit(last.index, last.chain)
-        self._budget.applied(sum([entry.size for entry in entries]))
+        size = sum([entry.size for entry in entries])
+        self._budget.applied(size)
+        self.background.applied(size)
         if self._admission is not None:
             self._admission.applied(last.index)
         if self.leading:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from raftq.env import Environment
 from raftq.errors import ClusterMismatch, ProtocolError, RaftqError
 from raftq.host import identity as identities
+from raftq.host.background import BackgroundAllowance
 from raftq.host.bootstrap import Bootstrap
 from raftq.host.catch_up import CatchUpBudget
 from raftq.host.copies import rival, tracker
@@ -87,6 +88,7 @@ class Host:
         self._tuning = tuning
         self._hooks = hooks
         self._copy_turn = CopyTurn()
+        self.background = BackgroundAllowance(loop, environment.clock)
         self.catch_up = CatchUpBudget(environment.clock)
         self._activated = activated
         self._failed = failed
@@ -194,6 +196,7 @@ class Host:
         if self._stopped:
             return
         self._stopped = True
+        self.background.stop()
         if self._timer is not None:
             self._timer.cancel()
         for group in self.groups.values():
@@ -232,6 +235,7 @@ class Host:
             observer=observer,
             budget=self.catch_up,
             delays=self.delays,
+            background=self.background,
             copy_turn=self._copy_turn,
             node_level=lambda: self.identity.level,
             may_vote=may_vote,

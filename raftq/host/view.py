@@ -6,6 +6,7 @@
 from collections.abc import Mapping
 from typing import Protocol
 
+from raftq.host.background import BackgroundAllowance
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.ids import GroupId, Index, ReplicaId
 from raftq.machine import Machine
@@ -34,6 +35,9 @@ class ReplicaView(Protocol):
     def delays(self) -> DelayMonitor:
         """The node's measurements, which stretch timeouts."""
         ...
+
+    @property
+    def background(self) -> BackgroundAllowance: ...
 
     @property
     def machine(self) -> Machine[object]: ...

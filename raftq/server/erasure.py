@@ -195,6 +195,7 @@ class Erasure:
         group = replica.group
         eraser = replica.eraser
         eraser.step()
+        eraser.hurry_if_late(now)
         pause = _IDLE_STEP_MICROS
         if eraser.is_busy:
             pause = min(self._period(group) // _STEPS_PER_PERIOD, _STEP_MICROS_MAX)

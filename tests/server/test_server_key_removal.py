@@ -292,20 +292,15 @@ def test_keep_last_can_be_set_and_lowered_without_new_writes(world):
     run(world, scenario)
 
 
-@pytest.mark.parametrize(("writes", "rests"), [(1, True), (20, False)])
-def test_keep_last_rests_between_entries_unless_a_writer_is_busy(world, monkeypatch, writes, rests):
+def test_keep_last_rests_between_entries(world, monkeypatch):
     keys = [key for number in range(40) for key in (b"hot", b"%d" % number)]
     real = proposing.Plan._propose
-    began, ended = [], []
+    began = []
 
     async def scenario(client):
         async def propose(plan, commands):
             began.append(asyncio.get_running_loop().time())
-            replies = await real(plan, commands)
-            if len(began) == 1:
-                await client.send_many("log", [b""] * writes)
-            ended.append(asyncio.get_running_loop().time())
-            return replies
+            return await real(plan, commands)
 
         await client.create_queue("log", **LOG)
         await client.send_many("log", [b""] * len(keys), keys=keys)
@@ -314,7 +309,7 @@ def test_keep_last_rests_between_entries_unless_a_writer_is_busy(world, monkeypa
         await examined(world)
 
     run(world, scenario)
-    assert [began[entry + 1] > ended[entry] for entry in range(3)] == [rests] * 3
+    assert all(began[entry + 1] - began[entry] > 0.004 for entry in (1, 2))
 
 
 def test_no_removal_follows_a_refused_one_in_its_entry(world, monkeypatch):

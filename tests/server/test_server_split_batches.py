@@ -10,7 +10,6 @@ from support.server_moves import groups_of, move
 from support.server_world import CLIENT_PORT, SECOND, World
 
 from raftq.host.history import History
-from raftq.host.snapshots import keeper
 from raftq.host.tuning import Tuning
 from raftq.limits import MIB
 from raftq.past.cluster import Cluster
@@ -245,7 +244,7 @@ def test_a_replica_erases_its_kept_files_on_request():
         assert stored(world) == [(offset, 1) for offset in range(1, COUNT)] + WHOLE[1:]
 
 
-def test_a_copy_speeds_up_while_the_log_grows(monkeypatch):
+def test_a_copy_speeds_up_while_the_log_grows():
     def seconds_to_copy(*, is_busy):
         sizes = Sizes(segment_bytes_first=4 * MIB, segment_bytes_max=4 * MIB)
         with World("n1", groups=1, tuning=replace(PASSES_ALL, sizes=sizes)) as world:
@@ -253,8 +252,8 @@ def test_a_copy_speeds_up_while_the_log_grows(monkeypatch):
             events = wire.create("events", retain="log")
             store = world.group("n1", 1).log.kept
             while not store._writers:
-                wire.publish(events, [bytes(256 * 1024)])
-                world.run(0.1)
+                wire.publish(events, [bytes(64 * 1024)])
+                world.run(0.05)
             began = world.loop.time()
             while not store.files.files:
                 if is_busy:
@@ -262,7 +261,6 @@ def test_a_copy_speeds_up_while_the_log_grows(monkeypatch):
                 world.run(0.002)
             return world.loop.time() - began
 
-    monkeypatch.setattr(keeper, "COMPACTION_BYTES_PER_SECOND", 8 * MIB)
     assert seconds_to_copy(is_busy=True) < 0.7 * seconds_to_copy(is_busy=False)
 
 

@@ -147,7 +147,7 @@ async def _erasure(nodes: Processes, client: AsyncClient) -> AsyncIterator[Meter
     """Keys are deleted all the time, so each round of erasure rewrites the kept files."""
 
     async def delete_keys() -> None:
-        for key in random.Random(0).sample(range(_KEYS), _KEYS):
+        for key in random.Random(0).sample(keys, len(keys)):
             await client.delete_key(NOISY, b"%d" % key)
             deleted_at.append(time.time())
             await asyncio.sleep(_DELETION_PAUSE_SECONDS)
@@ -158,7 +158,8 @@ async def _erasure(nodes: Processes, client: AsyncClient) -> AsyncIterator[Meter
 
     deleted_at: list[float] = []
     kept = _KeptFiles(nodes)
-    await _write_keys(client, list(range(_KEYS)))
+    keys = list(range(10_000))
+    await _write_keys(client, keys)
     async with background(delete_keys()):
         yield meter
 
@@ -210,7 +211,7 @@ NEIGHBOURS: Final = {
         _keep_last, QueueOptions(index_keys=True, keep_last=1, audit_retention=0)
     ),
     "erasure": Neighbour(
-        _erasure, QueueOptions(retain="log", index_keys=True, audit_retention=0), erase_within=8
+        _erasure, QueueOptions(retain="log", index_keys=True, audit_retention=0), erase_within=12
     ),
     "backup": Neighbour(_backup, QueueOptions(), messages=100_000),
     "catch-up": Neighbour(_catch_up, QueueOptions()),

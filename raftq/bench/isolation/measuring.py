@@ -40,7 +40,7 @@ COLUMNS: Final = {
 """The headings of a row's figures."""
 _PAUSE_SECONDS: Final = 0.005
 _SLICE_SECONDS: Final = 0.25
-_IDLE_SLICES_MAX: Final = 12
+_IDLE_SLICES_MAX: Final = 16
 """An episode ends after this many slices in a row without work."""
 _OVERTIME_SECONDS: Final = 20.0
 """A neighbour has this much more time to satisfy rule 2."""

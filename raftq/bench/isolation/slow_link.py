@@ -16,7 +16,10 @@ _CHUNK_BYTES: Final = 32 * KIB
 
 
 class SlowLink(RealNetwork):
-    """Leads each connection through a relay of its own. `downloaded` gets the size of each chunk."""
+    """Leads each connection through a relay of its own.
+
+    `downloaded` gets the size of each chunk, except small ones like handshakes, which pass at once.
+    """
 
     def __init__(self, bytes_per_second: int, downloaded: Callable[[int], None]) -> None:
         super().__init__()
@@ -43,7 +46,8 @@ class SlowLink(RealNetwork):
     async def _download(self, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
         with closing(target):
             while chunk := await source.read(_CHUNK_BYTES):
-                async with self._turn:
-                    await asyncio.sleep(len(chunk) / self._bytes_per_second)
+                if len(chunk) > KIB:
+                    async with self._turn:
+                        await asyncio.sleep(len(chunk) / self._bytes_per_second)
+                    self._downloaded(len(chunk))
                 target.write(chunk)
-                self._downloaded(len(chunk))

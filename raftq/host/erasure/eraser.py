@@ -94,6 +94,12 @@ class Eraser:
         if self.rounds.current is None:
             self._steps = None
 
+    def hurry_if_late(self, now: Micros) -> None:
+        """Claim more background time once half of the period is gone, unless that would not help."""
+        is_working = self.is_busy and not (self._waiting.blocker or self._trouble())
+        if is_working and 2 * self.rounds.lag_micros(now) > self._machine.erase_within_us:
+            self._group.background.hurry()
+
     def report(self, own_within_micros: int) -> Report:
         self._check_intake()
         blocker = self._trouble() or self._waiting.blocker

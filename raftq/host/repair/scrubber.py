@@ -8,9 +8,10 @@ within about an hour, at a different time for each group, so that a node's group
 """
 
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from raftq.host.view import ReplicaView
-from raftq.ids import Micros
+from raftq.ids import NEVER, Micros
 from raftq.limits import SCRUB_BYTES_PER_SECOND, SCRUB_EVERY_MICROS, SECOND
 from raftq.observability.logs import logger
 
@@ -49,6 +50,14 @@ class Scrubber:
             return
         if self._pass is None:
             self.begin(now)
+        self.deadline = NEVER
+        self._group.background.take_turn(self._wake, partial(self._step, now))
+
+    def _wake(self) -> None:
+        self.deadline = Micros(0)
+        self._group.wake_for_maintenance()
+
+    def _step(self, now: Micros) -> bool:
         assert self._pass is not None
         size = next(self._pass, None)
         if size is None:
@@ -57,6 +66,7 @@ class Scrubber:
             self.scrubbed_bytes += size
             pause = size * SECOND // SCRUB_BYTES_PER_SECOND
             self.deadline = Micros(now + max(pause, _STEP_PAUSE_MICROS_MIN))
+        return False  # The next step waits for the deadline.
 
     def _finished(self, now: Micros) -> None:
         self._pass = None

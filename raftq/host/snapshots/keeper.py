@@ -13,10 +13,6 @@ Rules:
    rightly gone, and the kept files would seem to have lost them.
 3. A failure to write, usually for lack of space, does not stop the replica. The log keeps the entries,
    and the job is tried again.
-4. Jobs are throttled, but go faster while the log grows. At a fixed pace, faster senders would fill the
-   disk with entries that only wait for their copy. The extra steps are spread over many ticks, or one
-   large send would stall the next ones. Steps that are merely late are not made up for, because a burst
-   of them would stall senders when the node is busy already.
 """
 
 from collections.abc import Collection, Generator, Iterator
@@ -27,7 +23,7 @@ from raftq.host.history import History, complement
 from raftq.host.snapshots.truncation import truncation_point
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Index, Micros, Offset, Partition, QueueId
-from raftq.limits import COMPACTION_BYTES_PER_SECOND, KIB, SECOND
+from raftq.limits import SECOND
 from raftq.machine import Retaining
 from raftq.observability.logs import logger
 from raftq.storage.kept import erasing, merging, sparse
@@ -35,15 +31,9 @@ from raftq.storage.kept.format import Key
 
 _log = logger("raftq.host")
 
-_STEP_MICROS: Final = 4_000
-"""The minimum interval between two steps of a job, unless the log grows."""
-_BURST_STEPS: Final = 16
-"""One tick runs at most this many steps, and that only with full credit."""
-_BURST_PAUSE_MICROS: Final = 1_000
-"""The minimum interval between two ticks of a job, so that senders get their turns in between."""
-_CREDIT_BYTES: Final = 32 * KIB
-"""This much growth of the log earns *credit* for one more step. Most steps copy more, so a job keeps up."""
-_CREDIT_MICROS_MAX: Final = SECOND // 2
+_STEP_MICROS: Final = 1_000
+"""A step counts as at least this long, because it also keeps the disk busy."""
+_DISK_WAIT_MICROS: Final = 4_000
 _REST_MICROS: Final = SECOND // 10
 """A group rests this long after a job. Those that wait ask for the turn twice as often, so one gets it."""
 _RETRY_MICROS: Final = 2 * SECOND
@@ -103,7 +93,7 @@ class _NewBase(NamedTuple):
 
 
 class Keeper:
-    """Runs one job at a time, in throttled steps."""
+    """Runs one job at a time, in the turns of the node's background allowance."""
 
     def __init__(self, group: ReplicaView, machine: Retaining, turn: CopyTurn) -> None:
         self._group = group
@@ -114,9 +104,7 @@ class Keeper:
         self._now = Micros(0)
         """The time of the current tick, for the job."""
         self._next_step = Micros(0)
-        self._log_bytes_seen = 0
-        self._credit_micros = 0
-        """The time that may be taken off the next pauses (rule 4)."""
+        self._retry_at = Micros(0)
         self._next_merge_plan = Micros(0)
         self._awaits_repair_since = NEVER
         self._repairs_seen = 0
@@ -155,38 +143,28 @@ class Keeper:
                 self._next_step = now
             else:
                 self._next_step = Micros(now + _REST_MICROS // 2)
-        self._earn_credit()
-        extra_steps = (_BURST_STEPS - 1) * self._credit_micros // _CREDIT_MICROS_MAX
-        for _ in range(1 + extra_steps):
-            if self._job is None or now < self._next_step:
-                break
-            size = next(self._job, None)
-            if size is None:
-                self._job = None
-                self._credit_micros = 0
-                self._turn.end(owner)
-                self._next_step = max(self._next_step, Micros(now + _REST_MICROS))
-            elif size:
-                self._turn.take(owner, now)
-                self._next_step = Micros(now + self._pause_after(size))
-            else:
-                self._next_step = Micros(now + _STEP_MICROS)
-        if self._job is not None and self._next_step <= now:
-            self._next_step = Micros(now + _BURST_PAUSE_MICROS)
+        if self._job is not None and now >= self._next_step:
+            self._next_step = NEVER  # Until `_wake`, unless a step has to wait for something else.
+            self._group.background.take_turn(self._wake, self._step, step_micros=_STEP_MICROS)
         self.deadline = self._next_job_time() if self._job is None else self._next_step
 
-    def _earn_credit(self) -> None:
-        written = self._group.log.bytes_written
-        earned = (written - self._log_bytes_seen) * _STEP_MICROS // _CREDIT_BYTES
-        self._log_bytes_seen = written
-        if self._job is not None:
-            self._credit_micros = min(self._credit_micros + earned, _CREDIT_MICROS_MAX)
+    def _wake(self) -> None:
+        self._next_step = self._now
+        self._group.wake_for_maintenance()
 
-    def _pause_after(self, step_bytes: int) -> int:
-        pause = max(step_bytes * SECOND // COMPACTION_BYTES_PER_SECOND, _STEP_MICROS)
-        spent = min(self._credit_micros, pause)
-        self._credit_micros -= spent
-        return pause - spent
+    def _step(self) -> bool:
+        """Run one step of the job, and return whether the next could follow at once."""
+        assert self._job is not None
+        size = next(self._job, None)
+        if size is None:
+            self._job = None
+            self._turn.end(self._group.group)
+            self._next_step = max(self._retry_at, Micros(self._now + _REST_MICROS))
+        elif size:
+            self._turn.take(self._group.group, self._now)
+        else:
+            self._next_step = Micros(self._now + _DISK_WAIT_MICROS)
+        return bool(size)
 
     @property
     def _target(self) -> Index:
@@ -227,7 +205,7 @@ class Keeper:
         if self._split is not None:
             yield from self._split_all(self._split)
         if not (has_merged and has_copied and is_saved):
-            self._next_step = Micros(self._now + _RETRY_MICROS)
+            self._retry_at = Micros(self._now + _RETRY_MICROS)
 
     def _attempt(self, steps: Iterator[int]) -> Generator[int, None, bool]:
         """Run the steps, and return whether they succeeded (rule 3)."""
@@ -285,7 +263,7 @@ class Keeper:
             split.blocker = yield from sparse.split_all(self._group.log.kept, live)
         except OSError as error:
             split.blocker = f"kept files cannot be written: {error}"
-            self._next_step = Micros(self._now + _RETRY_MICROS)
+            self._retry_at = Micros(self._now + _RETRY_MICROS)
         split.has_ended = True
 
     def _copy_and_delete_oldest_file(self) -> Iterator[int]:

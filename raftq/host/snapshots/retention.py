@@ -26,7 +26,8 @@ Rules:
    otherwise drop history early.
 2. No compaction pass starts while the log has holes or lacks its snapshot, and a new hole cuts one
    short. The log cannot locate the batches in a hole, so needed messages would seem not to be there.
-3. Work is throttled, and done in steps of a few milliseconds, so that it does not delay requests.
+3. A pass runs in the turns of `host/background.py`, and its bytes are throttled, so that it takes
+   neither the loop nor the disk from requests.
 4. On a disk that is short of space (`log.is_pressed`), history is dropped whatever its age, before
    the disk is full (`log.is_full`) and publishes have to be refused.
 5. A backup or a standby pauses the three jobs on the leader while it captures the group's state (its
@@ -273,13 +274,21 @@ class Retention:
         self._pass = self._pass_steps(now, erasure_point)
 
     def _step_pass(self) -> Micros:
-        """Run one step of the pass, and return the pause before the next."""
-        assert self._pass is not None
-        size = next(self._pass, None)
-        if size is None:
-            self._pass = None
-            return NEVER
-        return Micros(max(size * SECOND // COMPACTION_BYTES_PER_SECOND, _WAIT_MICROS))
+        """Run one step of the pass if it has the turn, and return the pause before the next."""
+        pause = NEVER
+
+        def step() -> bool:
+            nonlocal pause
+            assert self._pass is not None
+            size = next(self._pass, None)
+            if size is None:
+                self._pass = None
+            else:
+                pause = Micros(max(size * SECOND // COMPACTION_BYTES_PER_SECOND, _WAIT_MICROS))
+            return False
+
+        self._group.background.take_turn(self._run_soon, step)
+        return pause
 
     def _pass_steps(self, now: Micros, erasure_point: Index) -> Iterator[int]:
         """Yield the bytes that each step has processed. Entries are applied between the steps."""

@@ -17,7 +17,6 @@ Rules:
 4. A damaged run is dropped, with all later ones, and built again from the log.
 """
 
-from asyncio import TimerHandle
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -42,7 +41,7 @@ _log = logger("raftq.server")
 
 _STEP_BYTES: Final = 128 * KIB
 """One step reads about this much of the log."""
-_PAUSE_SECONDS: Final = 0.001
+_STEP_MICROS_MIN: Final = 250
 _RUNS_MAX: Final = 64
 """With more runs, indexing waits for merging, so that a stream of publishes cannot starve that."""
 
@@ -226,7 +225,6 @@ class KeyIndexer:
         """An ordered set, which serves as a queue."""
         self._postponed: dict[_Work, None] = {}
         """This work becomes due at the next tick."""
-        self._timer: TimerHandle | None = None
         context.events.tick.listen(self._tick)
         context.events.closing.listen(self._close)
 
@@ -255,14 +253,15 @@ class KeyIndexer:
                         self._due[_Work(group, key)] = None
         self._due |= self._postponed
         self._postponed = {}
-        self._schedule_step()
+        self._take_turn()
 
-    def _schedule_step(self) -> None:
-        if self._due and self._timer is None:
-            self._timer = self._context.loop.call_later(_PAUSE_SECONDS, self._step)
+    def _take_turn(self) -> None:
+        if self._due:
+            allowance = self._context.host.background
+            allowance.take_turn(self._take_turn, self._step, step_micros=_STEP_MICROS_MIN)
 
-    def _step(self) -> None:
-        self._timer = None
+    def _step(self) -> bool:
+        """Return whether more work is due."""
         work = next(iter(self._due))
         del self._due[work]
         if not work.group.stopped:
@@ -276,10 +275,9 @@ class KeyIndexer:
                     self._due[work] = None
             except (Corrupted, OSError):
                 self._postponed[work] = None
-        self._schedule_step()
+        return bool(self._due)
 
     def _close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._due.clear()
         for indexes in self._replicas.values():
             indexes.close()

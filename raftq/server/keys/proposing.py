@@ -10,8 +10,8 @@ Rules:
    message that a failed command has left would stay for ever.
 4. An entry has few commands unless a writer is busy, because its apply delays the sends behind it. With a busy
    writer it has more, or removal would be limited by the time of a commit, and fall ever further behind.
-5. Unless a writer is busy or `keep_last` is behind, it rests after each entry for as long as that took, up to
-   10 ms. Without the rest, a send would wait for the sync of one such entry, and for the applies of two.
+5. Each entry of `keep_last` takes a turn of the node's background allowance. Otherwise a send would wait for
+   the sync of one such entry, and for the applies of two.
 """
 
 import asyncio
@@ -24,7 +24,6 @@ from typing import Final
 from raftq.backoff import Backoff
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument
 from raftq.host import Group
-from raftq.limits import SECOND
 from raftq.queue.administration import removal
 from raftq.queue.administration.cancelling import waiting_everywhere
 from raftq.queue.administration.withholding import withholding_command
@@ -43,7 +42,7 @@ from raftq.queue.structures.ranges import RangeSet, union
 from raftq.server.context import NodeContext, machine_of
 from raftq.server.keys.indexer import KeyIndexer
 from raftq.server.keys.lookup import KeyLookup
-from raftq.server.keys.pacing import Pacer, Result, Search
+from raftq.server.keys.pacing import Result, Search, reserve_turn, run_in_turns
 from raftq.server.keys.superseded import Window
 from raftq.server.routing.eager import Signal
 
@@ -51,26 +50,26 @@ _WRITES_PER_RANGE: Final = 4
 """Removing one range costs about as much as appending this many small messages."""
 _WRITES_PER_COMMAND: Final = 256
 _ENTRY_COMMANDS_MAX: Final = 64
-_BUSY_WRITES: Final = 16
-"""A writer counts as busy once it appends this many messages during one entry of removals and its rest."""
-_BUSY_MICROS: Final = SECOND
-"""It then does so for this long, which covers the gaps between its batches."""
-_REST_MICROS_MAX: Final = 10_000
+_ENTRY_MICROS: Final = 1_500
+"""Applying an entry with one command of removals takes about this long."""
+_CREDIT_MICROS_PER_WRITE: Final = 50
+"""A message that is appended during a plan earns the time to examine it, however small it is."""
 _POLLING: Final = Backoff(first=0.002, limit=0.1)
 
 
 class Plan:
     """Its coroutines raise Busy once the plan is void, and the errors of searches and proposals."""
 
-    def __init__(self, context: NodeContext, pacer: Pacer, group: Group, lookup: KeyLookup) -> None:
+    def __init__(self, context: NodeContext, group: Group, lookup: KeyLookup) -> None:
         self.lookup = lookup
         self._context = context
-        self._pacer = pacer
+        self._allowance = context.host.background
         self._group = group
         self._term = group.raft.term
         partition = self._partition = lookup.partition
         self._keep_last = partition.config.keep_last
         self._examined_from = partition.examined_to
+        self._credited_to = partition.next_offset
         self._place = (partition.queue, partition.number, partition.arrival)
 
     def _check(self) -> None:
@@ -83,8 +82,14 @@ class Plan:
         if current is not partition or not has_same_option:
             raise Busy("the partition has changed; retry", retry_after=RETRY_SOON_SECONDS)
 
+    def _before_turn(self) -> None:
+        self._check()
+        end = self._partition.next_offset
+        self._allowance.earn((end - self._credited_to) * _CREDIT_MICROS_PER_WRITE)
+        self._credited_to = end
+
     async def run(self, search: Search[Result]) -> Result:
-        return await self._pacer.run(search, self._check)
+        return await run_in_turns(self._allowance, search, self._before_turn)
 
     async def _propose(self, commands: Sequence[bytes]) -> list[object]:
         """Propose the commands together, and return their replies."""
@@ -186,7 +191,6 @@ class Plan:
         ranges = next(steps, [])
         following = next(steps, None)
         written = 0
-        busy_until = 0
         while following is not None:
             commands_max = min(1 + written // _WRITES_PER_COMMAND, _ENTRY_COMMANDS_MAX)  # Rule 4.
             room = 1 + written // _WRITES_PER_RANGE
@@ -197,17 +201,10 @@ class Plan:
                 ranges = following
                 following = next(steps, None)
             end_before = partition.next_offset
-            began_at = self._context.now()
             await self._propose(commands)
-            has_busy_writer = (
-                began_at < busy_until or partition.next_offset - end_before >= _BUSY_WRITES
-            )
-            if not has_busy_writer and not window.is_full:  # Rule 5.
-                rest_micros = min(self._context.now() - began_at, _REST_MICROS_MAX)
-                await asyncio.sleep(rest_micros / SECOND)
+            self._before_turn()
+            await reserve_turn(self._allowance, _ENTRY_MICROS)  # Rule 5.
             written = partition.next_offset - end_before
-            if written >= _BUSY_WRITES:
-                busy_until = self._context.now() + _BUSY_MICROS
         await self._propose([encode(window.stop, ranges)])  # Rule 3.
 
     async def forget(self, versions: Sequence[tuple[int, int]]) -> None:
@@ -229,12 +226,11 @@ class Planner:
         self._context = context
         self._indexer = indexer
         self._skipped = skipped
-        self._pacer = Pacer(context.now)
 
     def begin(self, group: Group, partition: Partition) -> Plan:
         """Raises: OSError."""
         lookup = KeyLookup(self._indexer.of(group), partition, self._skipped(group, partition))
-        return Plan(self._context, self._pacer, group, lookup)
+        return Plan(self._context, group, lookup)
 
 
 def _set_reply(outcome: Signal[object], reply: object, _position: object) -> None:

@@ -1,0 +1,128 @@
+"""The allowance of event loop time that a node's background jobs share.
+
+Compaction, erasure, the scrub, key indexes and `keep_last` work in *steps* of about a millisecond. A
+request spans several iterations of the loop. If each job paced itself, it would meet a step of every
+job in each of them.
+
+Rules:
+
+1. Jobs take *turns*, in the order in which they ask. After a turn all of them rest, for three times as
+   long as it took. So a request rarely meets more than one.
+2. Writes earn *credit*: time that needs no rest, and that makes turns longer. With a fixed allowance,
+   fast senders would leave the jobs ever further behind.
+3. A turn spends only a part of the credit, and unused credit fades. Otherwise one large send, or a long
+   time without jobs, would stall the next requests.
+4. A job in danger of missing a deadline calls `hurry`. The credit then does not run out.
+"""
+
+from asyncio import AbstractEventLoop, TimerHandle
+from collections.abc import Callable
+from typing import Final
+
+from raftq.env import Clock
+from raftq.ids import Micros
+from raftq.limits import SECOND
+
+_TURN_MICROS: Final = 500
+"""Without credit, a turn begins no further step after this time."""
+_REST_FACTOR: Final = 3
+_REST_MICROS_MIN: Final = 1_000
+_REST_MICROS_MAX: Final = 20_000
+"""A step that has lost the processor, or has waited for the disk, must not stop the jobs for long."""
+_BYTES_PER_CREDIT_MICRO: Final = 32
+"""Copying handles about twice as many, so it keeps up."""
+_CREDIT_MICROS_MAX: Final = 128_000
+_HURRIED_CREDIT_MICROS: Final = 28_000
+_CREDIT_PARTS: Final = 8
+_FADE_MICROS: Final = SECOND // 2
+
+Wake = Callable[[], None]
+"""It stands for a job, and makes that call `take_turn` again soon."""
+
+
+class BackgroundAllowance:
+    """Gives one node's background jobs their turns."""
+
+    def __init__(self, loop: AbstractEventLoop, clock: Clock) -> None:
+        self._loop = loop
+        self._clock = clock
+        self._waiting: dict[Wake, None] = {}
+        """An ordered set, which serves as a queue."""
+        self._woken: Wake | None = None
+        self._timer: TimerHandle | None = None
+        self._rests_until = 0
+        self._hurries_until = 0
+        self._credit_micros = 0
+        self._faded_at = clock.monotonic()
+
+    def applied(self, size: int) -> None:
+        """Earn the credit for `size` bytes of entries."""
+        self._credit_micros += size // _BYTES_PER_CREDIT_MICRO
+
+    def earn(self, micros: int) -> None:
+        """Earn credit for writes that cause more work than their bytes suggest."""
+        self._credit_micros += micros
+
+    def hurry(self) -> None:
+        """Apply rule 4. The caller repeats this at least once a second while it is in danger."""
+        self._hurries_until = self._clock.monotonic() + 2 * SECOND
+
+    def take_turn(self, wake: Wake, step: Callable[[], bool], *, step_micros: int = 4) -> bool:
+        """Run a turn and return True, or return False and call `wake` once the job's turn has come.
+
+        `step` returns whether another could follow at once. If it still could at the end, the job is
+        woken for its next turn. Each step counts as at least `step_micros`, which covers work that it
+        causes elsewhere, and ends a turn in the simulator, where work takes no time.
+        """
+        began_at = self._clock.monotonic()
+        if wake != self._woken and (self._waiting or began_at < self._rests_until):
+            self._waiting[wake] = None
+            self._set_timer()
+            return False
+        self._woken = None
+        self._update_credit(began_at)
+        turn_micros = _TURN_MICROS + self._credit_micros // _CREDIT_PARTS
+        spent_micros = 0
+        has_more = True
+        while has_more and spent_micros < turn_micros:
+            step_began_at = self._clock.monotonic()
+            has_more = step()
+            spent_micros += max(self._clock.monotonic() - step_began_at, step_micros)
+        if has_more:
+            self._waiting[wake] = None
+        paid_micros = min(self._credit_micros, spent_micros)
+        self._credit_micros -= paid_micros
+        self._rest(_REST_FACTOR * (spent_micros - paid_micros))
+        return True
+
+    def stop(self) -> None:
+        self._waiting.clear()
+        self._rest(0)
+
+    def _update_credit(self, now: Micros) -> None:
+        fading_micros = min(now - self._faded_at, _FADE_MICROS)
+        self._faded_at = now
+        self._credit_micros -= self._credit_micros * fading_micros // _FADE_MICROS
+        least_micros = _HURRIED_CREDIT_MICROS if now < self._hurries_until else 0
+        self._credit_micros = min(max(self._credit_micros, least_micros), _CREDIT_MICROS_MAX)
+
+    def _rest(self, micros: int) -> None:
+        micros = min(max(micros, _REST_MICROS_MIN), _REST_MICROS_MAX)
+        self._rests_until = self._clock.monotonic() + micros
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._set_timer()
+
+    def _set_timer(self) -> None:
+        if self._waiting and self._timer is None:
+            seconds = max(self._rests_until - self._clock.monotonic(), 0) / SECOND
+            self._timer = self._loop.call_later(seconds, self._wake_next)
+
+    def _wake_next(self) -> None:
+        wake = next(iter(self._waiting))
+        del self._waiting[wake]
+        self._woken = wake
+        # If the job has ended meanwhile, its turn lapses after this rest.
+        self._rest(_REST_MICROS_MAX)
+        wake()
