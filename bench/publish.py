@@ -20,6 +20,7 @@ from bench.task_systems.figures import BESIDE_PEERS, OWN_RATIOS, SYSTEMS, TaskFi
 from raftq.bench.applications.turns import FIGURE, OURS, summarise_variants
 from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FLOODS, JOBS
 from raftq.bench.features import BASELINE
+from raftq.bench.isolation.measuring import COLUMNS, describe_work
 from raftq.bench.plots import draw
 from raftq.bench.results import Row
 from raftq.bench.summary import TOTALS, CaseSummary, Ratio, paired, summarise
@@ -336,6 +337,18 @@ def _many_queues(rows: Sequence[Row]) -> str:
     return _table(["broker", "queues", *columns.values()], table)
 
 
+def neighbour_table(rows: Sequence[Row]) -> str:
+    table = [
+        [
+            f"`{row['case']}`",
+            *(figure(row[field]) for field in COLUMNS),
+            describe_work(row["neighbour_work"]),
+        ]
+        for row in rows
+    ]
+    return _table(["neighbour", *COLUMNS.values(), "its work meanwhile"], table)
+
+
 def _applications(rows: Sequence[Row]) -> str:
     fields = (FIGURE, "server_us_per_message", _RATE)
     table = [
@@ -405,6 +418,7 @@ def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
         "redis": lambda: _relative(redis),
         "tasks": lambda: task_tables(_read_rows("tasks")),
         "queues": lambda: _many_queues(_read_rows("queues")),
+        "neighbours": lambda: neighbour_table(_read_rows("neighbours")),
         "applications": lambda: _applications(_read_rows("applications")),
     }
     return _MARKED.sub(lambda found: f"{found[1]}\n{tables[found[2]]()}\n{found[3]}", text)

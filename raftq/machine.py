@@ -184,6 +184,15 @@ class Incremental(Protocol):
 
 
 @runtime_checkable
+class Tidying(Protocol):
+    """A state machine whose ticks also do background work, for which no client waits."""
+
+    def is_only_tidying_due(self, log_time: Micros) -> bool:
+        """Whether a tick at this time would do nothing else."""
+        ...
+
+
+@runtime_checkable
 class Costed(Protocol):
     """A state machine whose log can be slow to replay although it is short.
 

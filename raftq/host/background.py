@@ -29,12 +29,13 @@ _REST_FACTOR: Final = 3
 _REST_MICROS_MIN: Final = 1_000
 _REST_MICROS_MAX: Final = 20_000
 """A step that has lost the processor, or has waited for the disk, must not stop the jobs for long."""
+_LAPSE_MICROS: Final = 5_000
 _BYTES_PER_CREDIT_MICRO: Final = 32
 """Copying handles about twice as many, so it keeps up."""
 _CREDIT_MICROS_MAX: Final = 128_000
 _HURRIED_CREDIT_MICROS: Final = 28_000
 _CREDIT_PARTS: Final = 8
-_FADE_MICROS: Final = SECOND // 2
+_FADE_MICROS: Final = SECOND // 5
 
 Wake = Callable[[], None]
 """It stands for a job, and makes that call `take_turn` again soon."""
@@ -95,6 +96,17 @@ class BackgroundAllowance:
         self._rest(_REST_FACTOR * (spent_micros - paid_micros))
         return True
 
+    def reserve(self, wake: Wake, micros: int) -> bool:
+        """As `take_turn`, for work of this length that the caller is about to cause by proposing an entry.
+
+        With enough credit it does not wait. A turn allows only one entry, which would not keep up.
+        """
+        self._update_credit(self._clock.monotonic())
+        if self._credit_micros >= micros and wake not in self._waiting and wake != self._woken:
+            self._credit_micros -= micros
+            return True
+        return self.take_turn(wake, lambda: False, step_micros=micros)
+
     def stop(self) -> None:
         self._waiting.clear()
         self._rest(0)
@@ -124,5 +136,5 @@ class BackgroundAllowance:
         del self._waiting[wake]
         self._woken = wake
         # If the job has ended meanwhile, its turn lapses after this rest.
-        self._rest(_REST_MICROS_MAX)
+        self._rest(_LAPSE_MICROS)
         wake()

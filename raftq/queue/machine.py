@@ -240,6 +240,9 @@ class QueueMachine:
         first = self._state.deadlines.first()
         return None if first is None else Micros(first)
 
+    def is_only_tidying_due(self, log_time: Micros) -> bool:
+        return self._state.deadlines.is_only_folding_due(log_time)
+
     def tick_command(self) -> bytes:
         return commands.encode_tick()
 

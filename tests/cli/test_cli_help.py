@@ -38,7 +38,7 @@ def test_the_commands_that_scripts_rely_on_are_there():
         user token create, user token list, user token revoke, user access-key create, user access-key list, user access-key delete,
         federation shard add, federation shard remove,
         federation add, federation remove, federation status, federation drain, federation move, federation create, federation delete, mirror,
-        backup create, backup list, backup verify, backup prune, backup restore, archive, bench ageing, bench applications,
+        backup create, backup list, backup verify, backup prune, backup restore, archive, bench ageing, bench applications, bench neighbours,
         dead list, dead peek, dead redrive, dead purge, worker, tls init, tls renew
     """
     names = {tuple(name.split()) for name in expected.split(",")}

@@ -86,9 +86,9 @@ def test_a_hurry_ends_unless_it_is_repeated(world, allowance):
     assert job.longest_turn == 1
 
 
-def crowd(world):
+def crowd(world, jobs=8):
     """Have other jobs take most turns."""
-    for _ in range(8):
+    for _ in range(jobs):
         EndlessJob(world, world.nodes["n1"].host.background)
 
 
@@ -127,7 +127,7 @@ def test_erasure_meets_its_deadline_among_other_jobs_by_hurrying(monkeypatch, hu
         await asyncio.sleep(1)  # The credit for these sends fades.
         for number in range(0, 128, 8):
             await client.delete_key("log", b"%d" % number)
-        crowd(world)
+        crowd(world, jobs=16)
         await asyncio.sleep(period_seconds)
 
     period_seconds = 6

@@ -2,6 +2,9 @@
 
 One tick is in flight at a time; the next deadline is read once it is applied. Followers propose
 nothing, and learn from the log that time has passed.
+
+A tick that only tidies waits for a turn of the background allowance. Such ticks would otherwise follow
+each other without a pause, and each send would wait for the applies of two.
 """
 
 from typing import Final
@@ -10,6 +13,7 @@ from raftq.host.proposals.acks import LogPosition, Propose
 from raftq.host.view import ReplicaView
 from raftq.ids import NEVER, Micros
 from raftq.limits import SECOND
+from raftq.machine import Tidying
 from raftq.raft.clock import SMALL_LEAD_MICROS
 
 TICK_SPACING_MICROS: Final = 10_000
@@ -18,6 +22,9 @@ TICK_SPACING_MICROS: Final = 10_000
 AHEAD_TICK_MICROS: Final = 10 * SECOND
 """A log that is ahead of the clocks resumes from its last entry after a restart. While a timer runs,
 it gets an entry this often, so that a restart sets the timer back by no more."""
+
+_TIDYING_MICROS: Final = 2_500
+"""Applying a tick that tidies takes about this long."""
 
 
 class Ticks:
@@ -28,6 +35,7 @@ class Ticks:
         """When to call `check` again, on the monotonic clock."""
         self._group = group
         self._propose = propose
+        self._tidying = group.machine if isinstance(group.machine, Tidying) else None
         self._is_in_flight = False
         self._due: Micros | None = None
         """The state machine's next deadline, in log time."""
@@ -61,8 +69,16 @@ class Ticks:
         if left > 0:
             self.deadline = Micros(now + left + 1_000)
             return
+        may_wait = self._tidying is not None and self._tidying.is_only_tidying_due(log_time)
+        if may_wait and not self._group.background.reserve(self._wake, _TIDYING_MICROS):
+            self.deadline = Micros(now + TICK_SPACING_MICROS)  # A timer may become due meanwhile.
+            return
         self._is_in_flight = True
         self._propose(self._group.machine.tick_command(), self._done)
+
+    def _wake(self) -> None:
+        self.deadline = Micros(0)
+        self._group.wake_for_maintenance()
 
     def _done(self, _reply: object, position: LogPosition | None) -> None:
         self._is_in_flight = False

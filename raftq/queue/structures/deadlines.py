@@ -30,6 +30,7 @@ FOLDING: Final = 11
 _CLEARED_MIN: Final = 1_024
 """A smaller heap is not worth compacting."""
 _MOVED_PER_PUSH: Final = 4
+_FOLDING_MAX: Final = 64
 
 
 class Deadline(NamedTuple):
@@ -95,6 +96,18 @@ class Deadlines:
         """The time of the earliest live entry."""
         heap = self._earliest()
         return heap[0].time if heap else None
+
+    def is_only_folding_due(self, time: int) -> bool:
+        """Whether a few steps of folding are due at `time`, and nothing else."""
+        folding: list[Deadline] = []
+        while (
+            len(folding) < _FOLDING_MAX and (heap := self._earliest()) and heap[0].kind == FOLDING
+        ):
+            folding.append(heappop(heap))
+        first_other = self.first()
+        for deadline in folding:
+            heappush(self._heap, deadline)
+        return bool(folding) and (first_other is None or first_other > time)
 
     def pop_until(self, time: int) -> Deadline | None:
         """Remove and return the earliest live entry at or before `time`."""

@@ -39,6 +39,6 @@ async def run_in_turns(
 async def reserve_turn(allowance: BackgroundAllowance, micros: int) -> None:
     """Wait for a turn, and use it up for work of this length that the caller is about to cause."""
     woken = asyncio.Event()
-    while not allowance.take_turn(woken.set, lambda: False, step_micros=micros):
+    while not allowance.reserve(woken.set, micros):
         await woken.wait()
         woken.clear()

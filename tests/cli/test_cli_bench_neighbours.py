@@ -1,0 +1,61 @@
+"""`raftq bench neighbours`: what counts as work, its tables and, in the soak tests, each neighbour."""
+
+import asyncio
+import json
+from itertools import chain, count, repeat
+
+import pytest
+from cli_process import raftq
+
+from bench import publish
+from raftq.bench.isolation.kinds import NEIGHBOURS
+from raftq.bench.isolation.measuring import Job, Sample, figures
+from raftq.cli.bench.tables import print_results
+from raftq.errors import RaftqError
+
+
+def sample_of(seconds, **readings):
+    """Each slice has one job of a second, which begins at the slice's number."""
+
+    async def meter():
+        return {name: next(values) for name, values in readings.items()}
+
+    async def run_slice():
+        number = next(numbers)
+        return [Job(began_at=number, sent_at=number + 0.5, acked_at=number + 1)]
+
+    numbers = count()
+    sample = Sample(seconds)
+    asyncio.run(sample.add_episode(meter, run_slice))
+    return sample
+
+
+def test_only_slices_with_work_count():
+    sample = sample_of(5, copied=chain([7, 7, 9, 9], repeat(12)))
+    assert [job.began_at for job in sample.jobs] == [1, 3]
+    assert sample.work == {"copied": 5}
+    assert not sample.is_complete
+
+
+@pytest.mark.parametrize("growth", [0, 1])
+def test_a_neighbour_that_leaves_out_some_work_has_no_result(growth):
+    with pytest.raises(RaftqError, match=r"not at work .* 0 erased"):
+        sample_of(2, copied=count(step=growth), erased=repeat(3))
+
+
+def test_the_tables_show_the_ratios_and_the_work(capsys):
+    alone = [Job(began_at=0, sent_at=0.1, acked_at=0.5)]
+    row = {"case": "backup"} | figures(alone, sample_of(2, bytes=count(step=600)))
+    line = "| `backup` | 100 | 500 | 5 | 500 | 1,000 | 2 | 1,000 | 1,200 bytes |"
+    assert publish.neighbour_table([row]).splitlines()[-1] == line
+    print_results([row])
+    assert "backup: 1,200 bytes" in capsys.readouterr().out
+
+
+@pytest.mark.soak
+@pytest.mark.cluster
+@pytest.mark.parametrize("kind", NEIGHBOURS)
+def test_each_neighbour_is_at_work_on_real_nodes(kind):
+    row = json.loads(raftq("bench", "neighbours", kind, "--seconds", "1", "--json").stdout)
+    assert row["seconds"] >= 1
+    assert min(row["neighbour_work"].values()) > 0
