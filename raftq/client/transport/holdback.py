@@ -32,6 +32,8 @@ from raftq.wire.errors import Moved, NotLeader, WireError
 _ADMISSIONS_TO_END: Final = 4
 _REMEMBERED_US: Final = 2 * SECOND_US
 _BODY_BACKOFF_US: Final = Backoff(first=10_000, limit=2 * SECOND_US, factor=4)
+_QUOTA_BACKOFF_US: Final = Backoff(first=100_000, limit=2 * SECOND_US, factor=8)
+"""A body that is refused again after `retry_after` has lost to other senders, who keep the quota in use."""
 _RESENT_BYTES_PER_SECOND: Final = 64 * KIB
 """Rule 2 does not slow a sender down below this rate."""
 _QUOTA_SPREAD_US_MAX: Final = SECOND_US // 2
@@ -86,7 +88,8 @@ class Holdback:
             self._refusal_us = self._answered_at - sent_at
         if lacks_room(error) and size > UNASKED_BYTES_MAX:
             longest_us = size * SECOND_US // _RESENT_BYTES_PER_SECOND
-            pause_us = min(_BODY_BACKOFF_US.pause(self._bodies), longest_us)
+            backoff = _QUOTA_BACKOFF_US if isinstance(error, Throttled) else _BODY_BACKOFF_US
+            pause_us = min(backoff.pause(self._bodies), longest_us)
             self._body_pause_us = pause_us + self._outside.entropy.below(pause_us // 4)
             self._bodies += 1
 
