@@ -1,8 +1,8 @@
-"""A model of one queue and its workers, with the defaults of `raftq.jobs`.
+"""A model of one queue and its workers, with the defaults of `raftq.jobs` or of a plain `Worker`.
 
 - A worker fetches for its free slots. It fetches ahead as many messages as it started in the last
   quarter second, less its concurrency.
-- A key's messages run one at a time. They wait in the buffer of the worker that has the key.
+- A key's messages run one at a time. They wait in the queue, or in the buffer of a plain worker.
 - A failed job backs off for twice as long each time, up to five minutes, less up to half at random.
 - A worker that stops gives back its buffer, and finishes its jobs. One that is lost keeps its
   messages until its session expires.
@@ -29,7 +29,8 @@ EPOCH: Final = 1_700_000_000
 _HORIZON: Final = 0.25
 _ROUND_TRIP: Final = 0.01
 _SESSION_TIMEOUT: Final = 10.0
-_MAX_BACKOFF: Final = 300.0
+_JOBS_BACKOFF: Final = Backoff(first=10.0, limit=300.0)
+_PLAIN_BACKOFF: Final = Backoff(first=1.0, limit=300.0)
 _NO_INCIDENT: Final = Incident("none", start=-1, stop=-1)
 
 
@@ -185,11 +186,8 @@ class Fleet:
             key = message.job.key or b""
             first = self._first_of_key(message)
             worker = self._draw.choice(fetching) if first is message else first.worker
-            if (
-                worker is None
-                or worker not in fetching
-                or (first is not message and key in self._blocked)
-            ):
+            may_go = first is message or (self._plan.is_plain and key not in self._blocked)
+            if worker is None or worker not in fetching or not may_go:
                 self._blocked.setdefault(key, []).append(message.offset)
                 continue
             message.worker = worker
@@ -234,7 +232,8 @@ class Fleet:
                 for offset in self._blocked.pop(key, ()):
                     heapq.heappush(self._ready, offset)
         else:
-            pause = Backoff(first=self._plan.backoff, limit=_MAX_BACKOFF).pause(message.failures)
+            backoff = _PLAIN_BACKOFF if self._plan.is_plain else _JOBS_BACKOFF
+            pause = backoff.pause(message.failures)
             message.failures += 1
             self._wait("nacked", message, delay=pause * self._draw.uniform(0.5, 1), reason=error)
             self._give_back(worker, [each for each in worker.buffer if key and each.job.key == key])

@@ -57,8 +57,8 @@ class QueuePlan:
     jobs: list[Job]
     workers: int = 0
     concurrency: int = 1
-    backoff: float = 10.0
-    """The default of `raftq.jobs`. That of a plain worker is 1."""
+    is_plain: bool = False
+    """Whether it has the defaults of a plain `Worker` in place of those of `raftq.jobs`."""
     error_share: float = 0.0
     deploys: list[tuple[float, float]] = field(default_factory=list)
     """When all workers are told to stop, and when the new ones have started."""
@@ -107,7 +107,7 @@ def plan(seed: int, incident: str | None = None, *, days: int = 1) -> list[Queue
         jobs=[],
         workers=workers,
         concurrency=concurrency,
-        backoff=draw.choice([10, 10, 1]),
+        is_plain=draw.choice([False, False, True]),
         error_share=draw.uniform(0.001, 0.02),
     )
     reports = QueuePlan(name="reports", jobs=[], workers=1, concurrency=2)
