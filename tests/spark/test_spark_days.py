@@ -45,7 +45,7 @@ def test_thirty_days_have_no_finding_but_their_incident(incident):
 
 
 def test_a_short_outage_reads_the_same_in_an_hour_and_in_a_month():
-    queue = steady(1800, 1, incident=Incident("failing dependency", 1000, 1120, task="charge"))
+    queue = steady(1800, 1, incident=Incident("failing dependency", 1000, 1080, task="charge"))
     hour, month = (report_of(queue, seconds=seconds).to_map() for seconds in (3600, 30 * 86_400))
     [finding] = hour["findings"]
     assert (finding["kind"], finding["causes"], finding["task"]) == (

@@ -168,7 +168,7 @@ class _Evidence:
             return None
         if self._normal is not None and not self._excess(own, "arrived") and self.weakness():
             return None
-        name = figures.quoted(key.decode("utf-8", "backslashreplace"))
+        name = _quoted_key(key)
         evidence = (
             f"{late:,} of the late messages had this key, whereas {others_late:,} of "
             f"{figures.counted(others, 'other message')} were late."
@@ -200,6 +200,8 @@ class _Evidence:
             error = max(errors, key=errors.__getitem__)
             evidence += f" {errors[error]:,} ended with {figures.quoted(error)}."
         key = self._culprit(self._close_up.keys, "raised")
+        if key is not None:
+            evidence += f" Most had the key {_quoted_key(key)}."
         return Cause(JOBS_FAILED, f"{task or 'jobs'} failed", evidence, task, key)
 
     def absence(self) -> Cause | None:
@@ -242,13 +244,12 @@ class _Evidence:
             evidence = f"The time in flight, which includes prefetching, rose {change}. {rates}"
             return Cause(JOBS_SLOWED, f"{task or 'jobs'} slowed down", evidence, task)
         if (
-            strain.in_flight_seconds is None
-            and strain.in_flight >= _IDLE
-            and not strain.handling_rate
+            strain.handling_rate < _GOOD_PART * normal.handling_rate
+            and strain.in_flight >= normal.in_flight
         ):
             held = figures.counted(round(strain.in_flight), "message")
             return Cause(
-                JOBS_SLOWED, "jobs slowed down", f"Consumers held {held} and took no more."
+                JOBS_SLOWED, "jobs slowed down", f"Consumers held {held}, and finished few. {rates}"
             )
         if is_weak and strain.in_flight < _FALL * normal.in_flight:
             change = (
@@ -314,15 +315,19 @@ class _Evidence:
         # Without consumers any arrivals make a backlog. They are news only if there were some before.
         if not self._normal.arrival_rate and self.absence():
             return None
-        tasks = self._close_up.tasks
-        task = _with_most(
-            {task: self._excess(own, "arrived") for task, own in tasks.items()}, excess
-        )
+        task = self._source_of(excess, self._close_up.tasks)
         evidence = (
             f"Arrivals rose {self._change(self._normal.arrival_rate, self._growth.arrival_rate)}."
         )
         title = f"arrivals of {task} rose" if task else "arrivals rose"
-        return Cause(ARRIVALS_ROSE, title, evidence, task)
+        key = self._source_of(excess, self._close_up.keys)
+        if key is not None:
+            evidence += f" Most of the rise had the key {_quoted_key(key)}."
+        return Cause(ARRIVALS_ROSE, title, evidence, task, key)
+
+    def _source_of(self, excess: float, parts: Mapping[_Label, Sequence[Bucket]]) -> _Label | None:
+        excesses = {label: self._excess(own, "arrived") for label, own in parts.items()}
+        return _with_most(excesses, excess)
 
     def retries(self) -> Cause | None:
         if self._normal is None or not self._excess(self._close_up.timeline, "retried"):
@@ -367,6 +372,10 @@ class _Evidence:
     def _culprit(self, parts: Mapping[_Label, Sequence[Bucket]], field: str) -> _Label | None:
         counts = {label: self._count(own, field) for label, own in parts.items()}
         return _with_most(counts, self._count(self._close_up.timeline, field))
+
+
+def _quoted_key(key: bytes) -> str:
+    return figures.quoted(key.decode("utf-8", "backslashreplace"))
 
 
 def _total(timeline: Sequence[Bucket], steps: Sequence[int], field: str) -> int:
