@@ -50,8 +50,9 @@ _WRITES_PER_RANGE: Final = 4
 """Removing one range costs about as much as appending this many small messages."""
 _WRITES_PER_COMMAND: Final = 256
 _ENTRY_COMMANDS_MAX: Final = 64
-_ENTRY_MICROS: Final = 1_500
-"""Applying an entry with one command of removals takes about this long."""
+_ENTRY_MICROS_MIN: Final = 1_500
+_ENTRY_MICROS_MAX: Final = 5_000
+"""An entry counts as long as the previous one took, within these bounds. Any more was spent waiting."""
 _CREDIT_MICROS_PER_WRITE: Final = 50
 """A message that is appended during a plan earns the time to examine it, however small it is."""
 _POLLING: Final = Backoff(first=0.002, limit=0.1)
@@ -201,9 +202,12 @@ class Plan:
                 ranges = following
                 following = next(steps, None)
             end_before = partition.next_offset
+            began_at = self._context.now()
             await self._propose(commands)
+            took_micros = self._context.now() - began_at
+            entry_micros = min(max(took_micros, _ENTRY_MICROS_MIN), _ENTRY_MICROS_MAX)
             self._before_turn()
-            await reserve_turn(self._allowance, _ENTRY_MICROS)  # Rule 5.
+            await reserve_turn(self._allowance, entry_micros)  # Rule 5.
             written = partition.next_offset - end_before
         await self._propose([encode(window.stop, ranges)])  # Rule 3.
 
