@@ -190,6 +190,13 @@ class Maintenance:
         self.run_at = Micros(0 if repair.is_active else min(self.deadline, now + SECOND))
 
 
+def _fatal_damage(log: GroupLog) -> str | None:
+    """Return why a replica with this log must start in quarantine, or None."""
+    if not log.contradictions:
+        return None
+    return f"damaged beyond repair: {'; '.join(log.contradictions)}"
+
+
 class Group:
     """One replica. The host creates it, delivers its messages and runs its iterations."""
 
@@ -225,7 +232,7 @@ class Group:
         self.nodes = dict(nodes)
         self.log = log
         self.machine: Machine[object] = machine
-        self.quarantined: str | None = None
+        self.quarantined: str | None = _fatal_damage(log)
         self.leading = False
         self.is_scheduled = False
         self._clock = environment.clock
@@ -256,8 +263,6 @@ class Group:
         )
         self.log_time_alarm = LogTimeAlarm(group)
         self.stopped = False
-        if log.contradictions:
-            self.quarantined = f"damaged beyond repair: {'; '.join(log.contradictions)}"
         self._budget = budget
         self._start_snapshots(loop, tuning)
         self._watch_log()

@@ -47,6 +47,8 @@ class Neighbour(NamedTuple):
     messages: int = 0
     message_bytes: int = KIB
     erase_within: float | None = None
+    has_phases: bool = False
+    """Whether an episode must be timed to its end, because its later work is of another kind."""
 
     async def prepare(self, client: AsyncClient) -> None:
         await client.create_queue(NOISY, **self.options | QueueOptions(partitions=1))
@@ -208,7 +210,7 @@ NEIGHBOURS: Final = {
     ),
     "compaction": Neighbour(_compaction, QueueOptions(retain="log", audit_retention=0)),
     "keep-last": Neighbour(
-        _keep_last, QueueOptions(index_keys=True, keep_last=1, audit_retention=0)
+        _keep_last, QueueOptions(index_keys=True, keep_last=1, audit_retention=0), has_phases=True
     ),
     "erasure": Neighbour(
         _erasure, QueueOptions(retain="log", index_keys=True, audit_retention=0), erase_within=12

@@ -73,6 +73,7 @@ class Sample:
     """The slices in which a neighbour was at work."""
 
     wanted_seconds: float
+    takes_whole_episodes: bool = False
     seconds: float = 0.0
     jobs: list[Job] = field(default_factory=list)
     work: Counter[str] = field(default_factory=Counter)
@@ -88,8 +89,10 @@ class Sample:
         jobs_before = len(self.jobs)
         idle_slices = 0
         counters = await meter()
-        while not self.is_complete and idle_slices < _IDLE_SLICES_MAX:
-            if self.seconds > self.wanted_seconds + _OVERTIME_SECONDS:
+        while idle_slices < _IDLE_SLICES_MAX:
+            if self.is_complete and not self.takes_whole_episodes:
+                break
+            if not self.is_complete and self.seconds > self.wanted_seconds + _OVERTIME_SECONDS:
                 raise self._not_at_work()
             jobs = await run_slice()
             before = counters
@@ -123,7 +126,7 @@ async def _warm_up(client: AsyncClient) -> None:
 
 async def beside(neighbour: Neighbour, nodes: Processes, seconds: float) -> Sample:
     """Time jobs for `seconds` of the neighbour's work, on new nodes. Raises: RaftqError."""
-    sample = Sample(seconds)
+    sample = Sample(seconds, takes_whole_episodes=neighbour.has_phases)
     async with (
         AsyncClient(nodes.url, timeout=WAIT_SECONDS) as quiet,
         AsyncClient(nodes.url, timeout=WAIT_SECONDS) as noisy,
