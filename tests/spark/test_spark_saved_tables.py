@@ -229,14 +229,13 @@ def test_tasks_completion_pauses_and_logs(tmp_path):
     mail = encode(Call(task="mail", args=["private" * 500]))
 
     async def scenario(client):
-        await client.create_queue("jobs", partitions=1)
+        await client.create_queue("jobs", partitions=1, compression="zstd")
         await client.create_queue("log", partitions=1, retain="log")
         await client.create_queue("secret", partitions=1, encrypted=True)
         await client.send("log", b"x")
         async with new_client(world, encryption_keys={"secret": bytes(32)}) as other:
             await other.send("secret", mail)
-        async with new_client(world, compression="zstd") as other:
-            await other.send("jobs", mail, delay=5)
+        await client.send("jobs", mail, delay=5)
         await asyncio.sleep(6)
         await client.nack(await client.receive("jobs"), delay=4, reason="HTTP 429")
         retried = await client.receive("jobs", wait=10)
