@@ -12,7 +12,8 @@ from bench.days.score import mark, play
 from raftq.spark.analysis.aggregates import Stretch
 from raftq.spark.analysis.report import make_report
 
-SEED = 5
+SEEDS = (0, 9, 37, 2, 39, 22, 14, 33, 7, 44)
+"""A healthy day, and one for each kind of incident in which it made jobs late."""
 
 
 def steady(seconds, rate, **options):
@@ -31,9 +32,9 @@ def report_of(queue, *, seed=1, outages=None, **options):
     )
 
 
-@pytest.mark.parametrize("incident", [None, *INCIDENTS])
-def test_a_day_gets_its_cause_and_its_culprit(incident):
-    assert mark(play(plan(SEED, incident), seed=SEED)) == "right"
+@pytest.mark.parametrize(("incident", "seed"), list(zip([None, *INCIDENTS], SEEDS, strict=True)))
+def test_a_day_gets_its_cause_and_its_culprit(incident, seed):
+    assert mark(play(plan(seed, incident), seed=seed)) == "right"
 
 
 @pytest.mark.soak

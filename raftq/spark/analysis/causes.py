@@ -225,8 +225,9 @@ class _Evidence:
         if normal is None or normal.in_flight_seconds is None:
             return None
         strain = self._strain
-        recovery = self._recovery()
-        capacity = max(normal.handling_rate / _FALL, _FALL * recovery.handling_rate)
+        recovery_rate = self._recovery().handling_rate
+        chance = math.sqrt(recovery_rate / strain.seconds)
+        capacity = max(normal.handling_rate / _FALL, _FALL * recovery_rate - chance)
         is_weak = strain.handling_rate < capacity
         due, handled = figures.rates(strain.arrival_rate, strain.handling_rate)
         rates = f"Messages arrived at {due}, and were handled at {handled}."

@@ -10,6 +10,7 @@ from typing import Final
 
 from raftq.spark.analysis import charts, figures
 from raftq.spark.analysis.aggregates import DETAILED_MAX, Details, Totals
+from raftq.spark.analysis.causes import JOBS_FAILED
 from raftq.spark.analysis.episodes import needs_no_consumer
 from raftq.spark.analysis.findings import FAILURES, ExplainedPeriod, Problem
 from raftq.spark.analysis.report import (
@@ -32,6 +33,7 @@ _GAPS_MAX: Final = 50
 _ROWS_MAX: Final = 500
 
 _FINDING_CHARTS: Final = (charts.RATES, charts.BACKLOG, charts.TIME_IN_FLIGHT, charts.IN_FLIGHT)
+_FAILURE_CHARTS: Final = (charts.RATES, charts.FAILED, charts.BACKLOG, charts.TIME_IN_FLIGHT)
 _SUBSCRIPTION_CHARTS: Final = (
     *(charts.RATES, charts.BACKLOG, charts.LONGEST_WAIT),
     *(charts.IN_FLIGHT, charts.TIME_IN_FLIGHT, charts.FAILED),
@@ -57,10 +59,10 @@ svg { display: block; width: 100% } svg text { font-size: 10.5px; fill: #59636e 
 .line { fill: none; stroke: currentColor; stroke-width: 1.3; stroke-linejoin: round; stroke-linecap: round } .area { fill: currentColor; opacity: .14 }
 .blue { color: #0969da } .green { color: #1a7f37 } .purple { color: #8250df } .orange { color: #bc4c00 } .red { color: #cf222e }
 .scroll { overflow-x: auto } table { border-collapse: collapse; width: 100%; font-size: .93em; font-variant-numeric: tabular-nums }
-th, td { text-align: left; padding: .3em .7em; border-bottom: 1px solid #d1d9e0; vertical-align: top } td { min-width: 5em }
-th { color: #59636e; white-space: nowrap } .number { text-align: right; white-space: nowrap; min-width: 0 }
+th, td { text-align: left; padding: .3em .5em; border-bottom: 1px solid #d1d9e0; vertical-align: top } td { min-width: 5em }
+th { color: #59636e; font-size: .9em; white-space: nowrap } .number { text-align: right; white-space: nowrap; min-width: 0 }
 .tiles { display: flex; flex-wrap: wrap; gap: .6em; margin: .6em 0 } .tiles div { background: #f6f8fa; border-radius: 6px; padding: .4em .9em; flex: 1 1 auto }
-.tiles b { display: block; font-size: 1.2em } code { font: .92em ui-monospace, monospace }
+.tiles b { display: block; font-size: 1.1em } .tiles .quiet { font-size: .8em } code { font: .92em ui-monospace, monospace }
 """
 
 _TERMS: Final = {
@@ -190,7 +192,7 @@ def _finding_charts(problem: Problem, slo_seconds: float) -> str:
     shaded = [charts.Shaded(problem.start, problem.stop)]
     drawn = (
         charts.draw(chart, problem.timeline, shaded=shaded, slo_seconds=slo_seconds)
-        for chart in _FINDING_CHARTS
+        for chart in (_FAILURE_CHARTS if JOBS_FAILED in problem.causes else _FINDING_CHARTS)
     )
     return f'<div class="charts">{"".join(drawn)}</div>'
 
