@@ -189,14 +189,20 @@ def test_analyses_may_share_a_directory_even_across_a_prune(simple, tmp_path):
     assert reports == [run(root)[0] for root in roots]
 
 
-def test_a_damaged_interval_is_a_gap_and_is_not_saved(simple, tmp_path):
-    root = shutil.copytree(simple.root, tmp_path / "archive")
-    damaged = intervals(open_store(root), 1)[2]
-    (root / damaged.chunks[0].name).write_bytes(b"altered")
+@pytest.mark.parametrize("number", [1, 2, 3])
+def test_a_damaged_interval_is_a_gap_and_is_not_saved(tmp_path, number):
+    """A job has three entries, so one of these intervals has the ack of an earlier delivery."""
+    with World("n1", groups=1) as world:
+        work(world, 20, partitions=1)
+        world.run(60)
+        archive(world, store := MemoryStore(), sizes=Sizes(interval_entries=10))
+    root = write_store(store, tmp_path / "archive")
+    (root / intervals(store, 1)[number].chunks[0].name).write_bytes(b"altered")
     for _ in range(2):
         report, _ = run(root, tables=tmp_path / "tables")
         assert len(report["gaps"]) == 1
-        assert report["queues"][0]["waiting"] == 0
+        [jobs] = report["queues"]
+        assert (jobs["waiting"], jobs["late"]) == (0, 0)
 
 
 def test_tables_in_s3(simple, s3):

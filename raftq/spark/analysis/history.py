@@ -179,7 +179,7 @@ def _periods(known: _Input, event_count: int, since: int) -> DataFrame:
     events = dataset_of_rows(known.ranges, _excerpt_of_events)
     periods = shards.paired(
         events.union(dataset_of_rows(known.messages, _excerpt_of_messages)),
-        shards=shards.shard_count(event_count),
+        shards=shards.shard_count(event_count + known.messages.count()),
         names={row.queue: row.queue_name for row in names},
         restatements=outlines.restatements_of(outlines.marks_in(marks)),
         since=since,

@@ -13,7 +13,7 @@ from raftq.past.waits import BEGAN, ENDED
 from raftq.queue.journal import DEPARTED
 from raftq.spark.analysis.aggregates import Stretch
 from raftq.spark.analysis.columns import integers, is_among
-from raftq.spark.analysis.excerpts import LEADERLESS, NOTES, PAUSED, RESUMED
+from raftq.spark.analysis.excerpts import LEADERLESS, NOTES, PAUSED, RESUMED, Excerpt
 from raftq.spark.analysis.pairing import Restatement
 
 _MARKS: Final = (BEGAN, ENDED, DEPARTED, *NOTES)
@@ -41,6 +41,7 @@ class Outline:
     events: int = 0
     restated_events: int = 0
     """Those of them that give the state at the start."""
+    messages: int = 0
     first_time: int = 0
     last_time: int = 0
     lowest_offsets: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -49,7 +50,9 @@ class Outline:
     gaps: list[str] = field(default_factory=list)
     intervals_replayed: int = 0
 
-    def add(self, events: pa.Table) -> None:
+    def add(self, excerpt: Excerpt) -> None:
+        events = excerpt.events
+        self.messages += len(excerpt.messages)
         self.marks += marks_in(events)
         counts = integers(events["count"])
         self.events += int(counts.sum())
@@ -70,9 +73,10 @@ class Outline:
             lowest = row["offset_min"]
             self.lowest_offsets[key] = min(lowest, self.lowest_offsets.get(key, lowest))
 
-    def events_after(self, seams: set[tuple[int, int]]) -> int:
-        """The number of events that no other read has."""
-        return self.events - (self.restated_events if self.places(BEGAN) & seams else 0)
+    def new_rows(self, seams: set[tuple[int, int]]) -> int:
+        """The number of messages, and of events that no other read has."""
+        repeated = self.restated_events if self.places(BEGAN) & seams else 0
+        return self.messages + self.events - repeated
 
     def places(self, kind: str) -> set[tuple[int, int]]:
         """The group and index of the marks of this kind."""

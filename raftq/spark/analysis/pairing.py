@@ -211,8 +211,9 @@ def _starts_of(ranges: _Ranges) -> _Starts:
 class _Periods:
     """Computes the columns of `PERIODS`, with a row for each of `_Starts`."""
 
-    def __init__(self, ranges: _Ranges) -> None:
+    def __init__(self, ranges: _Ranges, restatements: Sequence[Restatement]) -> None:
         self._ranges = ranges
+        self._restatements = restatements
         self._starts = starts = _starts_of(ranges)
         self._is_attempt = ranges.is_a(*_IN_FLIGHT)[starts.own]
         # A gap can hide the end of this delivery and the start of the one that the next event ends.
@@ -240,11 +241,21 @@ class _Periods:
             "due_by": np.where(is_attempt, seen_waiting, began),
             "first_due_at": starts.first_due,
             "message_due_at": first_due[latest(run_starts(starts.round))],
-            "began_at": first_due[latest(run_starts(starts.start))],
+            "began_at": only_where(
+                ~self._has_ended_unseen(), first_due[latest(run_starts(starts.start))]
+            ),
             "delivered_at": only_where(is_attempt, began),
             "ended_at": only_where(is_attempt & ~self._is_open, np.maximum(ended, began)),
             "left_at": only_where(~is_attempt, ended),
         }
+
+    def _has_ended_unseen(self) -> np.ndarray:
+        """Whether a delivery ended in a gap. Its outcome is `open`, but it must not count as late."""
+        is_open = self._is_open
+        has_ended = is_open & (self._starts.next != _NO_EVENT)
+        last = self._starts.last[is_open]
+        has_ended[is_open] |= self._ranges.precedes_any(last, self._restatements)
+        return np.asarray(has_ended)
 
     def _outcomes(self) -> pa.Array:
         """The first condition that holds gives the outcome."""
@@ -279,16 +290,16 @@ class _Periods:
             **{name: columns.timestamps(times) for name, times in self.times.items()},
         )
 
-    def is_dropped(self, restatements: Sequence[Restatement], since: int) -> np.ndarray:
+    def is_dropped(self, since: int) -> np.ndarray:
         """Whether a row is no period after all, or was over before `since`."""
         ranges, starts = self._ranges, self._starts
         is_duplicate = self._next_is("discarded") & ranges.has_reason(REPEATED)[starts.next]
         dropped = ~self._is_attempt & (is_duplicate | ranges.is_fatal(starts.own, starts.next))
         dropped |= coalesce(self.times["ended_at"], ranges.time[starts.next]) < since
         waiting = self._is_waiting
-        dropped[waiting] |= ranges.precedes_any(starts.last[waiting], restatements)
+        dropped[waiting] |= ranges.precedes_any(starts.last[waiting], self._restatements)
         # A delivery that ended in a gap before the span would seem open throughout it.
-        earlier = [each for each in restatements if each.log_time < since]
+        earlier = [each for each in self._restatements if each.log_time < since]
         dropped[self._is_open] |= ranges.precedes_any(starts.last[self._is_open], earlier)
         return np.asarray(dropped)
 
@@ -304,8 +315,8 @@ def periods_of(
         np.asarray(events[name]) for name in ("position", "index", "move", "partition", "queue")
     ]
     events = events.take(np.lexsort([*order, columns.codes(events["subscription"])]))
-    periods = _Periods(_Ranges(events))
-    table = periods.table().filter(~periods.is_dropped(restatements, since))
+    periods = _Periods(_Ranges(events), restatements)
+    table = periods.table().filter(~periods.is_dropped(since))
     messages = excerpt.messages.take(_message_rows(table, excerpt.messages))
     table = columns.with_columns(
         table,

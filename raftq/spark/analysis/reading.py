@@ -93,7 +93,7 @@ def read_periods(
     everything = [*earlier, *in_span]
     seams = outlines.seams_of(everything)
     marks = _new_marks(everything, seams, TimeSpan(until=span.until))
-    shard_count = shards.shard_count(sum(each.events_after(seams) for each in everything))
+    shard_count = shards.shard_count(sum(each.new_rows(seams) for each in everything))
     periods = shards.paired(
         excerpts.map(partial(_new_events, seams, span.until)),
         shards=shard_count,
@@ -130,7 +130,7 @@ def _run_read(
     outline = Outline()
     for whole in read(outline):
         excerpt = Excerpt(*map(selected, whole))
-        outline.add(excerpt.events)
+        outline.add(excerpt)
         yield _EXCERPT, excerpt
     yield _OUTLINE, outline
 

@@ -17,13 +17,14 @@ from raftq.spark.analysis.datasets import Dataset, Keyed
 from raftq.spark.analysis.excerpts import Excerpt, joined
 from raftq.spark.analysis.pairing import Restatement
 
-_BLOCK_OFFSETS: Final = 8_192
-_EVENTS_PER_SHARD: Final = 500_000
-"""A task sorts about this many events in memory, so a longer log takes more tasks and no more memory."""
+_BLOCK_OFFSETS: Final = 1_024
+"""A block cannot be divided, and must fit a task even if its queue has hundreds of subscriptions."""
+_ROWS_PER_SHARD: Final = 700_000
+"""A task sorts about this many events and messages in memory, so a longer log takes more tasks and no more memory."""
 
 
-def shard_count(events: int) -> int:
-    return events // _EVENTS_PER_SHARD + 1
+def shard_count(rows: int) -> int:
+    return rows // _ROWS_PER_SHARD + 1
 
 
 def paired(
