@@ -82,6 +82,7 @@ nav:
   - Audit:
       - Audit a cluster: guide/audit.md
       - Analyze waits and failures: guide/analyze.md
+      - Report on a month every night: guide/analyze-tables.md
       - Export and replay: guide/replay.md
   - Evaluate:
       - Coming from another broker: guide/peers.md
@@ -108,6 +109,7 @@ nav:
       - The outbox example: reference/outbox.md
       - The Celery transport: reference/celery.md
       - The Spark connector: reference/spark.md
+      - The figures and tables of an analysis: reference/analysis.md
       - Audits, tables and history: reference/audit.md
       - Log archives: reference/archive.md
       - Access control and connection limits: reference/security.md
@@ -169,4 +171,5 @@ nav:
       - 0042 Removing messages: decisions/0042-removing-messages.md
       - 0043 Results before acks: decisions/0043-results-before-acks.md
       - 0044 Waiting for messages: decisions/0044-waiting-for-messages.md
+      - 0045 Saved tables: decisions/0045-saved-tables.md
       - Differences from the Raft paper: decisions/raft-divergence.md
