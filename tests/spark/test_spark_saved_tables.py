@@ -91,7 +91,7 @@ def simple(tmp_path_factory):
 def test_tables_serve_any_span_queue_and_slo(varied, tmp_path):
     _, replayed = run(varied.root, tables=tmp_path, queues="jobs")
     assert replayed > 4
-    run(varied.root, tables=tmp_path, queues="delayed")
+    run(varied.root, tables=tmp_path)
     for options in (
         {"slo": 0.5},
         {"slo": 3, "since": varied.end - 40, "until": varied.end - 12, "queues": "jobs"},
