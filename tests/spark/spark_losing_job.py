@@ -104,8 +104,8 @@ def exports(spark):
 
 
 def analyses(spark):
-    def lose_half_way(text, *_):
-        if text == steps[len(steps) // 2] and not (DIRECTORY / "killed-in-analysis").exists():
+    def lose_before_last_step(text, *_):
+        if text == steps[-1] and not (DIRECTORY / "killed-in-analysis").exists():
             lose_executor(spark, "analysis")
 
     def run(progress):
@@ -114,7 +114,7 @@ def analyses(spark):
     until = time.time()
     steps = []
     yield run(lambda text, *_: steps.append(text))
-    yield run(lose_half_way)
+    yield run(lose_before_last_step)
 
 
 if __name__ == "__main__":
