@@ -1,17 +1,26 @@
 """What Spark has cached can be lost at any time. test_spark_pipeline.py kills a real executor."""
 
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
+import raftq.spark
 from raftq.errors import Busy
 from raftq.limits import MIB
 from raftq.spark.shuffle import Shuffle
 from raftq.spark.tasks import Tasks
 
 KEY = (0, 0, 0)
+
+
+def test_no_job_keeps_its_only_copy_of_rows_on_an_executor():
+    """`attempts` is no job: its DataFrame outlives the call, and with it the lease on the log."""
+    package = Path(raftq.spark.__file__).parent
+    found = {path for path in package.rglob("*.py") if ".localCheckpoint(" in path.read_text()}
+    assert found <= {package / "analysis" / "attempts.py"}
 
 
 def cached_rdds(spark):
