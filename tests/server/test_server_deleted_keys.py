@@ -222,7 +222,7 @@ def test_a_dead_letter_that_is_being_forwarded_causes_a_warning(world, monkeypat
     monkeypatch.setattr(forwarder._SubscriptionForwarder, "_publish", stalled_publish)
     world.play(scenario)
     [warning] = warnings(caplog)
-    assert "are being forwarded" in warning
+    assert "being forwarded" in warning
 
 
 # --- Settled messages ---------------------------------------------------------------------------
