@@ -50,6 +50,18 @@ def test_many_connections_or_queues_leave_room_for_others(bulk_bytes, queues, us
     assert budget.memory.used <= LIMIT
 
 
+@pytest.mark.parametrize("sizes", [[SMALL], [5 * MIB], [5 * MIB, MIB, 200 * KIB, SMALL]])
+def test_slow_clients_on_dozens_of_queues_leave_room_for_their_users_quiet_queue(sizes):
+    budget = Budget()
+    budget.ask(LIMIT * 3 // 4)
+    for queue in range(80):
+        size = sizes[queue * len(sizes) // 80]
+        while budget.ask(size, queue=queue).size:
+            pass
+    assert budget.ask(SMALL, queue="quiet").size
+    assert budget.memory.used <= LIMIT
+
+
 @pytest.mark.parametrize(("queues", "user"), [(1, 1), (50, 2)])
 def test_many_connections_or_queues_get_no_more_turns(queues, user):
     budget = Budget()

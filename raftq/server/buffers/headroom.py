@@ -7,8 +7,9 @@ Rules:
 
 1. A loan takes at most half of what is left. So bulk responses leave room for smaller ones.
 2. An account stops borrowing at about a tenth of what is left, however many connections it has.
-3. A user stops at three quarters of the headroom, however many queues it has.
-4. An account's first small response fits while anything is left. Otherwise a small budget would lend nothing.
+3. A user stops at 60% of what other users have left, however many queues it has.
+4. An account's first small response is exempt from these rules, until its user has 75%. Otherwise slow
+   clients on a few dozen queues would leave nothing for their user's quiet queues.
 """
 
 from collections import Counter
@@ -19,6 +20,9 @@ from raftq.server.buffers.line import Account
 
 _DEBT_WEIGHT: Final = 4
 """Each byte that an account has borrowed lowers its next loan by this many."""
+
+_USER_SHARE: Final = 0.6
+_USER_SHARE_FOR_FIRST_SMALL: Final = 0.75
 
 _PARTS: Final = 64
 """A response that can be cut gets one of this many parts of what is left."""
@@ -42,14 +46,24 @@ class Headroom:
         self._by_account = Counter[Account]()
 
     def lend(self, account: Account, *, least: int, wanted: int) -> Loan | None:
-        left = self.limit - self.used - self._by_user[account.user_id] // 3
+        """A loan of `least` to `wanted` bytes, or None if the request must wait."""
+        left = self._left_for(account.user_id, _USER_SHARE)
         debt = self._by_account[account]
-        is_first_small = account.is_small and not debt and left > 0
-        if not is_first_small and least + _DEBT_WEIGHT * debt > left // 2:
+        if account.is_small and not debt:
+            fits = self._left_for(account.user_id, _USER_SHARE_FOR_FIRST_SMALL) > 0
+        else:
+            fits = least + _DEBT_WEIGHT * debt <= left // 2
+        if not fits:
             return None
         loan = Loan(account)
         self.resize(loan, max(least, min(wanted, left // _PARTS)))
         return loan
+
+    def _left_for(self, user_id: int, share: float) -> int:
+        """The free bytes, with the user's own loans weighted so that none are left at its `share`."""
+        own_bytes = self._by_user[user_id]
+        others_bytes = self.used - own_bytes
+        return self.limit - others_bytes - int(own_bytes / share)
 
     def resize(self, loan: Loan, size: int) -> None:
         """A size of 0 ends the loan."""
