@@ -1,7 +1,9 @@
 """The settings and credentials of the profile that `AWS_PROFILE` names."""
 
 import os
+import subprocess
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
 
 from raftq.env.s3_endpoints import import_botocore
@@ -80,6 +82,12 @@ class Profile(NamedTuple):
         )
         session.set_default_client_config(limits)
         builder = library.ProfileProviderBuilder(session, cache={}, region_name=region)
+        # botocore has no option for this, and would wait for ever for a `credential_process`.
+        builder._create_process_provider = partial(  # noqa: SLF001
+            library.ProcessProvider,
+            load_config=lambda: session.full_config,
+            popen=partial(_CredentialProcess, timeout_seconds),
+        )
         role = library.AssumeRoleProvider(
             load_config=lambda: session.full_config,
             client_creator=session.create_client,
@@ -115,6 +123,23 @@ class Profile(NamedTuple):
         except errors.ConfigParseError as error:
             raise InvalidArgument(f"cannot read {self}: {error}") from None
         return session
+
+
+class _CredentialProcess:
+    """The part of `Popen` that botocore uses, with a timeout. Raises: OSError."""
+
+    def __init__(self, timeout_seconds: float, command: list[str], **options: Any) -> None:
+        try:
+            self._ended = subprocess.run(command, timeout=timeout_seconds, check=False, **options)
+        except subprocess.TimeoutExpired:  # It quotes the command, which may hold a secret.
+            raise TimeoutError(
+                f"its credential_process did not end within {timeout_seconds:g} s; "
+                "check that it waits for no input, or raise RAFTQ_S3_TIMEOUT"
+            ) from None
+        self.returncode = self._ended.returncode
+
+    def communicate(self) -> tuple[bytes, bytes]:
+        return self._ended.stdout, self._ended.stderr
 
 
 class _NoMachineRole(NamedTuple):

@@ -114,7 +114,8 @@ def _is_lasting(error: Exception) -> bool:
         is_refusal = bool(code) and status in {400, 401, 403}
         return is_refusal and code not in {"Throttling", "IDPCommunicationError"}
     unclear_reply = import_module("botocore.parsers").ResponseParserError
-    return not isinstance(error, errors.ConnectionError | errors.HTTPClientError | unclear_reply)
+    transient = errors.ConnectionError | errors.HTTPClientError | unclear_reply | TimeoutError
+    return not isinstance(error, transient)
 
 
 def _no_role(kind: type[RaftqError], reason: str) -> RequestError:

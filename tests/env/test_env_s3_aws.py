@@ -11,7 +11,7 @@ from support import seaweed
 
 from raftq.env.s3_settings import read_settings
 from raftq.env.stores import open_store
-from raftq.errors import AuthenticationFailed, ConnectionFailed, InvalidArgument
+from raftq.errors import AuthenticationFailed, ConnectionFailed, InvalidArgument, Timeout
 
 pytest.importorskip("botocore", reason="needs the extra s3")
 
@@ -210,6 +210,16 @@ def test_only_a_refusal_of_sts_is_final(mock, profile, code, error):
     mock.fault = lambda *_: (400, body.encode())
     with pytest.raises(error, match=code):
         open_store("s3://b").names("f")
+
+
+@pytest.mark.parametrize("role", ["", CHAINED])
+def test_a_credential_process_that_hangs_is_ended(mock, profile, monkeypatch, role):
+    monkeypatch.setenv("RAFTQ_S3_TIMEOUT", "0.2")
+    profile(f"{role}credential_process=sh -c 'exec sleep 30' hunter2")
+    with pytest.raises(Timeout, match="credential_process did not end") as caught:
+        open_store("s3://b").names("f")
+    assert "hunter2" not in str(caught.value)
+    assert mock.requests == []
 
 
 def test_credentials_are_renewed_before_they_expire(mock, profile, tmp_path):
