@@ -154,6 +154,8 @@ class LoopRuntime:
         if expected is None:
             expected = members if options.members else {}
         self._expected_members = {each: _normalized(address) for each, address in expected.items()}
+        # A limit that only throttles lowers the default, but must not keep a node from starting.
+        container_bytes = memory_limit(hard_only=options.buffer_memory is not None)
         self._config = NodeConfig(
             name=name,
             listen=parse_address(listen),
@@ -163,7 +165,7 @@ class LoopRuntime:
             advertise=parse_advertised(advertise, "--advertise") if advertise else None,
             peer_listen=parse_address(peer_listen) if peer_listen else None,
             groups=options.groups,
-            buffer_bytes=read_buffer_memory(options.buffer_memory, memory_limit()),
+            buffer_bytes=read_buffer_memory(options.buffer_memory, container_bytes),
             ballast_bytes=BALLAST_BYTES,
             max_feature_level=max_feature_level or FEATURE_LEVEL,
             tuning=read_tuning(

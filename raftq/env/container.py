@@ -7,7 +7,7 @@ _UNLIMITED_BYTES: Final = 1 << 60
 """Version 1 of control groups reports "no limit" as a number above this."""
 
 
-def memory_limit(root: Path = Path("/")) -> int | None:
+def memory_limit(root: Path = Path("/"), *, hard_only: bool = False) -> int | None:
     """The lowest limit of the process's control group and its ancestors; None if there is none."""
     try:
         memberships = (root / "proc/self/cgroup").read_text().splitlines()
@@ -20,8 +20,9 @@ def memory_limit(root: Path = Path("/")) -> int | None:
         if not controllers:
             for directory in _directories(root / "sys/fs/cgroup", group):
                 limits += _limits_in(directory / "memory.max")
-                # Above this, which is systemd's MemoryHigh, the kernel throttles the process.
-                limits += _limits_in(directory / "memory.high")
+                if not hard_only:
+                    # Above this, which is systemd's MemoryHigh, the kernel throttles the process.
+                    limits += _limits_in(directory / "memory.high")
         elif "memory" in controllers.split(","):
             for directory in _directories(root / "sys/fs/cgroup/memory", group):
                 limits += _limits_in(directory / "memory.limit_in_bytes")

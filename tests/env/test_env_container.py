@@ -31,6 +31,10 @@ def test_the_lowest_limit_counts(tmp_path, memberships, files, expected):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert memory_limit(tmp_path) == expected
+    hard_limit = memory_limit(tmp_path, hard_only=True)
+    for soft_limit in tmp_path.rglob("memory.high"):
+        soft_limit.unlink()
+    assert hard_limit == memory_limit(tmp_path)
 
 
 def test_a_system_without_control_groups_has_no_limit(tmp_path):
