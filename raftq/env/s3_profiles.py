@@ -130,7 +130,7 @@ class _CredentialProcess:
 
     def __init__(self, timeout_seconds: float, command: list[str], **options: Any) -> None:
         try:
-            self._ended = subprocess.run(command, timeout=timeout_seconds, check=False, **options)
+            self._ended = subprocess.run(command, timeout=timeout_seconds, check=False, **options)  # noqa: S603
         except subprocess.TimeoutExpired:  # It quotes the command, which may hold a secret.
             raise TimeoutError(
                 f"its credential_process did not end within {timeout_seconds:g} s; "
