@@ -110,6 +110,7 @@ nav:
       - The Celery transport: reference/celery.md
       - The Spark connector: reference/spark.md
       - The figures and tables of an analysis: reference/analysis.md
+      - The findings of an analysis: reference/findings.md
       - Audits, tables and history: reference/audit.md
       - Log archives: reference/archive.md
       - Access control and connection limits: reference/security.md

@@ -163,8 +163,8 @@ def test_errors_retries_and_keys(analyzed, shop):
         "failed_seconds": pytest.approx(sum(wasted), rel=0.02),
     }
     loads = Counter()
-    for attempt in attempts:
-        loads[attempt.key.decode()] += attempt.in_flight
+    for each in attempts:
+        loads[each.key.decode()] += each.in_flight
     heaviest = {load["key"]: load["in_flight_seconds"] for load in payments["keys"][:3]}
     assert heaviest == pytest.approx(dict(loads.most_common(3)), rel=0.02)
 
