@@ -155,7 +155,7 @@ def heartbeats() -> Callable[[], None]:
 
     def run() -> None:
         for _ in range(TIMES):
-            clock[0] += 50_000
+            clock[0] = max(clock[0], core.heartbeat_at)  # An idle group skips heartbeats.
             core.tick(Micros(clock[0]), Micros(WALL + clock[0]))
             ready = core.ready()
             assert ready is not None
