@@ -76,7 +76,7 @@ def read_periods(
     run_read = partial(_run_read, plan.queues, parsed.partitions)
 
     def run(work: Round) -> tuple[Dataset, list[Outline]]:
-        reads = dataset_of(spark, work.reads, tasks=max(work.tasks, Tasks(spark).slots))
+        reads = dataset_of(spark, work.reads, tasks=work.tasks(Tasks(spark).slots))
         results = reads.map(run_read).cached(lifetime)
         return results.with_key(_EXCERPT), results.with_key(_OUTLINE).collect()
 

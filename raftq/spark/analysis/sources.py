@@ -32,15 +32,22 @@ from raftq.spark.time_span import TimeSpan
 Read = Callable[[Outline], Iterator[Excerpt]]
 """Runs in a task, and notes its damage and its replays in the outline."""
 
-_TASK_BYTES: Final = 32 * MIB
+_TASK_BYTES_MIN: Final = 2 * MIB
+_TASK_BYTES_MAX: Final = 32 * MIB
 """Small intervals share a task, because starting one costs more than reading them."""
 
 
 class Round(NamedTuple):
-    """Some reads, and the least number of tasks that they deserve."""
+    """Some reads, and how many bytes of entries they cover if that is known."""
 
     reads: Sequence[Read] = ()
-    tasks: int = 1
+    size: int | None = None
+
+    def tasks(self, slots: int) -> int:
+        if self.size is None:
+            return len(self.reads)
+        worthwhile = min(slots, self.size // _TASK_BYTES_MIN)
+        return max(worthwhile, self.size // _TASK_BYTES_MAX, 1)
 
 
 class ArchivePlan:
@@ -107,7 +114,7 @@ class ArchivePlan:
             partial(_read_part, part, self._saved if self._is_sealed(part) else None, names)
             for part in parts
         ]
-        return Round(reads, tasks=sum(part.interval.entry_bytes for part in parts) // _TASK_BYTES)
+        return Round(reads, size=sum(part.interval.entry_bytes for part in parts))
 
     def _is_sealed(self, part: Part) -> bool:
         is_newest = part.key == self._logs.parts[part.group][-1].key
@@ -150,7 +157,7 @@ class LogPlan:
         self.gaps = scan.gaps
 
     def first_round(self) -> Round:
-        return Round([partial(_read_group, each) for each in self._groups], len(self._groups))
+        return Round([partial(_read_group, each) for each in self._groups])
 
     def second_round(self, outlines: Sequence[Outline]) -> Round:
         """A compacted log still has the batches of its unfinished messages."""
@@ -162,7 +169,7 @@ class LogPlan:
         if self.queues is not None:
             options["queue"] = ",".join(map(str, sorted(self.queues)))
         scan = scans.plan_messages(options, self._log_leases, allow_gaps=True, with_bodies=True)
-        return Round([partial(_read_messages, task) for task in scan.tasks], len(scan.tasks))
+        return Round([partial(_read_messages, task) for task in scan.tasks])
 
 
 def _read_group(members: Sequence[Planned], outline: Outline) -> Iterator[Excerpt]:
