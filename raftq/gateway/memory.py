@@ -4,8 +4,8 @@ Each has a `Budget`, of which a request holds a `Claim` for its *owner*: a user 
 
 Rules:
 
-1. A user has room while holding less than three times what is free, and one of the user's queues while
-   holding less than is free. So neither can take all, however many connections it has.
+1. A user may take three quarters of what other users leave, and a queue half of what other queues leave.
+   So neither can take all, however many connections it has.
 2. An owner with room may add a claim of any size. Otherwise a large message would wait forever.
 3. Small requests and responses need no room, so deletes and small messages always pass.
 4. A response counts until its client has read it.
@@ -22,8 +22,10 @@ from starlette.types import Receive, Scope, Send
 from raftq.errors import Busy
 from raftq.limits import KIB, MIB
 
-REQUEST_BYTES_MAX: Final = 24 * MIB
-"""A body exists in several forms on its way to the cluster, so it takes a multiple of this."""
+REQUEST_BYTES_MAX: Final = 76 * MIB
+"""The bodies that are arriving, or that wait for their turn to be served."""
+SERVING_BYTES_MAX: Final = 16 * MIB
+"""The bodies that are being served. Each has several copies on its way to the cluster."""
 RESPONSE_BYTES_MAX: Final = 48 * MIB
 SMALL_BYTES: Final = 8 * KIB
 _CHUNK_BYTES: Final = 64 * KIB
@@ -126,6 +128,7 @@ class Memory:
 
     def __init__(self) -> None:
         self.requests = Budget(REQUEST_BYTES_MAX)
+        self.serving = Budget(SERVING_BYTES_MAX)
         self.responses = Budget(RESPONSE_BYTES_MAX)
 
 

@@ -144,13 +144,25 @@ def test_overload_is_refused(endpoint, monkeypatch):
         return exchange(endpoint, post(b"{}".ljust(size)))[0]
 
     with ExitStack() as uploads:
-        for _ in range(6):
+        for _ in range(16):
             uploads.enter_context(dial(endpoint)).sendall(post(bytes(4_000_000))[:-1])
         until(lambda: status(40_000) == 503)
         assert status(4_000) == 200
     until(lambda: status(40_000) == 200)
     monkeypatch.setattr(protocol, "MAX_CONNECTIONS", 0)
     assert exchange(endpoint, head())[0] == 503
+
+
+def test_a_burst_of_large_sends_waits_for_its_turn(site, endpoint):
+    create(site.sqs(endpoint), "burst")
+    fields = {"QueueUrl": "burst", "MessageBody": "x" * 1_000_000}
+    request = post(json.dumps(fields).encode(), operation=b"SendMessage")
+    with ExitStack() as stack:
+        connections = [stack.enter_context(dial(endpoint)) for _ in range(40)]
+        for part in (request[:-1], request[-1:]):
+            for connection in connections:
+                connection.sendall(part)
+        assert {connection.recv(12) for connection in connections} == {b"HTTP/1.1 200"}
 
 
 def test_an_abandoned_long_poll_takes_no_message(site, endpoint):

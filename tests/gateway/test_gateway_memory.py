@@ -74,6 +74,22 @@ def test_unread_responses_are_bounded_and_cost_no_message_a_receive(options, wai
     run(scenario)
 
 
+def test_a_refused_peek_counts_no_receive():
+    budget = Budget(MIB)
+    Claim(budget, Owner("other")).resize(MIB)
+
+    async def scenario(gateway):
+        await gateway.admin.create_queue("large")
+        await gateway.send("large", "x" * 100 * KIB)
+        claim = Claim(budget, Owner(None))
+        refused = await gateway.call("ReceiveMessage", "large", claim=claim, VisibilityTimeout=0)
+        assert refused["Error"] == "ServiceUnavailable"
+        reply = await gateway.call("ReceiveMessage", "large", AttributeNames=["All"])
+        assert reply["Messages"][0]["Attributes"]["ApproximateReceiveCount"] == "1"
+
+    run(scenario)
+
+
 def test_small_messages_pass_a_full_budget():
     budget = Budget(MIB)
     Claim(budget, Owner("other")).resize(MIB)

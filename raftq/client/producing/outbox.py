@@ -646,9 +646,8 @@ class Outbox:
         while waiting and len(self._outstanding) - len(waiting) < (self._window or 1):
             if not waiting[0].is_done and self._must_wait_for_room(waiting[0], connection):
                 break
-            if not (waiting[0].is_done or waiting[0].may_be_applied) and self._is_too_late(
-                waiting[0]
-            ):
+            was_refused = not (waiting[0].is_done or waiting[0].may_be_applied)
+            if was_refused and self._is_too_late(waiting[0]):
                 break  # The sweep fails it at its deadline.
             batch = waiting.popleft()
             if not batch.is_done and not self._send(batch, connection):

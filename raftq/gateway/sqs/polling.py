@@ -27,6 +27,8 @@ Rules:
    workers as one consumer.
 8. A take first waits for as much memory as the queue's last one needed. If it returns more, and that does
    not fit, its messages are requeued as in rule 5. A due poll that gets no memory fails.
+9. A take with a visibility timeout of 0 cannot be undone, and its receives count towards dead-lettering.
+   So it waits for as much memory as it may need, and its messages are always handed out.
 """
 
 import asyncio
@@ -42,7 +44,7 @@ from raftq.errors import RaftqError
 from raftq.gateway.federation import GatewayClient, GatewayLeaseSource, lease_source
 from raftq.gateway.memory import Claim, Owner, overloaded
 from raftq.gateway.sqs.subscriptions import SqsSubscription
-from raftq.limits import MIB
+from raftq.limits import DEFAULT_MESSAGE_BYTES, MAX_RECEIVE_BYTES, MIB
 from raftq.observability.logs import logger
 from raftq.tasks import cancel_all
 
@@ -253,11 +255,11 @@ class _Poller:
         """Serve the members once there is memory for their messages (rule 8)."""
         budget, owner = members[0].claim.budget, members[0].claim.owner
         claim = Claim(budget, owner)
-        expected = self._sizes.expected(owner)
+        expected = self._expected_bytes(members)
         try:
             has_turn = await budget.reserve(claim, expected, seconds=_MEMORY_WAIT_SECONDS)
             # Another take may have found meanwhile that the queue needs no room.
-            if not (has_turn or claim.try_resize(self._sizes.expected(owner))):
+            if not (has_turn or claim.try_resize(self._expected_bytes(members))):
                 self._may_have_messages = True
                 for member in members:
                     if member.is_due:
@@ -266,6 +268,12 @@ class _Poller:
                 await self._serve(remaining, claim)
         finally:
             claim.release()
+
+    def _expected_bytes(self, members: list[_Waiter]) -> int:
+        first = members[0]
+        if self._visibility_timeout == 0:  # Rule 9.
+            return min(first.poll.max_messages * DEFAULT_MESSAGE_BYTES, MAX_RECEIVE_BYTES)
+        return self._sizes.expected(first.claim.owner)
 
     async def _serve(self, members: list[_Waiter], claim: Claim) -> None:
         wanted = sum(member.poll.max_messages for member in members)
@@ -281,7 +289,7 @@ class _Poller:
         )
         size = _size_of(leases)
         self._sizes.record(claim.owner, size)
-        if not claim.try_resize(size):
+        if self._visibility_timeout != 0 and not claim.try_resize(size):
             requeuing = self.requeue(leases)
             del leases
             if requeuing is not None:
