@@ -24,9 +24,9 @@ from raftq.limits import KIB, MIB
 
 REQUEST_BYTES_MAX: Final = 76 * MIB
 """The bodies that are arriving, or that wait for their turn to be served."""
-SERVING_BYTES_MAX: Final = 16 * MIB
+SERVING_BYTES_MAX: Final = 12 * MIB
 """The bodies that are being served. Each has several copies on its way to the cluster."""
-RESPONSE_BYTES_MAX: Final = 48 * MIB
+RESPONSE_BYTES_MAX: Final = 36 * MIB
 SMALL_BYTES: Final = 8 * KIB
 _CHUNK_BYTES: Final = 64 * KIB
 

@@ -104,6 +104,17 @@ def test_a_refused_body_crosses_the_network_once(call, monkeypatch):
         world.check_refused(call, Throttled, copies=1.1)
 
 
+@pytest.mark.parametrize("method", ["send_many", "append"])
+def test_a_small_body_is_not_resent_to_a_full_queue(method):
+    body = bytes(3 * KIB)
+    with CountingWorld("n1", max_messages=4) as world:
+        world.fill()
+        world.check_refused(
+            lambda client: getattr(client, method)("q", [body]), QueueFull, copies=1
+        )
+        assert world.uploaded < 3 * len(body)
+
+
 @pytest.mark.parametrize(("call", "copies"), [(send_many, 4), (transact, 11)])
 def test_an_older_node_gets_one_body_after_each_long_pause(call, copies, monkeypatch):
     forget_batches(monkeypatch)

@@ -291,10 +291,10 @@ class Outbox:
         crowding = self._router.crowding
         if self._asking is not None:
             return True
-        is_held = self._holdback.reason is not None
-        if self._has_room or not (is_held or crowding.groups):
+        held_by = self._holdback.reason
+        if self._has_room or (held_by is None and not crowding.groups):
             return False
-        if not crowding.must_ask(self._group, connection, batch.size, is_held=is_held):
+        if not crowding.must_ask(self._group, connection, batch.size, held_by=held_by):
             return False
         asking = self._ask(connection, self._write_of(batch))
         self._asking = asyncio.get_running_loop().create_task(asking)

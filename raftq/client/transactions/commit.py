@@ -34,7 +34,7 @@ from raftq.client.transactions.append import Append
 from raftq.client.transactions.locations import Locations, Placements
 from raftq.client.transactions.stored import Stored
 from raftq.client.transactions.transaction_buffer import TransactionBuffer
-from raftq.client.transport.crowding import UNASKED_BYTES_MAX, Write
+from raftq.client.transport.crowding import UNASKED_OVER_LIMIT_BYTES_MAX, Write
 from raftq.client.transport.holdback import Holdback
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
@@ -114,8 +114,8 @@ class _CommitDeadline(RetryDeadline):
         self._sent_bytes = 0
 
     @property
-    def is_held(self) -> bool:
-        return self._holdback.reason is not None
+    def held_by(self) -> WireError | None:
+        return self._holdback.reason
 
     @property
     def verdicts(self) -> tuple[type[RaftqError], ...]:
@@ -387,7 +387,7 @@ def _placeholder_for(batch: Header) -> bytes:
 def _write_of(batches: Sequence[bytes]) -> Write | None:
     """What the batches need room for. The session fills in the sender."""
     size = sum(map(len, batches))
-    if size <= UNASKED_BYTES_MAX:
+    if size <= UNASKED_OVER_LIMIT_BYTES_MAX:
         return None
     headers = list(map(read_header, batches))
     planned = tuple(

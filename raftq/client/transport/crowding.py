@@ -31,6 +31,8 @@ CROWDED_US: Final = 2 * SECOND_US
 
 UNASKED_BYTES_MAX: Final = 4 * KIB
 """A write up to this size costs little more than the call for room."""
+UNASKED_OVER_LIMIT_BYTES_MAX: Final = 256
+"""Lower, because a limit or a quota refuses the same write dozens of times."""
 
 _RESPONSE_US_MAX: Final = 250_000
 _REFUSAL_PAUSE_SECONDS: Final = 0.1
@@ -99,11 +101,14 @@ class Crowding:
         return None if crowded is None else crowded.reason
 
     def must_ask(
-        self, group: GroupId, connection: Connection, size: int, *, is_held: bool = False
+        self, group: GroupId, connection: Connection, size: int, *, held_by: WireError | None = None
     ) -> bool:
-        """Whether a write must wait for `ask`. `is_held` says that its sender holds back."""
-        can_ask = size > UNASKED_BYTES_MAX and handshake.ROOM in connection.features
-        return can_ask and (is_held or self.reason(group) is not None)
+        """Whether a write must wait for `ask`. `held_by` is the refusal for which its sender holds back."""
+        if handshake.ROOM not in connection.features:
+            return False
+        if held_by is not None and is_over_limit(held_by):
+            return size > UNASKED_OVER_LIMIT_BYTES_MAX
+        return size > UNASKED_BYTES_MAX and (held_by is not None or self.reason(group) is not None)
 
     async def ask(self, group: GroupId, connection: Connection, write: Write, left_us: int) -> Turn:
         """Wait for at most `left_us` until the leader has room.

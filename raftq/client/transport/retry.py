@@ -148,9 +148,9 @@ class RetryDeadline:
         return pause_before(self._outside, self._tries, error)
 
     @property
-    def is_held(self) -> bool:
-        """Whether the call is a write that holds back after a refusal."""
-        return False
+    def held_by(self) -> WireError | None:
+        """The refusal for which the call holds back, if it is a write."""
+        return None
 
     def final(self, error: WireError | None) -> RaftqError:
         """The error for a call that ran out of time, and whose last attempt failed with `error`."""

@@ -40,7 +40,7 @@ from typing import Any, Final, TypeVar
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.connection import Attempt, Connection
 from raftq.client.transport.credit import Credit, Credits
-from raftq.client.transport.crowding import Write
+from raftq.client.transport.crowding import UNASKED_BYTES_MAX, Write
 from raftq.client.transport.displacing import Displaced, SentReceives
 from raftq.client.transport.in_transit import InTransit
 from raftq.client.transport.response import PromptResponse
@@ -354,7 +354,7 @@ class GroupSession:
         """As `_attached`, and wait for room if necessary. Raises as `Crowding.ask`, or its refusal."""
         connection = await self._attached(deadline)
         crowding = self._router.crowding
-        if not crowding.must_ask(self.group, connection, write.size, is_held=deadline.is_held):
+        if not crowding.must_ask(self.group, connection, write.size, held_by=deadline.held_by):
             return connection
         if deadline.unknown:
             write = write._replace(batches=())
@@ -369,7 +369,7 @@ class GroupSession:
         if number in self._abandoned:
             # It will be retried, so neither an attach nor a late response may free it.
             self._abandoned.remove(number)
-        if sent is not None:
+        if sent is not None and sent.size > UNASKED_BYTES_MAX:
             self._router.note_refusal(self.group, self._connection, error, sent.size)
         elif error is not self._router.crowding.reason(self.group):
             # A lack of room says nothing against the leader.
