@@ -9,7 +9,7 @@
 - `message`, `options`, `results`: received messages, arguments and administrative results.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
 - `partitions`: batch-level access for connectors. `ports`: the clock, network and randomness.
-- `compat/`, `scaling`: released import paths and pickles, and the errors of older nodes.
+- `compat/`, `scaling`, `task_names`: released import paths and pickles, and the errors of older nodes.
 
 Rules:
 
