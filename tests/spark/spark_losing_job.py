@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -103,15 +104,16 @@ def exports(spark):
         yield run(DIRECTORY / "disturbed")
 
 
-def analyses(spark):
+def analyses(job, source, spark, **options):
     def lose_before_last_step(text, *_):
-        if text == steps[-1] and not (DIRECTORY / "killed-in-analysis").exists():
-            lose_executor(spark, "analysis")
+        if text == steps[-1] and not (DIRECTORY / f"killed-in-{job}").exists():
+            lose_executor(spark, job)
 
     def run(progress):
-        return analyze(URL, until=until, spark=spark, progress=progress).to_map()
+        report = analyze(source, spark=spark, progress=progress, **options)
+        assert report.queues
+        return replace(report, intervals_replayed=0).to_map()
 
-    until = time.time()
     steps = []
     yield run(lambda text, *_: steps.append(text))
     yield run(lose_before_last_step)
@@ -119,5 +121,13 @@ def analyses(spark):
 
 if __name__ == "__main__":
     with session(app_name="losing", master=MASTER, short_job=True) as running:
-        for name, runs in {"audit": audits, "export": exports, "analysis": analyses}.items():
+        jobs = {
+            "audit": audits,
+            "export": exports,
+            "analysis": partial(analyses, "analysis", URL, until=time.time()),
+            "tables": partial(
+                analyses, "tables", DIRECTORY / "archive", tables=DIRECTORY / "tables"
+            ),
+        }
+        for name, runs in jobs.items():
             (DIRECTORY / f"{name}.json").write_text(json.dumps(list(runs(running))))

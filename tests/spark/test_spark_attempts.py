@@ -384,6 +384,8 @@ def test_a_cluster_needs_no_encryption_keys_and_is_left_without_log_leases(spark
                 client.send("cards", b"4111", key=b"k")
                 client.ack(client.receive("cards", wait=30))
                 client.delete_queue("cards")
+                with read_history(spark, cluster.url):
+                    assert client.cluster.log_leases()["leases"]
                 frame = attempts(spark, cluster.url, queues="cards", since="1h")
                 assert client.cluster.log_leases()["leases"] == []
         finally:

@@ -16,8 +16,13 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyspark
 from spark_live import KEY, live_cluster
+from support.archive_workload import write_store
+from support.archive_world import archive, work
+from support.server_world import World
 
 import raftq
+from raftq.archive.writer import Sizes
+from raftq.sim.backups.store import MemoryStore
 from raftq.spark.java import find_java
 from raftq.spark.options import Options
 from raftq.spark.pipeline.replay import replay
@@ -195,6 +200,10 @@ def test_a_lost_executor_changes_no_result(tmp_path):
     log = tmp_path / "driver.log"
     needed = ("spark.driver.host", "spark.pyspark.python", "spark.executor.extraJavaOptions")
     settings = {name: SITE_SETTINGS[name] for name in needed}
+    with World("n1", groups=1) as world:
+        work(world, 10, partitions=1)
+        archive(world, store := MemoryStore(), sizes=Sizes(interval_entries=15))
+    write_store(store, tmp_path / "archive")
     with (
         standalone(tmp_path, ["worker"], settings) as master,
         live_cluster(tmp_path / "data") as cluster,
@@ -209,7 +218,7 @@ def test_a_lost_executor_changes_no_result(tmp_path):
         job = DRIVER.with_name("spark_losing_job.py")
         with process(log, sys.executable, job, master, tmp_path, cluster.url) as driver:
             assert driver.wait() == 0, log.read_text()[-9000:]
-    for name in ("audit", "export", "analysis"):
+    for name in ("audit", "export", "analysis", "tables"):
         assert (tmp_path / f"killed-in-{name}").exists()
         undisturbed, disturbed = json.loads((tmp_path / f"{name}.json").read_text())
         assert disturbed == undisturbed, name

@@ -3,9 +3,9 @@
 import warnings
 from collections.abc import Iterable
 
-from pyspark import StorageLevel
 from pyspark.sql import DataFrame, SparkSession
 
+from raftq.spark.analysis.datasets import stored
 from raftq.spark.analysis.history import read_history
 from raftq.spark.analysis.scans import Source
 from raftq.spark.time_span import Moment
@@ -55,5 +55,4 @@ def attempts(
     ) as history:
         for gap in history.gaps:
             warnings.warn(f"the table attempts is incomplete: {gap}", stacklevel=2)
-        # Spark frees a checkpoint with its last DataFrame, whereas a cached table stays until it is told.
-        return history.attempts.localCheckpoint(eager=True, storageLevel=StorageLevel.DISK_ONLY)
+        return stored(history.attempts)

@@ -104,6 +104,20 @@ def dataset_of_rows(rows: DataFrame, convert: Callable[[pa.Table], Any]) -> Data
     return Dataset(rows.mapInArrow(partial(_converted_rows, convert), _COLUMNS))
 
 
+def stored(rows: DataFrame) -> DataFrame:
+    """Compute the rows now, and keep them on the executors' disks for as long as a DataFrame uses them.
+
+    Spark frees an RDD that nothing refers to, whereas a cached DataFrame stays until it is told.
+    """
+    spark = rows.sparkSession
+    if not hasattr(spark, "sparkContext"):
+        # Spark Connect has no RDDs. A checkpoint cannot be computed again, so two executors keep it.
+        return rows.localCheckpoint(storageLevel=StorageLevel.DISK_ONLY_2)
+    tables = rows.mapInArrow(partial(_converted_rows, pa.table), _COLUMNS).rdd
+    tables.persist(StorageLevel.DISK_ONLY).count()
+    return spark.createDataFrame(tables, _COLUMNS).mapInArrow(partial(_table_rows, ()), rows.schema)
+
+
 def _converted_rows(
     convert: Callable[[pa.Table], Any], batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:

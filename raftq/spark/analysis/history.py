@@ -41,7 +41,7 @@ _WAITING: Final = (
 
 @dataclass(frozen=True, kw_only=True)
 class History:
-    """What happened in a span of log time. Use it in a `with` block, whose end frees the staged tables."""
+    """What happened in a span of log time. Use it in a `with` block, whose end frees tables and log leases."""
 
     events: DataFrame
     """The table `events`, with its default columns, `due_at` and `is_given_back` (see `LogEvent`)."""
@@ -75,6 +75,11 @@ class History:
     until: datetime
     """The span of log time that the tables cover, in UTC."""
     _staged: ExitStack = field(default_factory=ExitStack, repr=False, compare=False)
+    _log_leases: ExitStack = field(default_factory=ExitStack, repr=False, compare=False)
+
+    def end_log_leases(self) -> None:
+        """Let a cluster compact its logs. Once it has, queries fail if an executor is lost."""
+        self._log_leases.close()
 
     def __enter__(self) -> Self:
         return self
@@ -138,7 +143,8 @@ def read_history(
     start = span.since or 0
     with ExitStack() as staged:
         bounded_options = scans.within(source_options, read_span)
-        read, gaps = _read(spark, bounded_options, staged, allow_gaps=allow_gaps)
+        log_leases = staged.enter_context(ExitStack())
+        read, gaps = _read(spark, bounded_options, staged, log_leases, allow_gaps=allow_gaps)
         summary = _summarize(read.ranges)
         known = read.before(span.until)
         in_span = known.since(start)
@@ -170,6 +176,7 @@ def read_history(
             since=scans.moment(min(max(summary.first_time, start), last_time)),
             until=scans.moment(last_time),
             _staged=staged.pop_all(),
+            _log_leases=log_leases,
         )
 
 
@@ -212,15 +219,20 @@ def _with_send_times(events: DataFrame, messages: DataFrame) -> DataFrame:
 
 
 def _read(
-    spark: SparkSession, options: Mapping[str, str], staged: ExitStack, *, allow_gaps: bool
+    spark: SparkSession,
+    options: Mapping[str, str],
+    staged: ExitStack,
+    log_leases: ExitStack,
+    *,
+    allow_gaps: bool,
 ) -> tuple[_Input, list[str]]:
     """The staged rows of a source, and its gaps. Raises: Corrupted, Busy."""
-    with task_errors(), ExitStack() as log_leases:
+    with task_errors():
         event_scan = scans.plan_events(options, log_leases, allow_gaps=allow_gaps)
         message_scan = scans.plan_messages(options, log_leases, allow_gaps=allow_gaps)
         ranges = event_scan.rows(spark).withColumn("position", sql.monotonically_increasing_id())
         messages = message_scan.rows(spark).withColumnRenamed("log_time", "sent_at")
-        # The search for errors also fills the cache, so nothing reads the log afterwards.
+        # The search for errors also fills the cache, so only a lost executor's tasks read the log again.
         event_gaps = [*event_scan.gaps, *_errors(_stage(ranges, staged))]
         message_gaps = [*message_scan.gaps, *_errors(_stage(messages, staged))]
     # Both tables come from the same files, and would report the same damage in other words.
@@ -229,8 +241,20 @@ def _read(
         gaps = message_gaps
     if gaps and not allow_gaps:
         raise Corrupted(f"{gaps[0]} ({scans.GAP_ADVICE})")
-    is_intact = sql.col("error").isNull()
-    return _Input(ranges.where(is_intact), messages.where(is_intact).drop("error")), gaps
+    return _Input(_intact(ranges, event_gaps), _intact(messages, message_gaps).drop("error")), gaps
+
+
+def _intact(rows: DataFrame, known_gaps: list[str]) -> DataFrame:
+    """The rows without an error. A new error fails the query, or a repeated read could lose rows unnoticed."""
+    error = sql.col("error")
+    if len(known_gaps) >= _GAPS_MAX:
+        return rows.where(error.isNull())
+    failure = sql.raise_error(sql.concat(sql.lit(f"{scans.SOURCE_CHANGED}: "), error))
+    is_intact = (
+        sql.when(error.isNull(), True).when(error.isin(known_gaps), False).otherwise(failure)
+    )
+    # Spark applies no later filter before a nondeterministic one. That could drop the error's row.
+    return rows.where(sql.when(sql.spark_partition_id() >= 0, is_intact))
 
 
 def _look_back(
@@ -254,7 +278,7 @@ def _look_back(
         if not queues:
             return later.before(0)
         earlier_options["queue"] = ",".join(str(row.queue) for row in queues)
-    earlier, _gaps = _read(spark, earlier_options, staged, allow_gaps=True)
+    earlier, _gaps = _read(spark, earlier_options, staged, log_leases=staged, allow_gaps=True)
     return earlier.before(since)
 
 

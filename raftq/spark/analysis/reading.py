@@ -17,6 +17,7 @@ from pyspark.sql import SparkSession
 from raftq.archive.repository import find_archive
 from raftq.env.directory_store import DirectoryStore
 from raftq.env.s3_store import S3Store
+from raftq.errors import Busy
 from raftq.past.waits import BEGAN
 from raftq.spark.analysis import outlines, scans, shards
 from raftq.spark.analysis.columns import integers, is_among, micros
@@ -78,7 +79,9 @@ def read_periods(
     def run(work: Round) -> tuple[Dataset, list[Outline]]:
         reads = dataset_of(spark, work.reads, tasks=work.tasks(Tasks(spark).slots))
         results = reads.map(run_read).cached(lifetime)
-        return results.with_key(_EXCERPT), results.with_key(_OUTLINE).collect()
+        found = results.with_key(_OUTLINE).collect()
+        known_gaps = {gap for outline in found for gap in outline.gaps}
+        return results.map(partial(_checked_excerpts, known_gaps)), found
 
     excerpts, in_span = run(plan.first_round())
     gaps = [*plan.gaps, *(gap for each in in_span for gap in each.gaps)]
@@ -133,6 +136,14 @@ def _run_read(
         outline.add(excerpt)
         yield _EXCERPT, excerpt
     yield _OUTLINE, outline
+
+
+def _checked_excerpts(known_gaps: Collection[str], result: Excerpt | Outline) -> Keyed:
+    """The driver never sees the outline of a repeated read, so a new gap would lose events unnoticed."""
+    if isinstance(result, Excerpt):
+        yield _EXCERPT, result
+    elif new_gaps := [gap for gap in result.gaps if gap not in known_gaps]:
+        raise Busy(f"{scans.SOURCE_CHANGED}: {new_gaps[0]}")
 
 
 def _new_marks(found: Sequence[Outline], seams: set[tuple[int, int]], span: TimeSpan) -> list[Mark]:

@@ -41,6 +41,7 @@ Source = str | Path | Iterable[str | Path]
 Task = Callable[[], Iterable[pa.RecordBatch]]
 
 GAP_ADVICE: Final = "allow gaps to read what is left, or choose another source or span"
+SOURCE_CHANGED: Final = "an executor was lost, and what it had read has changed since; try again"
 _ADVICE: Final = re.compile(r" \([^()]*onError=row[^()]*\)$")
 """The data source's advice, which names an option that does not apply here."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

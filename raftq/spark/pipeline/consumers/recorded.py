@@ -115,15 +115,15 @@ def read_attempts(
     assert executors.spark is not None
     since, until = span.moments()
     with ExitStack() as stack:
-        with _history_arguments(source) as arguments:
-            history = read_history(
-                executors.spark,
-                queues=list(recording.queues),
-                since=since,
-                until=until,
-                allow_gaps=recording.allow_gaps,
-                **arguments,
-            )
+        arguments = stack.enter_context(_history_arguments(source))
+        history = read_history(
+            executors.spark,
+            queues=list(recording.queues),
+            since=since,
+            until=until,
+            allow_gaps=recording.allow_gaps,
+            **arguments,
+        )
         # The history stays, because Spark rebuilds a cached table whose input is freed.
         stack.enter_context(history)
         blocks = blocks_of(_attempt_rows(history), slots).persist(StorageLevel.DISK_ONLY)
@@ -135,7 +135,10 @@ def read_attempts(
         ]
         if span.since is not None:
             notes += _earlier_backlogs(history, span.since)
-        yield RecordedAttempts(_subscriptions(blocks, slots), notes, executors, blocks)
+        subscriptions = _subscriptions(blocks, slots)
+        # A replay can take days, in which the source's disks would fill up.
+        history.end_log_leases()
+        yield RecordedAttempts(subscriptions, notes, executors, blocks)
 
 
 def _earlier_backlogs(history: History, since: int) -> list[str]:
