@@ -360,6 +360,21 @@ def test_the_driver_gets_few_rows_of_a_month_of_many_queues_errors_and_keys(monk
     assert all(group.error == error_group(group.example) for group in details.errors)
 
 
+def test_each_queue_lists_its_tasks_unless_they_are_free_text():
+    rows = [attempt(0, 1, 2, queue_name=f"queue-{n}", task=f"task-{n}") for n in range(40)]
+    rows += [attempt(0, 1, 2, queue_name="prompts", task=f"count to {n}") for n in range(2001)]
+    queues = make_report("rows", aggregate_rows(rows, seconds=9)).to_map()["queues"]
+    tasks = {queue["name"]: [task["name"] for task in queue["tasks"]] for queue in queues}
+    assert tasks == {"prompts": [], **{f"queue-{n}": [f"task-{n}"] for n in range(40)}}
+
+
+def test_a_short_period_in_a_long_episode_has_its_own_peak_backlog():
+    rows = [attempt(100, 100, 50_000) for _ in range(5)]
+    rows += [attempt(1000, 1001 + SLO, 1002 + SLO) for _ in range(9)]
+    [queue] = make_report("rows", aggregate_rows(rows, seconds=60_000)).to_map()["queues"]
+    assert [period["peak_backlog"] for period in queue["worst_periods"]] == [9]
+
+
 @pytest.mark.soak
 def test_a_span_and_a_queue_can_be_chosen(spark, shop, analyzed):
     [outage] = analyzed.queues["thumbnails", "default"]["worst_periods"]

@@ -259,12 +259,12 @@ def test_tasks_completion_pauses_and_logs(tmp_path):
     report = analyze(write_store(store, tmp_path / "archive"), slo=5, tables=tmp_path / "tables")
     queues = {each.totals.name: each for each in report.queues}
     jobs = queues["jobs"]
-    completions = {task.name: round(task.completion.max) for task in jobs.details.tasks}
+    completions = {task.name: round(task.completion.max) for task in jobs.totals.tasks}
     assert completions == {"mail": 7, "resize": 3, "\\ud800": 3}
     assert (jobs.totals.messages, jobs.totals.late, jobs.totals.missed) == (4, 1, 0)
     assert [round(stop - start) for start, stop in jobs.details.pauses] == [3]
     assert [name for name, each in queues.items() if each.totals.is_log] == ["log"]
-    assert queues["secret"].details.tasks == []
+    assert queues["secret"].totals.tasks == ()
     assert "private" not in str(pq.read_table(tmp_path / "tables" / "messages").to_pylist())
 
 
@@ -284,7 +284,7 @@ def test_a_compacted_log_has_the_keys_and_tasks_of_older_messages(tmp_path):
         world.run(1)
         saved = save_both(world, MemoryStore(), tmp_path)
     [old] = analyze(saved.directories, queues="old").queues
-    assert (old.details.keys[0].key, old.details.tasks[0].name) == (b"k", "mail")
+    assert (old.details.keys[0].key, old.totals.tasks[0].name) == (b"k", "mail")
     assert sum(each.totals.messages for each in analyze(saved.directories).queues) < 60
 
 

@@ -16,6 +16,8 @@ from typing import Final, NamedTuple
 
 SUBSCRIPTIONS_MAX: Final = 10_000
 """This many subscriptions get totals. Short-lived ones could add up to millions in a month."""
+WITH_TASKS_MAX: Final = 1_000
+"""This many get the totals of their tasks."""
 DETAILED_MAX: Final = 30
 """This many also get timelines, bad periods, errors and keys."""
 PERIODS_MAX: Final = 5
@@ -75,6 +77,8 @@ class Totals:
     removed: int = 0
     """Messages that were discarded or became dead letters while they were due."""
     retries: Retries = field(default_factory=Retries)
+    tasks: Sequence["Totals"] = ()
+    """The same figures by task, beginning with the worst. The `name` of each is that of its task."""
 
     @property
     def slo_share(self) -> float | None:
@@ -163,6 +167,8 @@ class BadPeriod:
     longest_wait: float
     is_ongoing: bool = False
     """Whether one of those waits had not ended when the source did."""
+    peak_backlog: int = 1
+    """The highest backlog at the end of a step of `timelines.period_window`. A missed wait makes at least 1."""
     timeline: Sequence[Bucket] = ()
     """A close-up, which begins well before the period."""
 
@@ -239,8 +245,6 @@ class Details:
     periods: Sequence[BadPeriod] = ()
     errors: Sequence[ErrorGroup] = ()
     keys: Sequence[KeyLoad] = ()
-    tasks: Sequence[Totals] = ()
-    """The `name` of each is that of a task."""
     late_minutes: Sequence[LateMinute] = ()
     pauses: Sequence[Stretch] = ()
     close_ups: Sequence[CloseUp] = ()

@@ -106,7 +106,7 @@ def _unusual_minutes(totals: Totals, details: Details) -> Iterator[Episode]:
     by_task = defaultdict(list)
     for minute in details.late_minutes:
         by_task[minute.task].append(minute)
-    tasks = {task.name: task for task in details.tasks}
+    tasks = {task.name: task for task in totals.tasks}
     for name, minutes in by_task.items():
         span = Stretch(details.timeline[0].start, details.timeline[-1].stop)
         task = tasks.get(name, totals)

@@ -60,8 +60,7 @@ class ExplainedPeriod(NamedTuple):
 
     @property
     def peak_backlog(self) -> int:
-        period = self.period
-        return _peak_backlog(Stretch(period.start, period.stop).of(period.timeline))
+        return self.period.peak_backlog
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -218,7 +217,7 @@ class _Lateness:
         if self._missed:
             yield (
                 f"{figures.counted(self._missed, 'wait')} missed the SLO, the longest with "
-                f"{figures.duration(self._longest_wait)}, and the backlog reached {_peak_backlog(self._buckets):,}."
+                f"{figures.duration(self._longest_wait)}, and the backlog reached {_peak_backlog(self._buckets, self._episode):,}."
             )
         if not self._causes:
             yield "The log shows no clear cause."
@@ -231,9 +230,10 @@ def _title(causes: Sequence[Cause]) -> str:
     return " and ".join(cause.title for cause in causes) or "messages were late"
 
 
-def _peak_backlog(buckets: Sequence[Bucket]) -> int:
+def _peak_backlog(buckets: Sequence[Bucket], episode: Episode) -> int:
     """The highest backlog at the end of a step. A missed wait makes at least 1."""
-    return max([1, *(bucket.backlog_at_end for bucket in buckets)])
+    of_periods = [period.peak_backlog for period in episode.periods]
+    return max([1, *of_periods, *(bucket.backlog_at_end for bucket in buckets)])
 
 
 def _unexplained(totals: Totals) -> Iterator[Problem]:
@@ -252,7 +252,7 @@ def _losses(totals: Totals, details: Details) -> Iterator[Problem]:
             "They were due, and expired, overflowed, were purged or were removed by key before "
             "a consumer took them."
         )
-        by_task = {task.name: task.removed for task in details.tasks}
+        by_task = {task.name: task.removed for task in totals.tasks}
         yield _problem(REMOVED, totals, title, text, count=totals.removed, by_task=by_task)
     if totals.dead:
         text = "They are not delivered again unless they are redriven."
@@ -260,7 +260,7 @@ def _losses(totals: Totals, details: Details) -> Iterator[Problem]:
         if deadliest is not None and deadliest.dead:
             text = f"{deadliest.dead:,} ended with {figures.quoted(deadliest.error)}."
         title = figures.counted(totals.dead, "dead letter")
-        by_task = {task.name: task.dead for task in details.tasks}
+        by_task = {task.name: task.dead for task in totals.tasks}
         yield _problem(DEAD_LETTERS, totals, title, text, count=totals.dead, by_task=by_task)
     if totals.failed >= max(_ATTEMPTS_MIN, _FAILED_SHARE * totals.attempts):
         text = (
@@ -270,7 +270,7 @@ def _losses(totals: Totals, details: Details) -> Iterator[Problem]:
         if errors:
             text += f" {errors[0].attempts:,} ended with {figures.quoted(errors[0].error)}."
         title = f"{figures.percentage(totals.failed / totals.attempts)} of attempts failed"
-        by_task = {task.name: task.failed for task in details.tasks}
+        by_task = {task.name: task.failed for task in totals.tasks}
         yield _problem(FAILURES, totals, title, text, count=totals.failed, by_task=by_task)
 
 

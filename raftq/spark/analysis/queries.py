@@ -19,11 +19,13 @@ from raftq.limits import SECOND
 from raftq.spark.analysis import aggregates, close_ups, columns, loads, rollups, timelines, totals
 from raftq.spark.analysis.aggregates import (
     Aggregates,
+    BadPeriod,
     Details,
     Stretch,
     SubscriptionAggregates,
 )
 from raftq.spark.analysis.datasets import Dataset, Keyed
+from raftq.spark.analysis.episodes import needs_no_consumer
 from raftq.spark.analysis.timelines import Window
 from raftq.spark.analysis.waits import Scope, waits_of
 from raftq.spark.tasks import Progress, no_progress
@@ -97,6 +99,9 @@ def _ranking(periods: Dataset, scope: Scope, logs: Collection[str], tasks: int) 
     rankings: list[totals.Ranking] = shares.reduce(rank, tasks=tasks).collect()
     candidates = chain.from_iterable(each.worst for each in rankings)
     worst = sorted(candidates, key=lambda each: totals.rank(each.totals))[:limit]
+    # Each task has applied this limit only to its own subscriptions.
+    for place in range(aggregates.WITH_TASKS_MAX, len(worst)):
+        worst[place] = SubscriptionAggregates(replace(worst[place].totals, tasks=()))
     return totals.Ranking(worst, subscriptions=sum(each.subscriptions for each in rankings))
 
 
@@ -111,22 +116,44 @@ def _with_details(
     pauses: Mapping[str, Sequence[Stretch]],
     tasks: int,
 ) -> Iterable[SubscriptionAggregates]:
-    whole = timelines.window_over(scope.since / SECOND, scope.until / SECOND)
-    wanted = [_Wanted(each.totals.name, each.totals.subscription, [whole]) for each in chosen]
+    wanted = [_wanted_timelines(each, scope) for each in chosen]
     shares = periods.map(partial(_shares_of_details, wanted, scope, tasks))
     results = shares.reduce(_added_details, tasks=tasks).collect()
     sums = {each.number: each.sums for each in results if isinstance(each, _WindowSums)}
     load_shares = [each for each in results if not isinstance(each, _WindowSums)]
     heaviest = loads.heaviest(load_shares) if load_shares else None
     for number, each in enumerate(chosen):
+        details = each.details or Details()
+        of_span, *of_periods = sums[number]
         details = replace(
-            each.details or Details(),
-            timeline=close_ups.close_up_of(sums[number][0]).timeline,
+            details,
+            timeline=close_ups.close_up_of(of_span).timeline,
+            periods=list(map(_with_peak_backlog, details.periods, of_periods)),
             pauses=pauses.get(each.totals.name, ()),
             errors=loads.errors_of(heaviest, number) if heaviest else [],
             keys=loads.keys_of(heaviest, number) if heaviest else [],
         )
         yield each._replace(details=details)
+
+
+def _wanted_timelines(subscription: SubscriptionAggregates, scope: Scope) -> _Wanted:
+    """The window of the whole span, and one for each bad period."""
+    figures, details = subscription
+    assert details is not None, "the first job has made them"
+    span = Stretch(scope.since / SECOND, scope.until / SECOND)
+    windows = [timelines.window_over(*span)]
+    if not needs_no_consumer(figures):
+        windows += [
+            timelines.period_window(Stretch(period.start, period.stop), span, scope.slo / SECOND)
+            for period in details.periods
+        ]
+    return _Wanted(figures.name, figures.subscription, windows)
+
+
+def _with_peak_backlog(period: BadPeriod, sums: close_ups.Sums) -> BadPeriod:
+    timeline = close_ups.close_up_of(replace(sums, tasks={}, keys={}, errors={})).timeline
+    backlogs = [bucket.backlog_at_end for bucket in Stretch(period.start, period.stop).of(timeline)]
+    return replace(period, peak_backlog=max([1, *backlogs]))
 
 
 def _with_close_ups(

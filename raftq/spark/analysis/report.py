@@ -141,8 +141,8 @@ def task_rows(queues: Sequence[SubscriptionReport]) -> list[tuple[str, ...]]:
     tasks = [
         (label(queue.totals.name, queue.totals.subscription), task)
         for queue in queues
-        if queue.details is not None and not needs_no_consumer(queue.totals)
-        for task in queue.details.tasks
+        if not needs_no_consumer(queue.totals)
+        for task in queue.totals.tasks
     ]
     tasks.sort(key=lambda pair: (pair[1].dead + pair[1].late, pair[1].messages), reverse=True)
     rows = []
@@ -193,7 +193,7 @@ def _subscription_map(subscription: SubscriptionReport) -> dict[str, Any]:
         "errors": list(map(_error_map, details.errors)),
         "keys": list(map(_key_map, details.keys)),
         "timeline": list(map(_bucket_map, details.timeline)),
-        "tasks": [{"name": task.name, **_figures_map(task)} for task in details.tasks],
+        "tasks": [{"name": task.name, **_figures_map(task)} for task in totals.tasks],
     }
 
 

@@ -8,6 +8,7 @@ from raftq.spark.analysis.aggregates import Stretch
 BUCKETS: Final = 120
 
 _LEAD_SLOS: Final = 20
+_PERIOD_LEAD_SLOS: Final = 6
 
 
 class Window(NamedTuple):
@@ -32,6 +33,16 @@ def close_up(period: Stretch, *, since: float, until: float, slo_seconds: float)
 
     In a month's timeline a step is six hours, in which an outage of ten minutes would not show.
     """
-    length = period.stop - period.start
-    lead = max(length, _LEAD_SLOS * slo_seconds)
+    return _around(period, Stretch(since, until), lead_min=_LEAD_SLOS * slo_seconds)
+
+
+def period_window(period: Stretch, span: Stretch, slo_seconds: float) -> Window:
+    """The steps at which a bad period's backlog is measured. Those of its episode can be far longer than it."""
+    return _around(period, span, lead_min=_PERIOD_LEAD_SLOS * slo_seconds)
+
+
+def _around(period: Stretch, span: Stretch, *, lead_min: float) -> Window:
+    since, until = span
+    length = period.seconds
+    lead = max(length, lead_min)
     return window_over(max(period.start - lead, since), min(period.stop + length / 3, until))

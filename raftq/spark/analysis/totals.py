@@ -1,6 +1,7 @@
 """The first pass over `waits`: the totals of each subscription and task, and when messages were late."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -26,6 +27,7 @@ from raftq.spark.analysis.waits import Scope
 _OUTCOMES: Final = ("acked", "nacked", "expired", "requeued", "dead", "open")
 _MEASURES: Final = ("wait", "flight", "completion")
 _TASKS_MAX: Final = 200
+_TASK_NAMES_MAX: Final = 2_000
 _LATE_MINUTES_MAX: Final = 20_000
 _BINS_PER_E: Final = 200
 """Percentiles come from a histogram whose bins are 0.5% wide."""
@@ -34,7 +36,7 @@ _SUBSCRIPTION: Final = ("name", "subscription")
 _TASK: Final = (*_SUBSCRIPTION, "task")
 _COUNTS: Final = Rollup(_TASK, "name", maxima=("oldest_waiting",))
 _BINS: Final = Rollup((*_TASK, "measure", "bin"), "name", maxima=("longest",))
-_MISSED: Final = Rollup((*_SUBSCRIPTION, "step"), "name", ("start",), ("stop", "longest"))
+_MISSED: Final = Rollup((*_SUBSCRIPTION, "width", "step"), "name", ("start",), ("stop", "longest"))
 _LATE: Final = Rollup((*_TASK, "minute"), "name", minima=("start",), maxima=("stop",))
 
 
@@ -53,16 +55,20 @@ def rank(totals: Totals) -> tuple[object, ...]:
 
 def rollups_of(waits: pa.Table, scope: Scope) -> Rollups:
     """All rows of a message must be in `waits`, next to each other."""
-    waits = waits.filter(pc.invert(waits["is_earlier"]))
+    waits = _without_free_text(waits.filter(pc.invert(waits["is_earlier"])))
     missed = waits.filter(waits["is_missed"])
     late = waits.filter(waits["is_late"])
+    # Waits that begin in one step and are longer than it overlap for certain, so they can share a row.
+    # Steps grow with the waits, or a standing backlog and a short SLO would take a row for each message.
+    doublings = np.log2(integers(missed["wait"]) // scope.slo).astype(np.int64)
+    widths = scope.slo * 2**doublings
     return {
         _COUNTS: with_columns(waits.select(_TASK), **_message_counts(waits), **_counts(waits)),
         _BINS: pa.concat_tables(_bins(waits, measure) for measure in _MEASURES),
-        # Missed waits that begin within one SLO of each other overlap for certain.
         _MISSED: with_columns(
             missed.select(_SUBSCRIPTION),
-            step=integers(missed["first_due"]) // scope.slo,
+            width=widths,
+            step=integers(missed["first_due"]) // widths,
             start=missed["first_due"],
             stop=pc.add(missed["first_due"], missed["wait"]),
             missed=missed["is_missed"],
@@ -78,6 +84,16 @@ def rollups_of(waits: pa.Table, scope: Scope) -> Rollups:
             ongoing=late["ended"].is_null(),
         ),
     }
+
+
+def _without_free_text(waits: pa.Table) -> pa.Table:
+    """Foreign JSON may have an id or a sentence in its field "task". Totals for each would fill the memory."""
+    if len(waits["task"].unique()) <= _TASK_NAMES_MAX:
+        return waits
+    queues = waits.group_by("name", use_threads=False).aggregate([("task", "count_distinct")])
+    foreign = queues.filter(integers(queues["task_count_distinct"]) > _TASK_NAMES_MAX)
+    is_foreign = is_among(waits["name"], foreign["name"].to_pylist())
+    return with_columns(waits, task=pc.if_else(is_foreign, "", waits["task"]))
 
 
 def _was_started(waits: pa.Table) -> np.ndarray:
@@ -143,8 +159,9 @@ def ranking_of(
         for kind, rows in sums.items()
         if kind in {_COUNTS, _BINS}
     }
-    found = _all_totals(whole, named_by="name")
+    found = _all_totals(whole, named_by="name").values()
     ranked = sorted((replace(each, is_log=each.name in logs) for each in found), key=rank)
+    ranked[: aggregates.WITH_TASKS_MAX] = _with_tasks(ranked[: aggregates.WITH_TASKS_MAX], sums)
     worst = [
         SubscriptionAggregates(totals, _details(sums, totals, scope) if place < detailed else None)
         for place, totals in enumerate(ranked[:limit])
@@ -152,12 +169,27 @@ def ranking_of(
     return Ranking(worst, subscriptions=len(ranked))
 
 
+def _rows_of(subscriptions: Sequence[Totals], rows: pa.Table) -> pa.Table:
+    """The rows that have the name of any of their queues, and of any of them."""
+    is_queue = is_among(rows["name"], [each.name for each in subscriptions])
+    is_named = is_among(rows["subscription"], [each.subscription for each in subscriptions])
+    return rows.filter(is_queue & is_named)
+
+
+def _with_tasks(subscriptions: Sequence[Totals], sums: Rollups) -> list[Totals]:
+    own = {kind: _rows_of(subscriptions, sums[kind]) for kind in (_COUNTS, _BINS)}
+    tasks = defaultdict(list)
+    for (queue, subscription, task), figures in _all_totals(own, named_by="task").items():
+        if task:
+            tasks[queue, subscription].append(figures)
+    worst = {owner: tuple(sorted(found, key=rank)[:_TASKS_MAX]) for owner, found in tasks.items()}
+    return [
+        replace(each, tasks=worst.get((each.name, each.subscription), ())) for each in subscriptions
+    ]
+
+
 def _details(sums: Rollups, totals: Totals, scope: Scope) -> Details:
-    own = {}
-    for kind, rows in sums.items():
-        is_queue = is_among(rows["name"], [totals.name])
-        own[kind] = rows.filter(is_queue & is_among(rows["subscription"], [totals.subscription]))
-    tasks = sorted((task for task in _all_totals(own, named_by="task") if task.name), key=rank)
+    own = {kind: _rows_of([totals], sums[kind]) for kind in (_LATE, _MISSED)}
     by_time = [("start", "ascending"), ("task", "ascending")]
     late = own[_LATE].sort_by([("late", "descending"), *by_time])[:_LATE_MINUTES_MAX]
     late_minutes = [
@@ -171,7 +203,7 @@ def _details(sums: Rollups, totals: Totals, scope: Scope) -> Details:
         for row in late.sort_by(by_time).to_pylist()
     ]
     periods = _bad_periods(own[_MISSED], scope)
-    return Details(periods=periods, tasks=tasks[:_TASKS_MAX], late_minutes=late_minutes)
+    return Details(periods=periods, late_minutes=late_minutes)
 
 
 def _bad_periods(missed: pa.Table, scope: Scope) -> list[BadPeriod]:
@@ -179,7 +211,9 @@ def _bad_periods(missed: pa.Table, scope: Scope) -> list[BadPeriod]:
     missed = missed.sort_by("start")
     reached = np.maximum.accumulate(integers(missed["stop"]))
     begins_period = integers(missed["start"]) > np.roll(reached, 1)
-    periods = _MISSED.merged(with_columns(missed, step=begins_period.cumsum()))
+    periods = _MISSED.merged(
+        with_columns(missed, width=np.zeros(len(missed)), step=begins_period.cumsum())
+    )
     periods = with_columns(periods, ongoing=integers(periods["ongoing"]) > 0)
     worst_first = [(name, "descending") for name in ("ongoing", "missed", "longest")]
     worst = periods.sort_by([*worst_first, ("start", "ascending")])[: aggregates.PERIODS_MAX]
@@ -196,13 +230,14 @@ def _bad_periods(missed: pa.Table, scope: Scope) -> list[BadPeriod]:
     ]
 
 
-def _all_totals(sums: Rollups, *, named_by: str) -> list[Totals]:
+def _all_totals(sums: Rollups, *, named_by: str) -> dict[tuple[str, ...], Totals]:
+    """By queue, subscription and task."""
     percentiles = _percentiles(sums[_BINS])
-    found = []
+    found = {}
     for row in sums[_COUNTS].to_pylist():
         task = [row[name] for name in _TASK]
         measured = {name: percentiles.get((*task, name), Percentiles()) for name in _MEASURES}
-        found.append(_totals(row[named_by], row, measured))
+        found[tuple(task)] = _totals(row[named_by], row, measured)
     return found
 
 
