@@ -73,6 +73,12 @@ def test_one_minute_tells_an_outage_from_errors_whose_backoff_exceeds_the_slo(se
     assert 25 < finding.start - EPOCH < 31
 
 
+def test_two_incidents_in_one_minute_are_told_apart():
+    queue = steady(40, 10, incident=Incident("pause", 8, 13), deploys=[(28, 32)])
+    findings = report_of(queue, seconds=45, slo=2).findings
+    assert [each.causes for each in findings] == [["paused"], ["consumers_gone"]]
+
+
 def test_a_batch_is_a_finding_only_if_it_delays_other_jobs_or_is_not_served():
     batch = [Job(1000, "digest", 2)] * 300
     alone = replace(steady(0, 1), jobs=batch)

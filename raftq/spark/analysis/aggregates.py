@@ -214,6 +214,11 @@ class Stretch(NamedTuple):
         return [each for each in timeline if each.stop > self.start and each.start <= self.stop]
 
 
+def minute_seconds(slo_seconds: float) -> int:
+    """The length of a `LateMinute`. It shrinks with a short SLO, or incidents many SLOs apart would merge."""
+    return min(max(round(2 * slo_seconds), 1), 60)
+
+
 class LateMinute(NamedTuple):
     """The late messages of one task that were first due in one minute. An unknown task is ""."""
 

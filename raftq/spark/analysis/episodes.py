@@ -16,11 +16,11 @@ from raftq.spark.analysis.aggregates import (
     LateMinute,
     Stretch,
     Totals,
+    minute_seconds,
 )
 
 EPISODES_MAX: Final = 10
 
-_MINUTE: Final = 60
 _LATE_MIN: Final = 3
 _STRAY_SHARE: Final = 0.02
 """In a busy queue, passing errors make a message late in every minute. Those must not form one episode."""
@@ -29,6 +29,8 @@ _ROUTINE_SHARE: Final = 0.2
 _DENSE_SHARE: Final = 0.1
 _DENSE_EXCESS_MIN: Final = 4
 """Late messages are *dense* where they exceed that share of the arrivals by this many."""
+_HABIT_SECONDS_MIN: Final = 480
+"""One incident can fill a shorter span, which therefore cannot show what is usual."""
 _PARTS: Final = 8
 """The span is cut into this many parts. What is usual happens in all of them but one."""
 
@@ -55,7 +57,7 @@ def episodes_of(totals: Totals, details: Details, slo_seconds: float) -> list[Ep
         Episode(Stretch(period.start, period.stop), is_ongoing=period.is_ongoing, periods=(period,))
         for period in details.periods
     ]
-    pieces += _unusual_minutes(totals, details)
+    pieces += _unusual_minutes(totals, details, minute_seconds(slo_seconds))
     episodes: list[Episode] = []
     for piece in sorted(pieces, key=lambda each: each.stretch):
         if episodes and piece.stretch.start <= episodes[-1].stretch.stop + slo_seconds:
@@ -102,7 +104,7 @@ def _joined(earlier: Episode, later: Episode) -> Episode:
     )
 
 
-def _unusual_minutes(totals: Totals, details: Details) -> Iterator[Episode]:
+def _unusual_minutes(totals: Totals, details: Details, step_seconds: int) -> Iterator[Episode]:
     by_task = defaultdict(list)
     for minute in details.late_minutes:
         by_task[minute.task].append(minute)
@@ -110,15 +112,15 @@ def _unusual_minutes(totals: Totals, details: Details) -> Iterator[Episode]:
     for name, minutes in by_task.items():
         span = Stretch(details.timeline[0].start, details.timeline[-1].stop)
         task = tasks.get(name, totals)
-        usual = _usually_late(minutes, span)
+        usual = _usually_late(minutes, span) if span.seconds >= _HABIT_SECONDS_MIN else 0
         tolerated = _STRAY_SHARE * task.messages + _UNUSUAL_FACTOR * usual
         for minute in minutes:
             if usual > _ROUTINE_SHARE * task.messages:
                 # A long job is always late. It is news only when it takes much longer than it usually does.
-                longest = minute.stop - minute.start - _MINUTE
+                longest = minute.stop - minute.start - step_seconds
                 is_unusual = longest > _UNUSUAL_FACTOR * (task.completion.p50 or 0)
             else:
-                is_unusual = minute.late > tolerated * min(_MINUTE / span.seconds, 1)
+                is_unusual = minute.late > tolerated * min(step_seconds / span.seconds, 1)
             if is_unusual:
                 stretch = Stretch(max(minute.start, span.start), max(minute.stop, span.start))
                 yield Episode(stretch, minute.late, minute.is_ongoing)

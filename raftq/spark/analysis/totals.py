@@ -58,6 +58,7 @@ def rollups_of(waits: pa.Table, scope: Scope) -> Rollups:
     waits = _without_free_text(waits.filter(pc.invert(waits["is_earlier"])))
     missed = waits.filter(waits["is_missed"])
     late = waits.filter(waits["is_late"])
+    minute_micros = aggregates.minute_seconds(scope.slo / SECOND) * SECOND
     # Waits that begin in one step and are longer than it overlap for certain, so they can share a row.
     # Steps grow with the waits, or a standing backlog and a short SLO would take a row for each message.
     doublings = np.log2(integers(missed["wait"]) // scope.slo).astype(np.int64)
@@ -77,7 +78,7 @@ def rollups_of(waits: pa.Table, scope: Scope) -> Rollups:
         ),
         _LATE: with_columns(
             late.select(_TASK),
-            minute=integers(late["began"]) // (60 * SECOND),
+            minute=integers(late["began"]) // minute_micros,
             start=late["began"],
             stop=late["finished"],
             late=late["is_late"],
