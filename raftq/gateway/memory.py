@@ -22,10 +22,8 @@ from starlette.types import Receive, Scope, Send
 from raftq.errors import Busy
 from raftq.limits import KIB, MIB
 
-REQUEST_BYTES_MAX: Final = 76 * MIB
-"""The bodies that are arriving, or that wait for their turn to be served."""
-SERVING_BYTES_MAX: Final = 12 * MIB
-"""The bodies that are being served. Each has several copies on its way to the cluster."""
+REQUEST_BYTES_MAX: Final = 88 * MIB
+"""The bodies of open requests. Each has several copies, which the Helm chart's request for memory covers."""
 RESPONSE_BYTES_MAX: Final = 36 * MIB
 SMALL_BYTES: Final = 8 * KIB
 _CHUNK_BYTES: Final = 64 * KIB
@@ -128,7 +126,6 @@ class Memory:
 
     def __init__(self) -> None:
         self.requests = Budget(REQUEST_BYTES_MAX)
-        self.serving = Budget(SERVING_BYTES_MAX)
         self.responses = Budget(RESPONSE_BYTES_MAX)
 
 

@@ -22,7 +22,7 @@ from raftq.gateway.metrics import Metrics
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs import replies, requests
 from raftq.gateway.sqs.authentication import RECHECK_SECONDS, Authenticator
-from raftq.gateway.sqs.call import Json, QueueCache, QueueRequest, SqsCall
+from raftq.gateway.sqs.call import Json, QueueCache, SqsCall
 from raftq.gateway.sqs.errors import SqsError, translate
 from raftq.gateway.sqs.lease_changes import LeaseChanger
 from raftq.gateway.sqs.polling import Pollers
@@ -36,8 +36,6 @@ from raftq.tasks import cancel_all
 _NOBODY: Final = Owner(None)
 _READ_ONLY: Final = ("Get", "List")
 """Operations with these prefixes change nothing, so they can still be refused when they are done."""
-_TURN_SECONDS: Final = 20.0
-"""Shorter than the SDKs' timeouts for a response."""
 
 _log = logger("raftq.gateway")
 
@@ -155,9 +153,6 @@ class SqsEndpoint:
                 progress.operation, form = requests.read_form(request, body)
                 fields = requests.decode_form(progress.operation, form)
             del body  # The operation may wait for long, and `fields` has a copy.
-            if progress.body_claim.size:
-                queue_url = fields.queue_url if isinstance(fields, QueueRequest) else None
-                await self._wait_for_turn(request, progress, Owner(user, queue_url))
             return await OPERATIONS[progress.operation](call, fields) or {}
 
     async def _read(self, request: Request, progress: _Progress, user: str | None) -> bytes:
@@ -168,24 +163,6 @@ class SqsEndpoint:
             _require_room(progress.body_claim, progress.received)
             body += chunk
         return bytes(body)
-
-    async def _wait_for_turn(self, request: Request, progress: _Progress, owner: Owner) -> None:
-        """Move a large body to the budget for serving. Raises: SqsError, ClientDisconnect."""
-        serving = self._memory.serving
-        waiting_claim = progress.body_claim
-        progress.body_claim = Claim(serving, owner)
-        must_wait = not serving.has_room(owner)
-        try:
-            has_turn = await serving.reserve(
-                progress.body_claim, progress.received, seconds=_TURN_SECONDS
-            )
-        finally:
-            waiting_claim.release()
-        if not has_turn:
-            raise SqsError("ServiceUnavailable", str(overloaded()))
-        # A client that gave up sends the request again, so this one would be a duplicate.
-        if must_wait and await request.is_disconnected():
-            raise ClientDisconnect
 
     async def _abandoned(self, request: Request, signature: Signature | None) -> None:
         # After the body, the only ASGI event left is the disconnect.
