@@ -12,7 +12,7 @@ Rules:
    fast senders would leave the jobs ever further behind.
 3. A turn spends only a part of the credit, and unused credit fades. Otherwise one large send, or a long
    time without jobs, would stall the next requests.
-4. A job in danger of missing a deadline calls `hurry`. The credit then does not run out.
+4. A job calls `hurry` if it is short of time or of disk space. The credit then does not run out.
 """
 
 from asyncio import AbstractEventLoop, TimerHandle
@@ -38,7 +38,7 @@ _CREDIT_PARTS: Final = 8
 _FADE_MICROS: Final = SECOND // 5
 
 Wake = Callable[[], None]
-"""It stands for a job, and makes that call `take_turn` again soon."""
+"""A callback that makes a job call `take_turn` again soon. It also identifies the job."""
 
 
 class BackgroundAllowance:
@@ -55,10 +55,18 @@ class BackgroundAllowance:
         self._hurries_until = 0
         self._credit_micros = 0
         self._faded_at = clock.monotonic()
+        self._siblings: list[BackgroundAllowance] = []
+
+    def new_sibling(self) -> "BackgroundAllowance":
+        """Return an allowance with turns of its own, for which applied entries earn credit too."""
+        self._siblings.append(BackgroundAllowance(self._loop, self._clock))
+        return self._siblings[-1]
 
     def applied(self, size: int) -> None:
         """Earn the credit for `size` bytes of entries."""
         self._credit_micros += size // _BYTES_PER_CREDIT_MICRO
+        for sibling in self._siblings:
+            sibling.applied(size)
 
     def earn(self, micros: int) -> None:
         """Earn credit for writes that cause more work than their bytes suggest."""
@@ -110,6 +118,8 @@ class BackgroundAllowance:
     def stop(self) -> None:
         self._waiting.clear()
         self._rest(0)
+        for sibling in self._siblings:
+            sibling.stop()
 
     def _update_credit(self, now: Micros) -> None:
         fading_micros = min(now - self._faded_at, _FADE_MICROS)

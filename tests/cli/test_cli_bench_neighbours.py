@@ -43,6 +43,20 @@ def test_a_neighbour_that_leaves_out_some_work_has_no_result(growth):
         sample_of(2, copied=count(step=growth), erased=repeat(3))
 
 
+def test_the_longest_job_includes_a_stall_that_stops_the_neighbour_too():
+    copied, durations = iter([0, 0, 1]), iter([9, 1])
+
+    async def meter():
+        return {"copied": next(copied)}
+
+    async def run_slice():
+        return [Job(began_at=0, sent_at=0.5, acked_at=next(durations))]
+
+    sample = Sample(wanted_seconds=1)
+    asyncio.run(sample.add_episode(meter, run_slice))
+    assert figures(sample.jobs, sample)["longest_job_ms"] == 9_000
+
+
 def test_the_tables_show_the_ratios_and_the_work(capsys):
     alone = [Job(began_at=0, sent_at=0.1, acked_at=0.5)]
     row = {"case": "backup"} | figures(alone, sample_of(2, bytes=count(step=600)))

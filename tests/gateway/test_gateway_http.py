@@ -1,9 +1,12 @@
 """Malformed, oversized and slow requests; TLS, health, metrics and usage records."""
 
+import asyncio
 import json
 import re
 import socket
 import ssl
+import tracemalloc
+from concurrent.futures import Future
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPResponse
 from urllib.request import urlopen
@@ -15,6 +18,7 @@ import raftq
 from raftq.env.tls import certificates
 from raftq.gateway import protocol, usage
 from raftq.gateway.settings import read_key_file
+from raftq.gateway.sqs.publishing import Publisher
 
 
 @pytest.fixture(scope="module")
@@ -144,7 +148,7 @@ def test_overload_is_refused(endpoint, monkeypatch):
         return exchange(endpoint, post(b"{}".ljust(size)))[0]
 
     with ExitStack() as uploads:
-        for _ in range(16):
+        for _ in range(18):
             uploads.enter_context(dial(endpoint)).sendall(post(bytes(4_000_000))[:-1])
         until(lambda: status(40_000) == 503)
         assert status(4_000) == 200
@@ -153,15 +157,33 @@ def test_overload_is_refused(endpoint, monkeypatch):
     assert exchange(endpoint, head())[0] == 503
 
 
-def test_a_burst_of_large_sends_waits_for_its_turn(site, endpoint):
-    create(site.sqs(endpoint), "burst")
-    fields = {"QueueUrl": "burst", "MessageBody": "x" * 1_000_000}
-    request = post(json.dumps(fields).encode(), operation=b"SendMessage")
+def test_stalled_sends_keep_one_copy_and_hold_up_no_other_queue(site, endpoint, monkeypatch):
+    async def publish_later(self, client, queue, messages):
+        if queue.name == "stalled":
+            stalled.append(queue)
+            await asyncio.wrap_future(resumed)
+        return await publish(self, client, queue, messages)
+
+    def large_send(queue):
+        url = create(site.sqs(endpoint), queue)
+        fields = {"QueueUrl": url, "MessageBody": "x" * 1_000_000 + "\N{GRINNING FACE}"}
+        return post(json.dumps(fields).encode(), operation=b"SendMessage")
+
+    stalled, resumed, publish = [], Future(), Publisher.publish
+    monkeypatch.setattr(Publisher, "publish", publish_later)
+    request = large_send("stalled")
     with ExitStack() as stack:
-        connections = [stack.enter_context(dial(endpoint)) for _ in range(40)]
-        for part in (request[:-1], request[-1:]):
-            for connection in connections:
-                connection.sendall(part)
+        stack.callback(resumed.cancel)
+        stack.callback(tracemalloc.stop)
+        connections = [stack.enter_context(dial(endpoint)) for _ in range(64)]
+        tracemalloc.start()
+        for connection in connections:
+            connection.sendall(request)
+        until(lambda: len(stalled) == len(connections))
+        assert tracemalloc.get_traced_memory()[0] < 1.5 * len(connections) * len(request)
+        tracemalloc.stop()
+        assert exchange(endpoint, large_send("moving"))[0] == 200
+        resumed.set_result(None)
         assert {connection.recv(12) for connection in connections} == {b"HTTP/1.1 200"}
 
 

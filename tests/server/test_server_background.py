@@ -11,6 +11,7 @@ import pytest
 from support.server_world import SECOND, World
 
 from raftq.host.background import BackgroundAllowance
+from raftq.host.snapshots.keeper import Keeper
 from raftq.host.tuning import Tuning
 from raftq.limits import KIB, MIB
 from raftq.storage.sizes import Sizes
@@ -76,6 +77,12 @@ def test_credit_is_bounded_and_fades(world, allowance, idle_seconds, steps):
     assert EndlessJob(world, allowance).longest_turn == steps
 
 
+def test_writes_earn_credit_for_a_sibling(world, allowance):
+    sibling = allowance.new_sibling()
+    allowance.applied(1_000 * MIB)
+    assert EndlessJob(world, sibling).longest_turn == 17
+
+
 def test_a_hurry_ends_unless_it_is_repeated(world, allowance):
     allowance.hurry()
     job = EndlessJob(world, allowance)
@@ -90,6 +97,55 @@ def crowd(world, jobs=8):
     """Have other jobs take most turns."""
     for _ in range(jobs):
         EndlessJob(world, world.nodes["n1"].host.background)
+
+
+def test_deleting_a_key_does_not_wait_behind_background_jobs(world):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await client.send("log", b"value", key=b"key")
+        crowd(world, jobs=300)
+        began_at = world.loop.time()
+        await client.delete_key("log", b"key")
+        assert world.loop.time() - began_at < 0.2
+
+    world.carry_out(scenario)
+
+
+@pytest.fixture
+def copy_steps(monkeypatch):
+    """Once it is called, each keeper has an endless job. It returns the steps so far, by keeper."""
+    steps = Counter()
+
+    def copy(keeper):
+        while True:
+            steps[keeper] += 1
+            yield KIB
+
+    def begin():
+        monkeypatch.setattr(Keeper, "_job_steps", copy)
+        monkeypatch.setattr(Keeper, "_next_job_time", lambda keeper: keeper._next_step)
+        return steps
+
+    return begin
+
+
+def test_one_group_copies_at_a_time_among_hundreds_of_jobs(copy_steps):
+    with World("n1", groups=3, tuning=TUNING) as world:
+        world.carry_out(lambda client: client.create_queue("log"))
+        crowd(world, jobs=500)
+        steps = copy_steps()
+        world.run(8)
+    assert len(steps) == 1
+
+
+def test_copying_hurries_on_a_disk_that_is_short_of_space(copy_steps):
+    tuning = replace(TUNING, sizes=replace(TUNING.sizes, pressed_bytes=2**60))
+    with World("n1", groups=1, tuning=tuning) as world:
+        world.carry_out(lambda client: client.create_queue("log"))
+        crowd(world)
+        steps = copy_steps()
+        world.run(4)
+    assert steps.total() > 600  # At the usual pace it would be 150.
 
 
 def test_compaction_and_keep_last_keep_up_with_constant_writes_among_other_jobs():

@@ -81,5 +81,6 @@ gateway:
   resources:
     requests:
       cpu: 250m
-      memory: 256Mi
+      # Enough for one worker whose budgets are all in use. An idle one takes about 70Mi.
+      memory: 512Mi
   extraArgs: []

@@ -77,6 +77,8 @@ class Sample:
     seconds: float = 0.0
     jobs: list[Job] = field(default_factory=list)
     work: Counter[str] = field(default_factory=Counter)
+    longest_job_seconds: float = 0.0
+    """It covers the other slices too, because a stall may also stop the neighbour's counters."""
 
     @property
     def is_complete(self) -> bool:
@@ -95,6 +97,8 @@ class Sample:
             if not self.is_complete and self.seconds > self.wanted_seconds + _OVERTIME_SECONDS:
                 raise self._not_at_work()
             jobs = await run_slice()
+            longest = max(job.acked_at - job.began_at for job in jobs)
+            self.longest_job_seconds = max(self.longest_job_seconds, longest)
             before = counters
             counters = await meter()
             growth = {name: max(counters[name] - before[name], 0) for name in counters}
@@ -151,7 +155,7 @@ def figures(alone: Sequence[Job], sample: Sample) -> Row:
         row[f"alone_{name}_p99_ms"] = round(alone_p99, 3)
         row[f"{name}_p99_ms"] = round(p99, 3)
         row[f"{name}_factor"] = round(p99 / alone_p99, 2)
-    row["longest_job_ms"] = round(max(map(durations["job"], sample.jobs)), 1)
+    row["longest_job_ms"] = round(1_000 * sample.longest_job_seconds, 1)
     return row | {"seconds": round(sample.seconds, 2), "neighbour_work": dict(sample.work)}
 
 

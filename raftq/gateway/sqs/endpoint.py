@@ -152,6 +152,7 @@ class SqsEndpoint:
             else:
                 progress.operation, form = requests.read_form(request, body)
                 fields = requests.decode_form(progress.operation, form)
+                del form
             del body  # The operation may wait for long, and `fields` has a copy.
             return await OPERATIONS[progress.operation](call, fields) or {}
 

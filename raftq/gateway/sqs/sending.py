@@ -152,10 +152,14 @@ async def _send(call: SqsCall, queue: SqsQueue, messages: Sequence[_Message]) ->
             valid[position] = _prepare(call, queue, message, position)
         except SqsError as error:
             outcomes[position] = error
+    digests = {position: _digests(messages[position]) for position in valid}
+    for message in messages:
+        # The send may wait for long, and with one emoji Python stores each character in four bytes.
+        message.message_body = ""
     if scopes.has_changed(queue):
         for position, original in (await _originals(call, queue, valid)).items():
             call.is_duplicate = True
-            outcomes[position] = _sent(queue, messages[position], original)
+            outcomes[position] = _sent(queue, digests[position], original)
             del valid[position]
     published = await call.publisher.publish(call.client, queue, list(valid.values()))
     errors = [outcome for outcome in published if isinstance(outcome, RaftqError)]
@@ -166,19 +170,24 @@ async def _send(call: SqsCall, queue: SqsQueue, messages: Sequence[_Message]) ->
             outcomes[position] = translate(outcome)
         else:
             call.is_duplicate = outcome.duplicate
-            outcomes[position] = _sent(queue, messages[position], outcome)
+            outcomes[position] = _sent(queue, digests[position], outcome)
     return [outcomes[position] for position in range(len(messages))]
 
 
-def _sent(queue: SqsQueue, message: _Message, receipt: Receipt | Original) -> Json:
-    result = {
-        "MessageId": message_id(queue, partition_name(receipt, receipt.partition), receipt.offset),
-        "MD5OfMessageBody": content.md5(message.message_body.encode()),
-    }
+def _digests(message: _Message) -> Json:
+    result = {"MD5OfMessageBody": content.md5(message.message_body.encode())}
     if given := message.message_attributes:
         result["MD5OfMessageAttributes"] = content.attributes_md5(given)
     if given := message.message_system_attributes:
         result["MD5OfMessageSystemAttributes"] = content.attributes_md5(given)
+    return result
+
+
+def _sent(queue: SqsQueue, digests: Json, receipt: Receipt | Original) -> Json:
+    result = {
+        "MessageId": message_id(queue, partition_name(receipt, receipt.partition), receipt.offset),
+        **digests,
+    }
     if queue.is_fifo:
         result["SequenceNumber"] = sequence_number(receipt.partition, receipt.offset)
     return result

@@ -34,6 +34,8 @@ _log = logger("raftq.host")
 _STEP_MICROS: Final = 1_000
 """A step counts as at least this long, because it also keeps the disk busy."""
 _DISK_WAIT_MICROS: Final = 4_000
+_RENEWAL_MICROS: Final = SECOND // 4
+"""A job that waits for time renews its `CopyTurn` this often, or other groups would begin copies too."""
 _REST_MICROS: Final = SECOND // 10
 """A group rests this long after a job. Those that wait ask for the turn twice as often, so one gets it."""
 _RETRY_MICROS: Final = 2 * SECOND
@@ -144,9 +146,16 @@ class Keeper:
             else:
                 self._next_step = Micros(now + _REST_MICROS // 2)
         if self._job is not None and now >= self._next_step:
-            self._next_step = NEVER  # Until `_wake`, unless a step has to wait for something else.
-            self._group.background.take_turn(self._wake, self._step, step_micros=_STEP_MICROS)
+            self._ask_for_time()
         self.deadline = self._next_job_time() if self._job is None else self._next_step
+
+    def _ask_for_time(self) -> None:
+        background = self._group.background
+        if self._group.log.is_pressed:
+            background.hurry()
+        self._next_step = Micros(self._now + _RENEWAL_MICROS)  # `_wake` usually comes sooner.
+        if not background.take_turn(self._wake, self._step, step_micros=_STEP_MICROS):
+            self._turn.take(self._group.group, self._now)
 
     def _wake(self) -> None:
         self._next_step = self._now

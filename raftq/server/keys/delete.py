@@ -56,7 +56,7 @@ class DeleteKeyOperation:
         if start is None:  # Rule 1.
             return {"before": before, "removed": 0, "next": min(partition.released, before)}
         try:
-            plan = self.planner.begin(call.group, partition)
+            plan = self.planner.begin(call.group, partition, is_request=True)
             return await self._delete_page(call, plan, fields, range(start, before))
         except (Corrupted, OSError) as problem:
             raise ReplicaDamaged(f"the key cannot be deleted here: {problem}") from problem

@@ -1,4 +1,4 @@
-"""Runs a search for removable messages in the turns of the node's background allowance.
+"""Runs a search for removable messages in the turns of an allowance of time.
 
 A search is a generator that yields after each *step*, which takes about a millisecond at most.
 """

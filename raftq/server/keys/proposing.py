@@ -24,6 +24,7 @@ from typing import Final
 from raftq.backoff import Backoff
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument
 from raftq.host import Group
+from raftq.host.background import BackgroundAllowance
 from raftq.queue.administration import removal
 from raftq.queue.administration.cancelling import waiting_everywhere
 from raftq.queue.administration.withholding import withholding_command
@@ -61,10 +62,12 @@ _POLLING: Final = Backoff(first=0.002, limit=0.1)
 class Plan:
     """Its coroutines raise Busy once the plan is void, and the errors of searches and proposals."""
 
-    def __init__(self, context: NodeContext, group: Group, lookup: KeyLookup) -> None:
+    def __init__(
+        self, context: NodeContext, allowance: BackgroundAllowance, group: Group, lookup: KeyLookup
+    ) -> None:
         self.lookup = lookup
         self._context = context
-        self._allowance = context.host.background
+        self._allowance = allowance
         self._group = group
         self._term = group.raft.term
         partition = self._partition = lookup.partition
@@ -230,11 +233,16 @@ class Planner:
         self._context = context
         self._indexer = indexer
         self._skipped = skipped
+        self._request_allowance = context.host.background.new_sibling()
 
-    def begin(self, group: Group, partition: Partition) -> Plan:
-        """Raises: OSError."""
+    def begin(self, group: Group, partition: Partition, *, is_request: bool = False) -> Plan:
+        """Requests take turns only with each other, so that no client waits behind background jobs.
+
+        Raises: OSError.
+        """
+        allowance = self._request_allowance if is_request else self._context.host.background
         lookup = KeyLookup(self._indexer.of(group), partition, self._skipped(group, partition))
-        return Plan(self._context, group, lookup)
+        return Plan(self._context, allowance, group, lookup)
 
 
 def _set_reply(outcome: Signal[object], reply: object, _position: object) -> None:
