@@ -12,6 +12,8 @@ class _RunUnlessNamed(TyperGroup):
     """`raftq bench drain` means `raftq bench run drain`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if args[:1] == ["neighbors"]:
+            args = ["neighbours", *args[1:]]
         if not args or (args[0] not in self.commands and args[0] != "--help"):
             args = ["run", *args]
         return super().parse_args(ctx, args)
@@ -33,7 +35,6 @@ app.command()(scenarios.standby)
 app.command()(scenarios.fair)
 app.command()(scenarios.ageing)
 app.command()(neighbours.neighbours)
-app.command("neighbors", hidden=True)(neighbours.neighbours)
 app.command()(applications.applications)
 app.command()(compare.queues)
 app.command()(compare.compare)

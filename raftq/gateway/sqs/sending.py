@@ -35,17 +35,23 @@ _WRONG_TYPE: Final = "The request include parameter that is not valid for this q
 """As AWS spells it."""
 
 
-class _Message(RequestShape, kw_only=True):
+class _Message(RequestShape, kw_only=True, dict=True):
     message_body: str
+    """Decoding moves it to `body`, and leaves it empty."""
     delay_seconds: int | None = None
     message_attributes: dict[str, Attribute] = msgspec.field(default_factory=dict)
     message_system_attributes: dict[str, Attribute] = msgspec.field(default_factory=dict)
     message_deduplication_id: str | None = None
     message_group_id: str | None = None
 
+    def __post_init__(self) -> None:
+        # A send may wait for long, and a string with one emoji takes four bytes for each character.
+        self.body = self.message_body.encode()
+        self.message_body = ""
+
     @property
     def size(self) -> int:
-        return len(self.message_body.encode()) + content.attributes_size(self.message_attributes)
+        return len(self.body) + content.attributes_size(self.message_attributes)
 
 
 class _Send(_Message):
@@ -74,14 +80,14 @@ def _require_fifo_ids(queue: SqsQueue, message: _Message) -> None:
 
 
 def _validate(queue: SqsQueue, message: _Message) -> None:
-    if not message.message_body:
+    if not message.body:
         raise missing("MessageBody")
     if message.size > queue.max_message_bytes:
         raise invalid(
             "One or more parameters are invalid. "
             f"Reason: Message must be shorter than {queue.max_message_bytes} bytes."
         )
-    content.check_text(message.message_body)
+    content.check_text(message.body.decode())
     check_range("DelaySeconds", message.delay_seconds, 0, attributes.MAX_DELAY)
     check_token("MessageGroupId", message.message_group_id)
     check_token("MessageDeduplicationId", message.message_deduplication_id)
@@ -103,7 +109,7 @@ def _validate(queue: SqsQueue, message: _Message) -> None:
 
 def _prepare(call: SqsCall, queue: SqsQueue, message: _Message, position: int) -> Outgoing:
     _validate(queue, message)
-    body, group = message.message_body.encode(), message.message_group_id
+    body, group = message.body, message.message_group_id
     headers = content.to_headers(message.message_attributes)
     if call.trace_header and _TRACE_HEADER.fullmatch(call.trace_header):
         headers[SYSTEM + "AWSTraceHeader"] = call.trace_header
@@ -118,7 +124,8 @@ def _prepare(call: SqsCall, queue: SqsQueue, message: _Message, position: int) -
         headers[SYSTEM + "MessageDeduplicationId"] = dedup_id
         dedup_id = scopes.stored_id(queue, group=group, dedup_id=dedup_id)
     elif queue.deduplicates and call.invocation_id:
-        retry = msgspec.json.encode((call.user, call.invocation_id, position, message))
+        fields = msgspec.to_builtins(message) | {"MessageBody": body.decode()}
+        retry = msgspec.json.encode((call.user, call.invocation_id, position, fields))
         dedup_id = sha256(retry).hexdigest()
     delay: float | None = message.delay_seconds or None
     if message.delay_seconds == 0 and queue.config.get("delay_us") and not queue.is_fifo:
@@ -152,14 +159,10 @@ async def _send(call: SqsCall, queue: SqsQueue, messages: Sequence[_Message]) ->
             valid[position] = _prepare(call, queue, message, position)
         except SqsError as error:
             outcomes[position] = error
-    digests = {position: _digests(messages[position]) for position in valid}
-    for message in messages:
-        # The send may wait for long, and with one emoji Python stores each character in four bytes.
-        message.message_body = ""
     if scopes.has_changed(queue):
         for position, original in (await _originals(call, queue, valid)).items():
             call.is_duplicate = True
-            outcomes[position] = _sent(queue, digests[position], original)
+            outcomes[position] = _sent(queue, messages[position], original)
             del valid[position]
     published = await call.publisher.publish(call.client, queue, list(valid.values()))
     errors = [outcome for outcome in published if isinstance(outcome, RaftqError)]
@@ -170,24 +173,19 @@ async def _send(call: SqsCall, queue: SqsQueue, messages: Sequence[_Message]) ->
             outcomes[position] = translate(outcome)
         else:
             call.is_duplicate = outcome.duplicate
-            outcomes[position] = _sent(queue, digests[position], outcome)
+            outcomes[position] = _sent(queue, messages[position], outcome)
     return [outcomes[position] for position in range(len(messages))]
 
 
-def _digests(message: _Message) -> Json:
-    result = {"MD5OfMessageBody": content.md5(message.message_body.encode())}
+def _sent(queue: SqsQueue, message: _Message, receipt: Receipt | Original) -> Json:
+    result = {
+        "MessageId": message_id(queue, partition_name(receipt, receipt.partition), receipt.offset),
+        "MD5OfMessageBody": content.md5(message.body),
+    }
     if given := message.message_attributes:
         result["MD5OfMessageAttributes"] = content.attributes_md5(given)
     if given := message.message_system_attributes:
         result["MD5OfMessageSystemAttributes"] = content.attributes_md5(given)
-    return result
-
-
-def _sent(queue: SqsQueue, digests: Json, receipt: Receipt | Original) -> Json:
-    result = {
-        "MessageId": message_id(queue, partition_name(receipt, receipt.partition), receipt.offset),
-        **digests,
-    }
     if queue.is_fifo:
         result["SequenceNumber"] = sequence_number(receipt.partition, receipt.offset)
     return result
