@@ -24,6 +24,9 @@ markdown_extensions:
   - fenced_code
   - toc:
       permalink: true
+not_in_nav: | # Their index lists them.
+  /decisions/0*.md
+  /decisions/raft-divergence.md
 nav:
   - raftq: index.md
   - Use queues:
@@ -74,11 +77,18 @@ nav:
       - Back up and restore: operating/backup.md
       - Archive the logs: operating/archive.md
       - A standby site: operating/standby.md
-      - Upgrade a cluster: operating/upgrade.md
       - Grow and shrink a cluster: operating/scaling.md
       - Plan capacity and disk space: operating/capacity.md
       - Share a cluster between tenants: operating/tenants.md
       - Use several clusters: operating/federation.md
+  - Upgrade:
+      - Upgrade a cluster: operating/upgrade.md
+      - From 0.6.0: operating/upgrade/from-0.6.0.md
+      - From 0.5.0: operating/upgrade/from-0.5.0.md
+      - From 0.4.0: operating/upgrade/from-0.4.0.md
+      - From 0.3.0: operating/upgrade/from-0.3.0.md
+      - From 0.2.0: operating/upgrade/from-0.2.0.md
+      - From 0.1.0: operating/upgrade/from-0.1.0.md
   - Audit:
       - Audit a cluster: guide/audit.md
       - Analyze waits and failures: guide/analyze.md
@@ -94,6 +104,7 @@ nav:
       - Queue options: reference/queue-options.md
       - Node settings and environment variables: reference/settings.md
       - Limits: reference/limits.md
+      - Feature levels: reference/levels.md
       - Errors: reference/errors.md
       - Metrics: reference/metrics.md
       - Log messages: reference/logs.md
@@ -126,51 +137,4 @@ nav:
       - Simulator: simulator.md
       - Chaos testing: chaos.md
       - Model checking: model.md
-  - Decisions:
       - Design decisions: decisions/README.md
-      - 0001 Use our own Raft core for durable state: decisions/0001-own-core-and-presence.md
-      - 0002 Use a 128-byte batch header: decisions/0002-batch-header-of-128-bytes.md
-      - 0003 Choose segment preallocation by write rate: decisions/0003-the-path-measured.md
-      - 0004 Compact logs with patch files: decisions/0004-letting-go.md
-      - 0005 Isolate pysyncobj for the node status table: decisions/0005-presence-board.md
-      - 0006 Validate transactions before appending them: decisions/0006-transactions-judged-before-the-log.md
-      - 0007 Ship benchmark drivers in the package: decisions/0007-peers-inside-the-package.md
-      - 0008 Create an elastic queue's partitions up front: decisions/0008-elastic-queues-open-partitions.md
-      - 0009 Do not compile the Python code: decisions/0009-not-compiled.md
-      - 0010 Coalesce small publishes: decisions/0010-coalesced-publishes.md
-      - 0011 Replicate before writing the leader's log: decisions/0011-followers-hear-first.md
-      - 0012 Defer followers that the quorum does not need: decisions/0012-two-of-three-first.md
-      - 0013 Confirm clock jumps on each node: decisions/0013-wrong-clocks.md
-      - 0014 Peers recognize copies of a member: decisions/0014-copies-of-a-member.md
-      - 0015 Store SQS behaviour as a queue option: decisions/0015-sqs-semantics.md
-      - 0016 Deliver in the entry that publishes: decisions/0016-standing-credit.md
-      - 0017 Let acks share the next log entry: decisions/0017-lazy-acks.md
-      - 0018 Save and load large state in steps: decisions/0018-snapshots-in-steps.md
-      - 0019 Partition moves: decisions/0019-partition-moves.md
-      - 0020 Online backup: decisions/0020-online-backup.md
-      - 0021 Standby site: decisions/0021-standby-site.md
-      - 0022 Fair queues and limits: decisions/0022-fair-queues-and-limits.md
-      - 0023 Slow is not dead: decisions/0023-slow-is-not-dead.md
-      - 0024 One dispatcher: decisions/0024-one-dispatcher.md
-      - 0025 One scheduler: decisions/0025-one-scheduler.md
-      - 0026 Early responses: decisions/0026-early-responses.md
-      - 0027 Quiet when idle: decisions/0027-quiet-when-idle.md
-      - 0028 Upgrades on Kubernetes: decisions/0028-upgrades-on-kubernetes.md
-      - 0029 One thread reads: decisions/0029-one-thread-reads.md
-      - 0030 A sharded registry: decisions/0030-a-sharded-registry.md
-      - 0031 Whole subscriptions: decisions/0031-whole-subscriptions.md
-      - 0032 Tunnels: decisions/0032-tunnels.md
-      - 0033 Kept files: decisions/0033-kept-files.md
-      - 0034 Audits by interval: decisions/0034-audits-by-interval.md
-      - 0035 Conditional appends: decisions/0035-conditional-appends.md
-      - 0036 The key index: decisions/0036-key-index.md
-      - 0037 The archive's chain: decisions/0037-archive-chain.md
-      - 0038 The buffer budget: decisions/0038-buffer-budget.md
-      - 0039 Overload: decisions/0039-overload.md
-      - 0040 The Django outbox: decisions/0040-django-outbox.md
-      - 0041 Shared commits: decisions/0041-shared-commits.md
-      - 0042 Removing messages: decisions/0042-removing-messages.md
-      - 0043 Results before acks: decisions/0043-results-before-acks.md
-      - 0044 Waiting for messages: decisions/0044-waiting-for-messages.md
-      - 0045 Saved tables: decisions/0045-saved-tables.md
-      - Differences from the Raft paper: decisions/raft-divergence.md
