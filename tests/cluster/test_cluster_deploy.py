@@ -11,7 +11,9 @@ from contextlib import ExitStack
 import pytest
 from deploy_machines import ROOT, Machine, start_machines
 
-GUIDE = "".join((ROOT / f"docs/operating/{name}.md").read_text() for name in ("backup", "deploy"))
+GUIDE = "".join(
+    (ROOT / f"docs/operating/{name}.md").read_text() for name in ("cold-backup", "deploy")
+)
 SECTIONS = dict(re.findall(r"^## (.+?)\n(.*?)(?=^## |\Z)", GUIDE, re.DOTALL | re.MULTILINE))
 PROGRAMS = ("ip", "unshare", "curl", "openssl", "systemd-analyze", "vde_switch", "wirefilter")
 BALANCER = ("ip", "unshare", "curl", "haproxy", "keepalived")

@@ -1,4 +1,4 @@
-"""The commands of docs/operating/losses.md, taken from its text and run on real nodes."""
+"""The commands of docs/operating/recover.md, taken from its text and run on real nodes."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ from raftq.cli.main import app
 from raftq.launcher.processes import Processes
 
 pytestmark = pytest.mark.cluster
-PAGE = Path(__file__).parents[2] / "docs" / "operating" / "losses.md"
+PAGE = Path(__file__).parents[2] / "docs" / "operating" / "recover.md"
 BODIES = [b"%d" % number for number in range(60)]
 
 until = partial(waiting.until, seconds=90, every=0.2)

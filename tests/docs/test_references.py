@@ -8,7 +8,17 @@ import pytest
 from raftq.cli.main import app
 
 ROOT = Path(__file__).resolve().parents[2]
-DETAILS = ("backup", "cluster", "federation", "resources", "security")
+DETAILS = (
+    "backup",
+    "cluster",
+    "federation",
+    "gateway",
+    "kubernetes",
+    "monitoring",
+    "recovery",
+    "resources",
+    "security",
+)
 
 
 def page(name):

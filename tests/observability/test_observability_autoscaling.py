@@ -1,4 +1,4 @@
-"""The worker Deployment and the KEDA query of docs/operating/kubernetes.md."""
+"""The worker Deployment and the KEDA query of docs/operating/scale-workers.md."""
 
 import asyncio
 import json
@@ -23,8 +23,7 @@ from raftq.embedded.address import free_addresses
 from raftq.env.entropy import RealEntropy
 from raftq.env.network import RealNetwork
 
-PAGE = (Path(__file__).parents[2] / "docs/operating/kubernetes.md").read_text()
-PAGE = PAGE.partition("## Scale workers")[2]
+PAGE = (Path(__file__).parents[2] / "docs/operating/scale-workers.md").read_text()
 DEPLOYMENT, SCALED = yaml.safe_load_all(re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)[0])
 POD = DEPLOYMENT["spec"]["template"]["spec"]
 ARGS = POD["containers"][0]["args"]
