@@ -68,19 +68,25 @@ nav:
       - Deploy on three machines: operating/deploy.md
       - Run in containers: operating/containers.md
       - Run on Kubernetes: operating/kubernetes.md
+      - Scale workers on Kubernetes: operating/scale-workers.md
       - TLS: operating/tls.md
       - Run gateways: operating/gateway.md
       - Monitor a cluster: operating/monitoring.md
       - Dashboard: operating/dashboard.md
       - Why is my queue not moving?: operating/why-is-my-queue-not-moving.md
       - Handle failures: operating/losses.md
+      - Recover from quorum loss: operating/recover.md
       - Back up and restore: operating/backup.md
+      - Back up a stopped cluster: operating/cold-backup.md
       - Archive the logs: operating/archive.md
+      - Audit a log archive: operating/audit-archive.md
       - A standby site: operating/standby.md
       - Grow and shrink a cluster: operating/scaling.md
       - Plan capacity and disk space: operating/capacity.md
       - Share a cluster between tenants: operating/tenants.md
       - Use several clusters: operating/federation.md
+      - Mirror a queue: operating/mirror.md
+      - Shard a federation's registry: operating/shards.md
   - Upgrade:
       - Upgrade a cluster: operating/upgrade.md
       - From 0.6.0: operating/upgrade/from-0.6.0.md
@@ -127,6 +133,12 @@ nav:
       - Access control and connection limits: reference/security.md
       - Erasure: reference/erasure.md
       - Cluster behavior: reference/cluster.md
+      - Rare failures and recoveries: reference/recovery.md
+      - What metrics and alerts mean: reference/monitoring.md
+      - Dashboard behavior: reference/dashboard.md
+      - Gateway behavior: reference/gateway.md
+      - Certificates and TLS errors: reference/tls.md
+      - The Helm chart: reference/kubernetes.md
       - Memory, disk and other resources: reference/resources.md
       - Backup and standby behavior: reference/backup.md
       - Federation behavior: reference/federation.md
