@@ -11,7 +11,7 @@ from typer.core import TyperCommand
 from raftq import __version__
 from raftq.cli.framework.conversion import CommandGroup
 from raftq.cli.framework.output import print_failure, wants_json
-from raftq.cli.registry import COMMANDS, LazyCommands, load
+from raftq.cli.registry import COMMANDS, HELP_SECTIONS, LazyCommands, load
 from raftq.env.stdio import finish_output, prepare_streams
 from raftq.errors import RaftqError
 from raftq.redaction import redact
@@ -47,13 +47,15 @@ class RootGroup(CommandGroup):
         self.commands: Any = LazyCommands()
 
     def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
-        return list(COMMANDS)
+        return list(self.commands)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """List the commands by their summaries, without loading them."""
         commands = self.commands
         self.commands = {
-            name: TyperCommand(name, help=entry.summary) for name, entry in COMMANDS.items()
+            name: TyperCommand(name, help=COMMANDS[name].summary, rich_help_panel=heading)
+            for heading, names in HELP_SECTIONS.items()
+            for name in names
         }
         try:
             super().format_help(ctx, formatter)
@@ -94,6 +96,9 @@ app = typer.Typer(
     raftq send orders "hello"
     raftq receive orders
     ```
+
+    For the dashboard, install the extra `gateway`, start with `raftq dev --gateway`, and open
+    http://127.0.0.1:9324/ui. For any other cluster, `raftq gateway` serves it.
 
     Every command has --help with examples, and --json for scripts. Select the cluster with --url or
     RAFTQ_URL; the default is that of `raftq dev`.

@@ -110,6 +110,17 @@ COMMANDS: Final = {
     "bench": CommandEntry("bench.group:app", "Benchmark raftq, alone or against other brokers."),
 }
 
+HELP_SECTIONS: Final = {
+    "Get started": ("dev", "demo"),
+    "Tasks and queues": ("worker", "job", "queue", "send", "receive", "tail", "dead"),
+    "Run a cluster": ("node", "gateway", "cluster", "top"),
+    "Backups and other clusters": ("backup", "archive", "mirror", "federation"),
+    "Security and tenants": ("tls", "user", "quota", "usage"),
+    "Examine the logs": ("audit", "analyze", "export", "log"),
+    "Test and measure": ("bench", "replay", "simulate"),
+}
+"""The headings of `raftq --help`, and the commands below each."""
+
 
 def load(name: str) -> Any:
     """Import a command's function or `App`."""

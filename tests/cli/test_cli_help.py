@@ -64,6 +64,13 @@ def test_help_shows_nothing_after_a_switch(run, path):
     assert not PYTHON_TYPE.findall(text)
 
 
+def test_help_lists_each_command_once_under_a_heading_and_names_the_dashboard(run):
+    text = run("--help", env={"COLUMNS": "200"}).stdout
+    assert sorted(re.findall(r"^│ (\w+) ", text, re.MULTILINE)) == sorted(registry.COMMANDS)
+    assert re.findall("╭─ (.+?) ─", text) == ["Options", *registry.HELP_SECTIONS]
+    assert "raftq dev --gateway" in text
+
+
 def test_the_version(run):
     assert run("--version").stdout == f"raftq {__version__}\n"
 

@@ -14,7 +14,8 @@ import pytest
 from support.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
-DEV_URL = "raftq://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
+DEV_URL = r"raftq://127.0.0.1:7400(,127.0.0.1:7401,127.0.0.1:7402)?"
+TUTORIAL = "docs/guide/tutorial.md"
 
 pytestmark = pytest.mark.cluster
 
@@ -29,7 +30,7 @@ class Terminals:
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self.environment = os.environ | {"PATH": path, "PYTHONUNBUFFERED": "1"}
 
-    def run(self, script):
+    def run(self, script, status=0):
         done = subprocess.run(
             ["bash", "-ec", script],
             cwd=self.directory,
@@ -39,8 +40,8 @@ class Terminals:
             text=True,
             check=False,
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert done.returncode == status, done.stdout + done.stderr
+        return done.stderr if status else done.stdout
 
     def start(self, name, command):
         """Returns a function that presses Ctrl-C."""
@@ -72,9 +73,16 @@ class Terminals:
         project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
         assert f"--{extra}" in dev
         assert extra in project["optional-dependencies"]
-        self.start("dev", f"{dev} --port 0")
+        stop = self.start("dev", f"{dev} --port 0")
         self.shows("dev", "Ctrl-C stops")
         self.environment["RAFTQ_URL"] = self.shows("dev", r"raftq://\S+")[0]
+        return stop
+
+    def save(self, files, url):
+        """Writes each block to the file that its first line names, with this cluster's URL."""
+        for code in files:
+            name = code.splitlines()[0].removeprefix("# ")
+            (self.directory / name).write_text(re.sub(DEV_URL, url, code))
 
 
 @pytest.fixture
@@ -86,48 +94,58 @@ def terminals(tmp_path):
 def test_the_readme(terminals):
     start, use, _ = blocks("README.md", "sh")
     terminals.start_cluster(start)
-    *commands, worker = use.splitlines()
-    terminals.run("\n".join(commands))
-    terminals.start("worker", worker)
-    terminals.shows("worker", "got b'hello'")
+    terminals.save(blocks("README.md", "python")[:2], terminals.environment["RAFTQ_URL"])
+    worker, send, fail, look = use.splitlines()
+    terminals.start("worker", worker.removesuffix(" &"))
+    assert "delivered to ada" in terminals.run(send)
+    assert "JobFailed" in terminals.run(fail, status=1)
+    until(lambda: "KeyError" in terminals.run(look), every=0.1)
     dashboard = terminals.shows("dev", r"http://\S+/ui")[0]
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(dashboard) as page:
-        assert b"jobs" in page.read()
+        assert b"default" in page.read()
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/guide/tasks.md"])
-def test_the_first_task(terminals, tmp_path, raftq_cluster, page):
-    for name, code in zip(["tasks.py", "app.py"], blocks(page, "python"), strict=False):
-        assert code.startswith(f"# {name}")
-        (tmp_path / name).write_text(code.replace("raftq://127.0.0.1:7400", raftq_cluster.url))
+def test_the_first_task(terminals, raftq_cluster):
+    terminals.save(blocks("docs/guide/tasks.md", "python")[:2], raftq_cluster.url)
     terminals.start("worker", "raftq worker --app tasks:jobs")
     terminals.start("app", "python app.py")
     terminals.shows("app", "500 rows")
 
 
-def test_the_tutorial(terminals, tmp_path):
-    page = "docs/guide/tutorial.md"
-    start, send, worker, look, redrive, describe, kill = blocks(page, "sh")
-    *files, fix = blocks(page, "python")
-    terminals.start_cluster(start)
-    for code in files:
-        name = code.splitlines()[0].removeprefix("# ")
-        (tmp_path / name).write_text(code.replace(DEV_URL, terminals.environment["RAFTQ_URL"]))
+def follow_the_tutorial_up_to_the_audit(terminals):
+    start, worker, send, fail, look, retry, describe, kill, _ = blocks(TUTORIAL, "sh")
+    *files, fix = blocks(TUTORIAL, "python")
+    stop_cluster = terminals.start_cluster(start)
+    terminals.save(files, terminals.environment["RAFTQ_URL"])
+    stop_worker = terminals.start("worker", worker)
+    assert "delivered to ada" in terminals.run(send)
 
-    assert "stored bob@example.org at offset 1" in terminals.run(send)
-    stop = terminals.start("worker", worker)
-    terminals.shows("worker", "delivered to ada")
-    until(lambda: "KeyError" in terminals.run(look.splitlines()[0]), every=0.1)
-    assert "bob@example.org" in terminals.run(look)
+    assert "JobFailed" in terminals.run(fail, status=1)
+    list_dead, show = look.splitlines()
+    job_id = until(lambda: re.match(r"default:\S+", terminals.run(list_dead)), every=0.1)[0]
+    show = show.replace("ID", job_id)
+    assert re.search("(?s)bob@example.org.*attempt.*Traceback.*KeyError", terminals.run(show))
 
-    assert stop() == 0
-    handler = tmp_path / "mail.py"
-    handler.write_text(re.sub(r"SERVERS = .*\n", fix, handler.read_text()))
-    terminals.start("worker", worker)
-    terminals.run(redrive)
-    terminals.shows("worker", "delivered to bob")
+    assert stop_worker() == 0
+    module = terminals.directory / "mail.py"
+    module.write_text(re.sub(r"SERVERS = .*\n", fix, module.read_text()))
+    stop_worker = terminals.start("worker", worker)
+    assert "retried 1 job" in terminals.run(retry)
+    until(lambda: "delivered to bob" in terminals.run(show), every=0.1)
 
     leader = re.search(r"\bn\d\b", terminals.run(describe))[0]
     process = terminals.shows("dev", rf"process ids:.*{leader} (\d+)")[1]
-    assert "stored bob@example.org at offset 3" in terminals.run(kill.replace("PID", process))
-    terminals.shows("worker", "(?s)delivered to ada.*delivered to bob")
+    assert "delivered to eve" in terminals.run(kill.replace("PID", process))
+    assert stop_worker() == 0
+    stop_cluster()
+
+
+def test_the_tutorial(terminals):
+    follow_the_tutorial_up_to_the_audit(terminals)
+
+
+@pytest.mark.spark
+def test_the_tutorial_ends_with_an_audit_that_passes(terminals):
+    follow_the_tutorial_up_to_the_audit(terminals)
+    _install, audit = blocks(TUTORIAL, "sh")[-1].splitlines()
+    assert "passed" in terminals.run(audit).lower()
