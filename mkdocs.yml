@@ -29,10 +29,29 @@ not_in_nav: | # Their index lists them.
   /decisions/raft-divergence.md
 nav:
   - raftq: index.md
-  - Use queues:
+  - Use tasks:
       - Tutorial: guide/tutorial.md
+      - Run tasks: guide/tasks.md
+      - Pass typed values: guide/tasks/values.md
+      - Set up what tasks need: guide/tasks/set-up.md
+      - Test tasks: guide/tasks/testing.md
+      - Get a job's result: guide/tasks/results.md
+      - Run a task later, or on a schedule: guide/tasks/schedules.md
+      - Enqueue many jobs, or after a commit: guide/tasks/batches.md
+      - Keep jobs from piling up: guide/tasks/unique.md
+      - Cancel a job: guide/tasks/cancelling.md
+      - Enqueue another service's task: guide/tasks/remote.md
+      - Retry a task, and limit its time: guide/tasks/retries.md
+      - Be told when a job fails: guide/tasks/failures.md
+      - Find and mend failed jobs: guide/tasks/mending.md
+      - Deploy tasks: guide/tasks/deploying.md
+      - Run tasks with an embedded node: guide/tasks/embedded.md
+  - Use queues:
       - Send and receive: guide/queues.md
       - Run workers: guide/workers.md
+      - Run handlers in processes: guide/workers/processes.md
+      - Add hooks to a worker: guide/workers/hooks.md
+      - Stop, restart and monitor workers: guide/workers/deploying.md
       - Retries and dead letters: guide/retries.md
       - Order, priorities, duplicates and size: guide/delivery.md
       - Schedule messages: guide/scheduled.md
@@ -42,25 +61,14 @@ nav:
       - Connect, fork and close: guide/clients.md
       - Users, permissions and encryption: guide/security.md
       - Erase a customer's data: guide/erasure.md
-  - Use tasks:
-      - Run tasks: guide/tasks.md
-      - Pass typed values: guide/tasks/values.md
-      - Retry a task, and limit its time: guide/tasks/retries.md
-      - Be told when a job fails: guide/tasks/failures.md
-      - Run a task later, or on a schedule: guide/tasks/schedules.md
-      - Enqueue many jobs, or after a commit: guide/tasks/batches.md
-      - Keep jobs from piling up: guide/tasks/unique.md
-      - Get a job's result: guide/tasks/results.md
-      - Find and mend failed jobs: guide/tasks/mending.md
-      - Cancel a job: guide/tasks/cancelling.md
-      - Set up what tasks need: guide/tasks/set-up.md
-      - Test tasks: guide/tasks/testing.md
-      - Deploy tasks: guide/tasks/deploying.md
-      - Run tasks with an embedded node: guide/tasks/embedded.md
   - Integrate:
       - Embed a node: guide/embedding.md
       - Run Django tasks: guide/django.md
+      - Set a Django task's options: guide/django/options.md
+      - Get a Django task's result: guide/django/results.md
       - Use raftq with Celery: guide/celery.md
+      - Set Celery's poison tasks aside: guide/celery/dead-letters.md
+      - Limit rates across Celery workers: guide/celery/limits.md
       - Use Amazon SQS clients: guide/sqs.md
       - Process queues with Spark: guide/spark.md
   - Operate:
@@ -124,6 +132,7 @@ nav:
       - Task behavior: reference/tasks.md
       - Client behavior: reference/clients.md
       - The outbox example: reference/outbox.md
+      - The Django backend: reference/django.md
       - The Celery transport: reference/celery.md
       - The Spark connector: reference/spark.md
       - The figures and tables of an analysis: reference/analysis.md

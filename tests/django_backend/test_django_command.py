@@ -99,7 +99,9 @@ def test_a_worker_that_waits_for_the_cluster_stops_cleanly(shop, nowhere):
 
 
 def test_the_guide(tmp_path, raftq_cluster):
-    page = (Path(__file__).parents[2] / "docs/guide/django.md").read_text()
+    guide = Path(__file__).parents[2] / "docs/guide"
+    names = ("django.md", "django/options.md", "django/results.md")
+    page = "".join((guide / name).read_text() for name in names)
     page = page.replace("raftq://127.0.0.1:7400", raftq_cluster.url)
     if django.VERSION < (6,):
         page = page.replace("from django.tasks", "from django_tasks")

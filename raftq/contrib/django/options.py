@@ -54,7 +54,7 @@ class Recurring(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class Options(Settings):
-    """The options of one backend. `docs/guide/django.md` describes them."""
+    """The options of one backend. `docs/reference/django.md` describes them."""
 
     federation: bool = False
     cluster_options: dict[str, dict[str, Any]] | None = None
