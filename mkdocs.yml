@@ -48,6 +48,7 @@ nav:
       - Run tasks with an embedded node: guide/tasks/embedded.md
   - Use queues:
       - Send and receive: guide/queues.md
+      - A message's life: guide/message-life.md
       - Run workers: guide/workers.md
       - Run handlers in processes: guide/workers/processes.md
       - Add hooks to a worker: guide/workers/hooks.md
@@ -58,11 +59,13 @@ nav:
       - Fair queues and delivery limits: guide/fair-queues.md
       - Process messages exactly once: guide/exactly-once.md
       - Use raftq as a log: guide/log.md
+      - Append with a condition: guide/appends.md
       - Connect, fork and close: guide/clients.md
       - Users, permissions and encryption: guide/security.md
       - Erase a customer's data: guide/erasure.md
   - Integrate:
       - Embed a node: guide/embedding.md
+      - Test with pytest: guide/pytest.md
       - Run Django tasks: guide/django.md
       - Set a Django task's options: guide/django/options.md
       - Get a Django task's result: guide/django/results.md
@@ -70,6 +73,7 @@ nav:
       - Set Celery's poison tasks aside: guide/celery/dead-letters.md
       - Limit rates across Celery workers: guide/celery/limits.md
       - Use Amazon SQS clients: guide/sqs.md
+      - Use the eventsourcing library: guide/eventsourcing.md
       - Process queues with Spark: guide/spark.md
   - Operate:
       - Run a cluster: operating/local-cluster.md
@@ -105,11 +109,13 @@ nav:
       - From 0.1.0: operating/upgrade/from-0.1.0.md
   - Audit:
       - Audit a cluster: guide/audit.md
+      - See a message's history: guide/history.md
       - Analyze waits and failures: guide/analyze.md
       - Report on a month every night: guide/analyze-tables.md
       - Export and replay: guide/replay.md
   - Evaluate:
       - Coming from another broker: guide/peers.md
+      - Switch to raftq: guide/switching.md
       - Benchmarks: benchmarks.md
       - Guarantees: GUARANTEES.md
   - Reference:

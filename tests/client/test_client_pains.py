@@ -1,7 +1,6 @@
 """What users of other queues complain about, each as a test that would show it here.
 
-The first sentence of such a test is the complaint. The page docs/guide/peers.md lists them all, also those
-that are proved elsewhere.
+The first sentence of such a test is the complaint.
 """
 
 import asyncio
