@@ -162,6 +162,8 @@ nav:
       - Wire protocol: PROTOCOL.md
       - Storage format: STORAGE_FORMAT.md
       - Simulator: simulator.md
+      - Simulated workloads: simulator/workloads.md
+      - Simulated time bounds: simulator/timing.md
       - Chaos testing: chaos.md
       - Model checking: model.md
       - Design decisions: decisions/README.md
