@@ -56,12 +56,14 @@ nav:
       - Retries and dead letters: guide/retries.md
       - Order, priorities, duplicates and size: guide/delivery.md
       - Schedule messages: guide/scheduled.md
+      - Recurring jobs: guide/recurring.md
       - Fair queues and delivery limits: guide/fair-queues.md
       - Process messages exactly once: guide/exactly-once.md
       - Use raftq as a log: guide/log.md
       - Append with a condition: guide/appends.md
       - Connect, fork and close: guide/clients.md
-      - Users, permissions and encryption: guide/security.md
+      - Users and permissions: guide/security.md
+      - Encrypt messages: guide/encryption.md
       - Erase a customer's data: guide/erasure.md
   - Integrate:
       - Embed a node: guide/embedding.md
