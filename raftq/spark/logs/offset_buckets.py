@@ -44,7 +44,8 @@ def send_ledgers(
     """
     if ledgers is None:
         return shuffle.map(beside)
-    work = [*beside, *(partial(_try_rows, send, each) for each in ledgers.splits)]
+    work = list(beside)
+    work += [partial(_try_rows, send, each) for each in ledgers.splits]
     # Only the driver may have the file, and only it can number the line of an error.
     on_driver = {
         position: partial(_send_from_driver, send, ledgers, split)
