@@ -5,7 +5,8 @@
 Two of every five seeds are healthy, and the others take the kinds of incident in turn. A day's events go
 through the pairing, roll-ups and findings of the product. An incident is scored if at least ten of the jobs
 that were due in it, or within an SLO of it, were late. It is right if the report's first finding overlaps it,
-has its cause first, and names its task or key, or none if it had none.
+has its cause first, and names its task or key, or none if it had none. Incidents with fewer late jobs are
+counted apart, as "few late".
 """
 
 import argparse
@@ -118,9 +119,10 @@ def mark(played: Played) -> str:
     findings = make_report("generated", played.aggregates).findings
     if played.incident is None:
         return "false finding" if findings else "right"
-    if played.late < _LATE_MIN:
+    if not played.late:
         return "harmless"
-    return _mark_of_finding(findings[0], played.incident) if findings else "no finding"
+    found = _mark_of_finding(findings[0], played.incident) if findings else "no finding"
+    return found if played.late >= _LATE_MIN else f"few late, {found}"
 
 
 def _mark_of_finding(finding: Problem, incident: Incident) -> str:

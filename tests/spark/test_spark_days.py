@@ -121,3 +121,40 @@ def test_late_jobs_without_evidence_get_figures_and_no_cause():
     [finding] = report_of(queue, seconds=201).findings
     assert finding.causes == []
     assert "40 messages took longer than the SLO" in finding.text
+
+
+@pytest.mark.parametrize("seconds", [120, 30 * 86_400])
+@pytest.mark.parametrize("task", [None, "charge"])
+def test_failures_for_a_twelfth_of_a_run_are_found_though_nothing_is_late(task, seconds):
+    outage = Incident("failing dependency", 30, 35, task=task)
+    report = report_of(steady(60, 10, error_share=0.01, incident=outage), seconds=seconds, slo=60)
+    assert report.queues[0].totals.late == 0
+    [spike] = [each for each in report.findings if each.kind == "failure_spike"]
+    assert (spike.causes, spike.task) == (["jobs_failed"], task)
+    assert 28 < spike.start - EPOCH < spike.stop - EPOCH < 37
+
+
+@pytest.mark.parametrize("error_share", [0.05, 0.3])
+def test_steady_errors_are_no_spike(error_share):
+    report = report_of(steady(120, 10, error_share=error_share), seconds=120, slo=600)
+    assert "failure_spike" not in [each.kind for each in report.findings]
+
+
+def busy_minute(**options):
+    """Jobs that keep 85% of the slots busy, so that any trouble delays them all."""
+    queue = steady(60, 10, **options)
+    return replace(queue, jobs=[job._replace(seconds=0.34) for job in queue.jobs])
+
+
+def test_a_hot_key_is_named_though_it_delays_the_other_jobs():
+    queue = busy_minute()
+    queue.jobs += [Job(25 + number / 10, "sync", 0.34, b"hot") for number in range(80)]
+    finding = report_of(queue, seconds=80, slo=1).findings[0]
+    assert (finding.causes[0], finding.key) == ("hot_key", b"hot")
+    assert "beyond the SLO" in finding.text
+
+
+def test_failures_are_blamed_for_the_load_of_their_retries():
+    queue = busy_minute(incident=Incident("failing dependency", 25, 30))
+    [finding] = report_of(queue, seconds=80, slo=1).findings
+    assert finding.causes == ["jobs_failed", "retries_rose"]

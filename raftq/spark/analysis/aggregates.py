@@ -23,6 +23,7 @@ DETAILED_MAX: Final = 30
 PERIODS_MAX: Final = 5
 ERRORS_MAX: Final = 10
 KEYS_MAX: Final = 10
+FAILED_MINUTE_SECONDS: Final = 60
 
 
 class Percentiles(NamedTuple):
@@ -231,13 +232,22 @@ class LateMinute(NamedTuple):
     is_ongoing: bool = False
 
 
+class FailedMinute(NamedTuple):
+    """The attempts of one task that failed in one minute, and were to be retried."""
+
+    task: str
+    start: float
+    stop: float
+    failed: int
+
+
 class CloseUp(NamedTuple):
     """A subscription in fine steps, from well before some messages were late until after."""
 
     timeline: Sequence[Bucket]
     tasks: Mapping[str, Sequence[Bucket]]
     keys: Mapping[bytes, Sequence[Bucket]]
-    """The keys with the most late messages. Their buckets have only `arrived`, `late` and `raised`."""
+    """The keys with the most late messages. They have only `arrived`, `late`, `late_seconds` and `raised`."""
     errors: Mapping[str, Sequence[Bucket]]
     """The largest groups of errors. Their buckets have only `raised`."""
 
@@ -251,9 +261,10 @@ class Details:
     errors: Sequence[ErrorGroup] = ()
     keys: Sequence[KeyLoad] = ()
     late_minutes: Sequence[LateMinute] = ()
+    failed_minutes: Sequence[FailedMinute] = ()
     pauses: Sequence[Stretch] = ()
     close_ups: Sequence[CloseUp] = ()
-    """One for each of the subscription's `episodes`, in their order."""
+    """One for each of the subscription's `episodes`, and then for each of its suspected `spikes`."""
 
 
 class SubscriptionAggregates(NamedTuple):

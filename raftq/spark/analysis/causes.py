@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, TypeVar
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Activity, Bucket, CloseUp, Stretch, activity_of
 from raftq.spark.analysis.phases import phases_of, pick
+from raftq.spark.analysis.spikes import failed_share
 
 ARRIVALS_ROSE: Final = "arrivals_rose"
 JOBS_SLOWED: Final = "jobs_slowed"
@@ -42,6 +43,7 @@ _CHANCE_DEVIATIONS: Final = 3
 _GOOD_PART: Final = 0.25
 _MOST: Final = 0.8
 _SAMPLE_MIN: Final = 3
+_PILE_MIN: Final = 10
 _SILENCED_MIN: Final = 10
 """A silence means something only if this many messages would normally have arrived in it."""
 _IDLE: Final = 0.01
@@ -73,8 +75,34 @@ def causes_of(close_up: CloseUp, stretch: Stretch, circumstances: Circumstances)
     if sole := evidence.pause() or evidence.outage() or evidence.stall() or evidence.hot_key():
         return [sole]
     weakness = evidence.failures() or evidence.absence() or evidence.weakness()
-    causes = list(filter(None, [weakness, evidence.burst(), evidence.retries()]))
+    causes = list(
+        filter(None, [weakness or evidence.slow_key(), evidence.burst(), evidence.retries()])
+    )
     return causes or list(filter(None, [evidence.overload()]))
+
+
+def failures_in(close_up: CloseUp, steps: Sequence[int], *, normal: Sequence[int]) -> Cause:
+    """What failed in these steps, beyond the passing errors of the normal ones."""
+    usual_share = failed_share(pick(close_up.timeline, normal))
+
+    def excess(timeline: Sequence[Bucket]) -> float:
+        return sum(each.raised - usual_share * each.handled for each in pick(timeline, steps))
+
+    by_task = {task: excess(own) for task, own in close_up.tasks.items()}
+    by_key = {key: _total(own, steps, "raised") for key, own in close_up.keys.items()}
+    by_error = {error: _total(own, steps, "raised") for error, own in close_up.errors.items()}
+    raised = _total(close_up.timeline, steps, "raised")
+    handled = _total(close_up.timeline, steps, "handled")
+    task = _with_most(by_task, excess(close_up.timeline))
+    key = _with_most(by_key, raised)
+    evidence = f"{raised:,} of the queue's {figures.counted(handled, 'attempt')} failed"
+    evidence += f", against {figures.percentage(usual_share)} normally." if normal else "."
+    if any(by_error.values()):
+        error = max(by_error, key=by_error.__getitem__)
+        evidence += f" {by_error[error]:,} ended with {figures.quoted(error)}."
+    if key is not None:
+        evidence += f" Most had the key {_quoted_key(key)}."
+    return Cause(JOBS_FAILED, f"{task or 'jobs'} failed", evidence, task, key)
 
 
 class _Evidence:
@@ -168,41 +196,47 @@ class _Evidence:
             return None
         if self._normal is not None and not self._excess(own, "arrived") and self.weakness():
             return None
-        name = _quoted_key(key)
         evidence = (
             f"{late:,} of the late messages had this key, whereas {others_late:,} of "
             f"{figures.counted(others, 'other message')} were late."
         )
-        task = self._culprit(self._close_up.tasks, "late")
-        return Cause(HOT_KEY, f"messages piled up behind the key {name}", evidence, task, key)
+        return self._behind(key, evidence)
+
+    def slow_key(self) -> Cause | None:
+        """A hot key takes a slot from a small fleet, so the others can be late too, but by far less."""
+        timeline = self._close_up.timeline
+        overtime = self._overtime(timeline)
+        for key, own in self._close_up.keys.items():
+            if self._count(own, "late") < _PILE_MIN or overtime <= 0:
+                continue
+            share = self._overtime(own) / overtime
+            arrived_share = self._count(own, "arrived") / max(self._count(timeline, "arrived"), 1)
+            if share > max(0.5, 2 * arrived_share):
+                evidence = (
+                    f"This key had {figures.percentage(arrived_share)} of the messages, "
+                    f"and {figures.percentage(share)} of their time beyond the SLO."
+                )
+                return self._behind(key, evidence)
+        return None
+
+    def _overtime(self, timeline: Sequence[Bucket]) -> float:
+        """The sum of the times by which the late messages exceeded the SLO."""
+        slo_seconds = self._circumstances.slo_seconds
+        buckets = pick(timeline, self._phases.whole)
+        return sum(each.late_seconds - each.late * slo_seconds for each in buckets)
+
+    def _behind(self, key: bytes, evidence: str) -> Cause:
+        title = f"messages piled up behind the key {_quoted_key(key)}"
+        return Cause(HOT_KEY, title, evidence, self._culprit(self._close_up.tasks, "late"), key)
 
     def failures(self) -> Cause | None:
-        timeline = self._close_up.timeline
-        raised = self._count(timeline, "raised")
-        handled = self._count(timeline, "handled")
-        normal = pick(timeline, self._phases.normal)
-        usual_share = sum(each.raised for each in normal) / max(
-            sum(each.handled for each in normal), 1
-        )
-        expected = usual_share * handled
-        if raised - 2 * expected < max(_SAMPLE_MIN, self._late / 2):
+        usual_share = failed_share(pick(self._close_up.timeline, self._phases.normal))
+        excess = sum(each.raised - 2 * usual_share * each.handled for each in self._whole)
+        # The load of the retries can make many more messages late than failed.
+        matters = excess >= self._late / 2 or self.retries() is not None
+        if excess < _SAMPLE_MIN or not matters:
             return None
-        # A task's passing errors are in proportion to its attempts.
-        excesses = {
-            task: self._count(own, "raised") - usual_share * self._count(own, "handled")
-            for task, own in self._close_up.tasks.items()
-        }
-        task = _with_most(excesses, raised - expected)
-        evidence = f"{raised:,} of {figures.counted(handled, 'attempt')} failed"
-        evidence += f", against {figures.percentage(usual_share)} normally." if normal else "."
-        errors = {error: self._count(own, "raised") for error, own in self._close_up.errors.items()}
-        if any(errors.values()):
-            error = max(errors, key=errors.__getitem__)
-            evidence += f" {errors[error]:,} ended with {figures.quoted(error)}."
-        key = self._culprit(self._close_up.keys, "raised")
-        if key is not None:
-            evidence += f" Most had the key {_quoted_key(key)}."
-        return Cause(JOBS_FAILED, f"{task or 'jobs'} failed", evidence, task, key)
+        return failures_in(self._close_up, self._phases.whole, normal=self._phases.normal)
 
     def absence(self) -> Cause | None:
         if not self._circumstances.has_attempts:
@@ -343,8 +377,9 @@ class _Evidence:
             return None
         due_rate = self._growth.arrival_rate + self._growth.retry_rate
         due, handled = figures.rates(due_rate, self._strain.handling_rate)
+        before = "no clear change from before" if self._normal else "no calm time to compare with"
         evidence = (
-            f"Messages became due at {due} and were handled at {handled}, with no clear change from before. "
+            f"Messages became due at {due} and were handled at {handled}, with {before}. "
             "There may be too few consumers, or ordering or a limit may have held messages back."
         )
         return Cause(OVERLOADED, "consumers did not keep up", evidence)

@@ -16,6 +16,7 @@ from raftq.spark.analysis import timelines
 from raftq.spark.analysis.aggregates import Bucket, CloseUp, Details, Totals
 from raftq.spark.analysis.episodes import episodes_of
 from raftq.spark.analysis.error_groups import error_group
+from raftq.spark.analysis.spikes import suspects_of
 from raftq.spark.analysis.timelines import BUCKETS, Window
 
 _Array = NDArray[Any]
@@ -166,10 +167,11 @@ class _Columns:
 def windows_for(
     totals: Totals, details: Details, *, since: float, until: float, slo_seconds: float
 ) -> list[Window]:
-    """The windows of the close-ups that the findings need: one for each episode, in their order."""
+    """The windows of `Details.close_ups`."""
+    stretches = [episode.stretch for episode in episodes_of(totals, details, slo_seconds)]
     return [
-        timelines.close_up(episode.stretch, since=since, until=until, slo_seconds=slo_seconds)
-        for episode in episodes_of(totals, details, slo_seconds)
+        timelines.close_up(stretch, since=since, until=until, slo_seconds=slo_seconds)
+        for stretch in [*stretches, *suspects_of(totals, details)]
     ]
 
 
@@ -180,7 +182,7 @@ def sums_of(rows: pa.Table, window: Window, *, slo_micros: int, until: float) ->
     is_late = tallies["late"].amounts & _is_inside(tallies["late"].times)
     # One late message outranks any number of others.
     weights = is_late * len(rows) + _is_inside(columns.due)
-    key_tallies = {name: tallies[name] for name in ("arrived", "late", "raised")}
+    key_tallies = {name: tallies[name] for name in ("arrived", "late", "late_seconds", "raised")}
 
     has_raised = tallies["raised"].amounts & _is_inside(columns.ended)
     texts = rows["error"].filter(pa.array(has_raised)).to_pylist()

@@ -15,19 +15,23 @@ from raftq.spark.analysis.causes import (
     ARRIVALS_ROSE,
     CLUSTER_DOWN,
     CONSUMERS_GONE,
+    JOBS_FAILED,
     OVERLOADED,
     PAUSED,
     Cause,
     Circumstances,
     causes_of,
+    failures_in,
 )
 from raftq.spark.analysis.episodes import Episode, episodes_of, narrowed, needs_no_consumer
+from raftq.spark.analysis.spikes import spike_in, suspects_of
 
 SLO_MISSED: Final = "slo_missed"
 LATE: Final = "late"
 REMOVED: Final = "removed"
 DEAD_LETTERS: Final = "dead_letters"
 FAILURES: Final = "failures"
+FAILURE_SPIKE: Final = "failure_spike"
 SLOW_IN_FLIGHT: Final = "slow_in_flight"
 
 _FAILED_SHARE: Final = 0.1
@@ -102,15 +106,15 @@ def verdict_on(
     totals: Totals, details: Details | None, *, slo_seconds: float, outages: Sequence[Stretch]
 ) -> Verdict:
     if needs_no_consumer(totals):
-        return Verdict(note="It is a log, and needs no consumer.")
+        return Verdict(note="It is a log that nobody consumed, so it is not judged.")
     if details is None:
         return Verdict([*_unexplained(totals), *_losses(totals, Details())])
     circumstances = Circumstances(slo_seconds, totals.attempts > 0, details.pauses, outages)
-    problems = []
+    problems: list[Problem] = []
     explained = {}
-    batches = []
+    batches: list[float] = []
     episodes = episodes_of(totals, details, slo_seconds)
-    for coarse, close_up in zip(episodes, details.close_ups, strict=True):
+    for coarse, close_up in zip(episodes, details.close_ups[: len(episodes)], strict=True):
         episode = narrowed(coarse, close_up)
         if episode is None:
             continue
@@ -122,6 +126,10 @@ def verdict_on(
             batches.append(episode.stretch.seconds)
         elif lateness.needs_attention(totals, is_first=not problems and not batches):
             problems.append(lateness.problem(totals))
+    suspects = suspects_of(totals, details)
+    for suspect, close_up in zip(suspects, details.close_ups[len(episodes) :], strict=True):
+        if spike := _spike(totals, suspect, close_up, known=problems):
+            problems.append(spike)
     note = None
     if batches:
         note = f"It gets batches, which its consumers worked off in up to {figures.duration(max(batches))}."
@@ -226,8 +234,40 @@ class _Lateness:
             yield f"It was not over at the end{waiting}."
 
 
+def _spike(
+    totals: Totals, suspect: Stretch, close_up: CloseUp, *, known: Sequence[Problem]
+) -> Problem | None:
+    """The finding on a spike of failures, unless a known one has it as its cause."""
+    spike = spike_in(suspect, close_up)
+    if spike is None:
+        return None
+    timeline = close_up.timeline
+    stretch = Stretch(timeline[spike.steps[0]].start, timeline[spike.steps[-1]].stop)
+    blamed_on_failures = [each for each in known if JOBS_FAILED in each.causes]
+    if any(
+        stretch.overlap(Stretch(each.start or 0, each.stop or 0)) for each in blamed_on_failures
+    ):
+        return None
+    cause = failures_in(close_up, spike.steps, normal=range(spike.steps.start))
+    return Problem(
+        kind=FAILURE_SPIKE,
+        name=totals.name,
+        subscription=totals.subscription,
+        title=cause.title,
+        text=cause.evidence,
+        count=spike.failed,
+        harm=spike.failed * _HARM_OF_FAILURE,
+        causes=[cause.kind],
+        task=cause.task,
+        key=cause.key,
+        start=stretch.start,
+        stop=stretch.stop,
+        timeline=timeline,
+    )
+
+
 def _title(causes: Sequence[Cause]) -> str:
-    return " and ".join(cause.title for cause in causes) or "messages were late"
+    return " and ".join(cause.title for cause in causes[:2]) or "messages were late"
 
 
 def _peak_backlog(buckets: Sequence[Bucket], episode: Episode) -> int:
@@ -280,7 +320,7 @@ def _problem(
     """A finding about the whole span. It names the task that has more than half of the count."""
     task = next((name for name, own in by_task.items() if name and own > count / 2), None)
     if task is not None:
-        text += f" The task {task} had {by_task[task]:,} of the {count:,}."
+        text += f" The task {task} had {by_task[task]:,}."
     harm_of_each = {SLO_MISSED: 1, FAILURES: _HARM_OF_FAILURE}.get(kind, _HARM_OF_LOSS)
     return Problem(
         kind=kind,

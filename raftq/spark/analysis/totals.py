@@ -14,6 +14,7 @@ from raftq.spark.analysis import aggregates, columns, rollups
 from raftq.spark.analysis.aggregates import (
     BadPeriod,
     Details,
+    FailedMinute,
     LateMinute,
     Percentiles,
     Retries,
@@ -28,7 +29,7 @@ _OUTCOMES: Final = ("acked", "nacked", "expired", "requeued", "dead", "open")
 _MEASURES: Final = ("wait", "flight", "completion")
 _TASKS_MAX: Final = 200
 _TASK_NAMES_MAX: Final = 2_000
-_LATE_MINUTES_MAX: Final = 20_000
+_MINUTES_MAX: Final = 20_000
 _BINS_PER_E: Final = 200
 """Percentiles come from a histogram whose bins are 0.5% wide."""
 
@@ -38,6 +39,7 @@ _COUNTS: Final = Rollup(_TASK, "name", maxima=("oldest_waiting",))
 _BINS: Final = Rollup((*_TASK, "measure", "bin"), "name", maxima=("longest",))
 _MISSED: Final = Rollup((*_SUBSCRIPTION, "width", "step"), "name", ("start",), ("stop", "longest"))
 _LATE: Final = Rollup((*_TASK, "minute"), "name", minima=("start",), maxima=("stop",))
+_FAILED: Final = Rollup((*_TASK, "failed_minute"), "name", minima=("start",), maxima=("stop",))
 
 
 class Ranking(NamedTuple):
@@ -58,6 +60,7 @@ def rollups_of(waits: pa.Table, scope: Scope) -> Rollups:
     waits = _without_free_text(waits.filter(pc.invert(waits["is_earlier"])))
     missed = waits.filter(waits["is_missed"])
     late = waits.filter(waits["is_late"])
+    failed = waits.filter(pc.and_(waits["is_failed"], is_among(waits["outcome"], ["nacked"])))
     minute_micros = aggregates.minute_seconds(scope.slo / SECOND) * SECOND
     # Waits that begin in one step and are longer than it overlap for certain, so they can share a row.
     # Steps grow with the waits, or a standing backlog and a short SLO would take a row for each message.
@@ -83,6 +86,13 @@ def rollups_of(waits: pa.Table, scope: Scope) -> Rollups:
             stop=late["finished"],
             late=late["is_late"],
             ongoing=late["ended"].is_null(),
+        ),
+        _FAILED: with_columns(
+            failed.select(_TASK),
+            failed_minute=integers(failed["ended"]) // (aggregates.FAILED_MINUTE_SECONDS * SECOND),
+            start=failed["ended"],
+            stop=failed["ended"],
+            failed=failed["is_failed"],
         ),
     }
 
@@ -190,9 +200,9 @@ def _with_tasks(subscriptions: Sequence[Totals], sums: Rollups) -> list[Totals]:
 
 
 def _details(sums: Rollups, totals: Totals, scope: Scope) -> Details:
-    own = {kind: _rows_of([totals], sums[kind]) for kind in (_LATE, _MISSED)}
+    own = {kind: _rows_of([totals], sums[kind]) for kind in (_LATE, _FAILED, _MISSED)}
     by_time = [("start", "ascending"), ("task", "ascending")]
-    late = own[_LATE].sort_by([("late", "descending"), *by_time])[:_LATE_MINUTES_MAX]
+    late = own[_LATE].sort_by([("late", "descending"), *by_time])[:_MINUTES_MAX]
     late_minutes = [
         LateMinute(
             task=row["task"],
@@ -203,8 +213,13 @@ def _details(sums: Rollups, totals: Totals, scope: Scope) -> Details:
         )
         for row in late.sort_by(by_time).to_pylist()
     ]
+    failed = own[_FAILED].sort_by([("failed", "descending"), *by_time])[:_MINUTES_MAX]
+    failed_minutes = [
+        FailedMinute(row["task"], row["start"] / SECOND, row["stop"] / SECOND, row["failed"])
+        for row in failed.sort_by(by_time).to_pylist()
+    ]
     periods = _bad_periods(own[_MISSED], scope)
-    return Details(periods=periods, late_minutes=late_minutes)
+    return Details(periods=periods, late_minutes=late_minutes, failed_minutes=failed_minutes)
 
 
 def _bad_periods(missed: pa.Table, scope: Scope) -> list[BadPeriod]:
