@@ -215,7 +215,7 @@ def _numbers(waits: pa.Table, wanted: Sequence[_Wanted]) -> np.ndarray:
     names = waits.select(["name", "subscription"])
     is_new = columns.run_starts(*map(columns.codes, names.columns))
     runs = [places.get(tuple(row.values()), -1) for row in names.filter(is_new).to_pylist()]
-    return np.array(runs, np.int64)[is_new.cumsum() - 1]
+    return np.asarray(np.array(runs, np.int64).take(is_new.cumsum() - 1))
 
 
 def _sums(waits: pa.Table, window: Window, scope: Scope) -> close_ups.Sums:
