@@ -132,6 +132,13 @@ def test_failures_for_a_twelfth_of_a_run_are_found_though_nothing_is_late(task, 
     [spike] = [each for each in report.findings if each.kind == "failure_spike"]
     assert (spike.causes, spike.task) == (["jobs_failed"], task)
     assert 28 < spike.start - EPOCH < spike.stop - EPOCH < 37
+    assert not spike.is_ongoing
+
+
+def test_a_spike_that_lasts_says_so():
+    queue = steady(60, 10, incident=Incident("failing dependency", 55, DAY, task="charge"))
+    [spike] = report_of(queue, seconds=60).findings
+    assert spike.is_ongoing
 
 
 @pytest.mark.parametrize("error_share", [0.05, 0.3])

@@ -128,7 +128,7 @@ def verdict_on(
             problems.append(lateness.problem(totals))
     suspects = suspects_of(totals, details)
     for suspect, close_up in zip(suspects, details.close_ups[len(episodes) :], strict=True):
-        if spike := _spike(totals, suspect, close_up, known=problems):
+        if spike := _spike(totals, suspect, close_up, known=problems, end=details.timeline[-1]):
             problems.append(spike)
     note = None
     if batches:
@@ -235,9 +235,9 @@ class _Lateness:
 
 
 def _spike(
-    totals: Totals, suspect: Stretch, close_up: CloseUp, *, known: Sequence[Problem]
+    totals: Totals, suspect: Stretch, close_up: CloseUp, *, known: Sequence[Problem], end: Bucket
 ) -> Problem | None:
-    """The finding on a spike of failures, unless a known one has it as its cause."""
+    """The finding on a spike of failures, unless a known one blames it. `end` is the span's last step."""
     spike = spike_in(suspect, close_up)
     if spike is None:
         return None
@@ -249,6 +249,8 @@ def _spike(
     ):
         return None
     cause = failures_in(close_up, spike.steps, normal=range(spike.steps.start))
+    afterwards = close_up.tasks.get(cause.task or "", timeline)[spike.steps.stop :]
+    has_recovered = any(bucket.handled for bucket in afterwards)
     return Problem(
         kind=FAILURE_SPIKE,
         name=totals.name,
@@ -260,6 +262,7 @@ def _spike(
         causes=[cause.kind],
         task=cause.task,
         key=cause.key,
+        is_ongoing=timeline[-1].stop >= end.start and not has_recovered,
         start=stretch.start,
         stop=stretch.stop,
         timeline=timeline,
