@@ -5,6 +5,7 @@ import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import SimpleNamespace
 
@@ -230,6 +231,26 @@ def test_wrong_places_are_refused(simple, tmp_path, monkeypatch):
     assert not files_in(tmp_path)
 
 
+@pytest.mark.parametrize("interval_entries", [3, 1_000])
+def test_a_log_whose_consumer_died_before_the_span_is_a_finding(tmp_path, interval_entries):
+    async def scenario(client):
+        for name in ("abandoned", "results"):
+            await client.create_queue(name, partitions=1, retain="log")
+        await client.send("abandoned", b"x")
+        await client.ack(await client.receive("abandoned"))
+        for _ in range(20):
+            await asyncio.sleep(5)
+            await client.send("abandoned", b"x")
+            await client.send("results", b"x")
+
+    with World("n1", groups=1) as world:
+        world.carry_out(scenario, seconds=300)
+        archive(world, store := MemoryStore(), sizes=Sizes(interval_entries=interval_entries))
+    end = datetime.fromtimestamp(intervals(store, 1)[-1].end.log_time / 1e6, UTC)
+    report = analyze(write_store(store, tmp_path), slo=5, since=end - timedelta(seconds=60))
+    assert [problem.name for problem in report.findings] == ["abandoned"]
+
+
 def test_tasks_completion_pauses_and_logs(tmp_path):
     celery = b'{"headers":{"task":"resize"},"delivery_info":{}}\n[]'
     mail = encode(Call(task="mail", args=["private" * 500]))
@@ -263,7 +284,7 @@ def test_tasks_completion_pauses_and_logs(tmp_path):
     assert completions == {"mail": 7, "resize": 3, "\\ud800": 3}
     assert (jobs.totals.messages, jobs.totals.late, jobs.totals.missed) == (4, 1, 0)
     assert [round(stop - start) for start, stop in jobs.details.pauses] == [3]
-    assert [name for name, each in queues.items() if each.totals.is_log] == ["log"]
+    assert [name for name, each in queues.items() if each.totals.is_unconsumed_log] == ["log"]
     assert queues["secret"].totals.tasks == ()
     assert "private" not in str(pq.read_table(tmp_path / "tables" / "messages").to_pylist())
 

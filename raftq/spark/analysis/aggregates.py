@@ -50,8 +50,8 @@ class Totals:
 
     name: str
     subscription: str
-    is_log: bool = False
-    """Whether the queue has `retain="log"`."""
+    is_unconsumed_log: bool = False
+    """Whether the queue has `retain="log"`, and its default subscription has never had an ack."""
     messages: int = 0
     attempts: int = 0
     outcomes: dict[str, int] = field(default_factory=dict)

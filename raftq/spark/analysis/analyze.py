@@ -24,7 +24,7 @@ from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.analysis import columns, outlines, parquet_files, scans
 from raftq.spark.analysis.aggregates import Aggregates, Stretch
 from raftq.spark.analysis.datasets import Keyed
-from raftq.spark.analysis.excerpts import LOG
+from raftq.spark.analysis.excerpts import CONSUMED, LOG
 from raftq.spark.analysis.pairing import ATTEMPTS
 from raftq.spark.analysis.queries import aggregate
 from raftq.spark.analysis.reading import Reading, read_periods
@@ -130,7 +130,9 @@ def _aggregates(
     pauses: dict[str, list[Stretch]] = {}
     for queue, stretches in outlines.pauses_of(reading.marks, reading.until).items():
         pauses.setdefault(reading.names.get(queue, f"#{queue}"), []).extend(stretches)
-    logs = {reading.names.get(mark.queue, "") for mark in reading.marks if mark.event == LOG}
+    unconsumed = {mark.queue for mark in reading.marks if mark.event == LOG}
+    unconsumed -= {mark.queue for mark in reading.marks if mark.event == CONSUMED}
+    logs = {reading.names.get(queue, "") for queue in unconsumed}
     aggregates = aggregate(
         reading.periods, scope, pauses=pauses, logs=logs, tasks=reading.shards, progress=progress
     )

@@ -46,7 +46,11 @@ class Episode(NamedTuple):
 
 def needs_no_consumer(totals: Totals) -> bool:
     """Every log has a default subscription, even one that is only read by offset, as results are."""
-    return totals.is_log and totals.subscription == DEFAULT_SUBSCRIPTION and not totals.attempts
+    return (
+        totals.is_unconsumed_log
+        and totals.subscription == DEFAULT_SUBSCRIPTION
+        and not totals.attempts
+    )
 
 
 def episodes_of(totals: Totals, details: Details, slo_seconds: float) -> list[Episode]:

@@ -23,6 +23,7 @@ from raftq.past.replay import AppliedCommand, Replay
 from raftq.queue.commands import Configure, layout
 from raftq.queue.commands.move import FENCE
 from raftq.queue.commands.reader import decode
+from raftq.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.queue.journal import GIVEN_BACK, WAITING, Change
 from raftq.queue.machine import QueueMachine
 from raftq.queue.moving.guests import is_guest_id
@@ -53,11 +54,13 @@ MESSAGES: Final = pa.schema(
 
 LOG: Final = "log"
 """The queue keeps its messages as a log, so it may have readers in place of consumers."""
+CONSUMED: Final = "consumed"
+"""A consumer of this log's default subscription has acknowledged a message, however long ago."""
 PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
 LEADERLESS: Final = "leaderless"
 """The group's log is silent from `log_time` until a new leader's first entry, at `due_at`."""
-NOTES: Final = frozenset((LOG, PAUSED, RESUMED, LEADERLESS))
+NOTES: Final = frozenset((LOG, CONSUMED, PAUSED, RESUMED, LEADERLESS))
 """The kinds of event that only excerpts have."""
 
 _KINDS: Final = events.KINDS | waits.KINDS | waits.MARKERS | NOTES
@@ -122,8 +125,23 @@ def excerpts_of(
     except Corrupted:
         yield recorder.take()
         raise
+    recorder.add_events(_consumed_logs(replay))
     recorder.add_events([waits.marker(waits.ENDED, replay)])
     yield recorder.take()
+
+
+def _consumed_logs(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
+    """Without these, a log whose consumer has died before the span would pass for one that needs none."""
+    consumed = {}
+    for partition in events.partitions_in_service(replay.machine):
+        default = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
+        if partition.config.retain == "log" and default is not None and default.settled:
+            consumed[partition.queue] = partition
+    for partition in consumed.values():
+        note = events.partition_event(
+            CONSUMED, partition, index=replay.index, log_time=replay.log_time
+        )
+        yield note._replace(count=0)
 
 
 def task_names(bodies: pa.Array) -> pa.Array:

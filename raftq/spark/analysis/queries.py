@@ -68,7 +68,7 @@ def aggregate(
         periods: Tables of `pairing.PERIODS`. The rows of a message are next to each other in one of them.
         scope: The span and the SLO.
         pauses: By the name of a queue, when it was paused.
-        logs: The names of the queues with `retain="log"`.
+        logs: The names of the queues with `retain="log"` that have never been consumed.
         tasks: About how many tables there are.
         progress: Is told of each job.
     """

@@ -52,7 +52,7 @@ class Ranking(NamedTuple):
 def rank(totals: Totals) -> tuple[object, ...]:
     """Sorts the worst first. A log without consumers comes last, because it needs none."""
     harm = (-totals.missed - totals.late, -totals.dead, -totals.failed, -totals.attempts)
-    return totals.is_log and not totals.attempts, *harm, totals.name, totals.subscription
+    return totals.is_unconsumed_log and not totals.attempts, *harm, totals.name, totals.subscription
 
 
 def rollups_of(waits: pa.Table, scope: Scope) -> Rollups:
@@ -171,7 +171,9 @@ def ranking_of(
         if kind in {_COUNTS, _BINS}
     }
     found = _all_totals(whole, named_by="name").values()
-    ranked = sorted((replace(each, is_log=each.name in logs) for each in found), key=rank)
+    ranked = sorted(
+        (replace(each, is_unconsumed_log=each.name in logs) for each in found), key=rank
+    )
     ranked[: aggregates.WITH_TASKS_MAX] = _with_tasks(ranked[: aggregates.WITH_TASKS_MAX], sums)
     worst = [
         SubscriptionAggregates(totals, _details(sums, totals, scope) if place < detailed else None)
