@@ -18,6 +18,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.held import Detail, Held, HeldMessages
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.client.stored import read_stored
+from raftq.endings import FORWARDED
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound, RaftqError
 
 _FINISHED_MAX: Final = 20_000
@@ -75,7 +76,7 @@ class JobFinder:
     async def by_id(self, job_id: JobId) -> Story:
         """Raises: JobNotFound."""
         job = await self.at_id(job_id)
-        if job is None or job.detail.reason == "forwarded":
+        if job is None or job.detail.reason == FORWARDED:
             job = await self._after_forwarding(job_id, job) or job
         if job is not None:
             return await self.story_of(job)

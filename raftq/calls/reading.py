@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from raftq.calls.format import Call, MalformedTask, decode
+from raftq.endings import DELIVERY_LIMIT, REJECTED
 
 ATTEMPTS_SPENT: Final = "attempts spent"
 
@@ -71,7 +72,7 @@ def cause_of_death(call: Call | None, reason: str, failures: int) -> str:
         return reason.replace("_", " ")
     limit = (call.options or {}).get("delivery_limit")
     is_at_limit = isinstance(limit, int) and 0 < limit <= failures
-    if reason == "delivery_limit" or (reason == "rejected" and is_at_limit):
+    if reason == DELIVERY_LIMIT or (reason == REJECTED and is_at_limit):
         return ATTEMPTS_SPENT
     return reason.replace("_", " ")
 

@@ -10,6 +10,7 @@ from raftq.client.held import Detail, Held
 from raftq.client.message import BaseMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Attempt, DeadLetter
+from raftq.endings import CANCELLED, FORMER_DEAD_LETTERS
 from raftq.failures import failures_before_death, is_failure
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
@@ -66,7 +67,7 @@ class SeenJob(NamedTuple):
     @property
     def is_gone(self) -> bool:
         """Whether it is dead, but its queue has forwarded or purged the dead letter."""
-        return self.detail.reason in {"forwarded", "purged_dead"}
+        return self.detail.reason in FORMER_DEAD_LETTERS
 
     @property
     def enqueued_at(self) -> float:
@@ -109,7 +110,7 @@ def state_of(detail: Detail) -> str:
     is_postponed = detail.state == "delayed" and bool(detail.error)
     if is_postponed or (detail.state in {"ready", "delayed"} and detail.failures):
         return "retrying"
-    if detail.state == "discarded" and detail.reason == "cancelled":
+    if detail.state == "discarded" and detail.reason == CANCELLED:
         return "cancelled"
     return _NAMES.get(detail.state, detail.state)
 

@@ -5,6 +5,8 @@ import re
 from contextlib import suppress
 from typing import Final
 
+from raftq.endings import REJECTED
+
 _FIRST_FIELD: Final = re.compile(rb'\s*\{\s*"task"\s*:\s*("(?:[^"\\]|\\.)*")')
 _SEARCHED_BYTES: Final = 1_024
 
@@ -23,7 +25,7 @@ def reached_task_limit(body: bytes, reason: str, delivery_count: int) -> bool:
 
     The queue does not know that limit, so a worker enforces it by rejecting the message.
     """
-    if reason != "rejected" or task_name(body) is None:
+    if reason != REJECTED or task_name(body) is None:
         return False
     with suppress(ValueError, LookupError, TypeError, RecursionError):
         limit = json.loads(body)["options"]["delivery_limit"]

@@ -18,6 +18,7 @@ from raftq.client.stored import read_stored
 from raftq.client.transport.own_loop import refuse_deadlock
 from raftq.client.transport.url import parse_url
 from raftq.client.waiting import MessageWaits
+from raftq.endings import FORWARDED
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,
@@ -93,7 +94,7 @@ class ClusterJob:
 
     async def status(self) -> MessageStatus:
         status = await self._queues_status()
-        if status.reason == "forwarded":
+        if status.reason == FORWARDED:
             return (await self._ending(status)).status
         if status.state == "unknown" and (outcome := await self._outcome(status)) is not None:
             return outcome.status()
@@ -179,7 +180,7 @@ class ClusterJob:
             self._call_id = own.call_id if own else await self._original_call_id()
         outcome = latest_outcome(records, self.id, self._call_id)
         is_forgotten_death = status.state == "unknown" and outcome and outcome.state == "dead"
-        if self._call_id and (status.reason == "forwarded" or is_forgotten_death):
+        if self._call_id and (status.reason == FORWARDED or is_forgotten_death):
             return success_of_copy(records, self.id, self._call_id) or outcome
         return outcome
 

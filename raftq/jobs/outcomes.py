@@ -24,6 +24,7 @@ import msgspec
 from raftq.calls.ids import not_found
 from raftq.client.administration.message_status import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.client.results import MessageStatus
+from raftq.endings import CANCELLED
 from raftq.errors import JobFailed, JobNotFound, RaftqError
 from raftq.jobs.values.hints import ANY, Hint
 from raftq.jobs.values.reading import read
@@ -212,9 +213,7 @@ def _failure(job_id: str, status: MessageStatus, outcome: Outcome | None) -> Job
         and outcome.delivery_count >= status.delivery_count
     ):
         error, trace = outcome.error, outcome.traceback
-    what = (
-        "was cancelled" if status.reason == "cancelled" else f"is {status.state} ({status.reason})"
-    )
+    what = "was cancelled" if status.reason == CANCELLED else f"is {status.state} ({status.reason})"
     return _job_failed(job_id, what, status.reason, error, trace)
 
 

@@ -17,6 +17,7 @@ the rest.
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeVar
 
+from raftq.endings import FORWARDED
 from raftq.ids import Index, Micros, Term
 from raftq.limits import SECOND
 from raftq.queue.administration.queries import (
@@ -28,7 +29,6 @@ from raftq.queue.administration.queries import (
     RELEASED,
     Standing,
 )
-from raftq.queue.state.dead_letters import FORWARDED
 from raftq.queue.state.subscription import SETTLED
 from raftq.queue.structures.spans import Attempt
 

@@ -9,8 +9,6 @@ from raftq.security.permissions import SYSTEM_QUEUES
 DEFAULT_SUBSCRIPTION: Final = "default"
 _NAME: Final = re.compile(r"(?!\.|__)[A-Za-z0-9._-]{1,80}", re.ASCII)
 _PLAIN: Final = re.compile(r"[A-Za-z0-9._-]{1,80}", re.ASCII)
-REASONS: Final = ("delivery_limit", "rejected", "expired", "overflow", "late", "queue_deleted")
-"""The reasons for which a message is dead-lettered."""
 
 LETTERS_MAX: Final = 1_000
 """Dead letters in one response, which is one frame of control size."""

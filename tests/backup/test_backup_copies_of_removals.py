@@ -14,8 +14,9 @@ from support.standby_world import Site, Sites, following, numbered, roll_back, s
 
 from raftq.backup.create import create
 from raftq.backup.restore import restore
+from raftq.endings import KEY_DELETED
 from raftq.errors import QueueExists, UnsupportedVersion
-from raftq.queue.commands.removal import KEY_DELETED, encode_remove_messages
+from raftq.queue.commands.removal import encode_remove_messages
 from raftq.wire import operations as ops
 
 KEYS = [b"a", b"b", b"a", b"c"]

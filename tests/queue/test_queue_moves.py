@@ -10,11 +10,12 @@ from queue_twins import Twins
 from queue_world import SECOND, copy_of
 
 from raftq.batch import encode
+from raftq.endings import KEY_DELETED
 from raftq.errors import Busy, Corrupted, UnsupportedVersion
 from raftq.queue import commands
 from raftq.queue.administration import tick
 from raftq.queue.commands import move
-from raftq.queue.commands.removal import KEY_DELETED, encode_remove_messages
+from raftq.queue.commands.removal import encode_remove_messages
 from raftq.queue.config import QueueConfig
 from raftq.queue.moving import loading, pieces, rewrite
 from raftq.queue.replies import Removed

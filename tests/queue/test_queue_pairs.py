@@ -15,12 +15,13 @@ import pytest
 from queue_world import DEFAULT, NOON, QUEUE, SECOND, Client, World, offsets
 
 from raftq.batch import dedup_hash, encode
+from raftq.endings import KEY_DELETED
 from raftq.errors import InvalidArgument, QueueFull
 from raftq.queue import commands, config
 from raftq.queue.commands import SESSIONLESS
 from raftq.queue.commands.forward import Shipment, encode_forward
 from raftq.queue.commands.offsets import encode_cancel
-from raftq.queue.commands.removal import KEY_DELETED, encode_remove_messages
+from raftq.queue.commands.removal import encode_remove_messages
 from raftq.queue_options import OPTIONS
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "GUARANTEES.md"

@@ -10,6 +10,7 @@ from queue_world import QUEUE, SECOND, Client, World, all_bytes, copy_of, offset
 from raftq import levels
 from raftq.batch import dedup_hash, encode, encode_stamp, key_hash
 from raftq.batch.conditions import NONE, Condition, encode_conditions
+from raftq.endings import KEY_DELETED, SUPERSEDED
 from raftq.errors import Busy, Conflict, InvalidArgument, QueueFull, UnsupportedVersion
 from raftq.machine import Admitted, DuplicateOf, Later
 from raftq.queue import commands
@@ -17,12 +18,7 @@ from raftq.queue.administration import operations, removal, tick
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.commit import encode_commit
 from raftq.queue.commands.move import FENCE, UNFENCE, Move, encode_move
-from raftq.queue.commands.removal import (
-    KEY_DELETED,
-    SUPERSEDED,
-    encode_forget_keys,
-    encode_remove_messages,
-)
+from raftq.queue.commands.removal import encode_forget_keys, encode_remove_messages
 from raftq.queue.config import QueueConfig
 from raftq.queue.machine import QueueMachine
 from raftq.queue.ordering.ready_queue import FifoQueue

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftq import batch
-from raftq.queue.commands.removal import KEY_DELETED, SUPERSEDED, ForgetKeys, RemoveMessages
+from raftq.endings import KEY_DELETED, SUPERSEDED
+from raftq.queue.commands.removal import ForgetKeys, RemoveMessages
 from raftq.queue.config import QueueConfig
 from raftq.sim.checks.appends import KeyRead
 from raftq.sim.checks.coverage import ACTIONS, EFFECTS, ERASURE, ON_A_COPY, REMOVAL, Pair

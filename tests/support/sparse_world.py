@@ -2,9 +2,10 @@
 
 import asyncio
 
+from raftq.endings import KEY_DELETED
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.queue.commands.removal import KEY_DELETED, encode_remove_messages
+from raftq.queue.commands.removal import encode_remove_messages
 from raftq.queue.replies import Removed
 from support.kept_files import TUNING
 from support.server_world import CLIENT_PORT, World

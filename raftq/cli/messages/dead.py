@@ -40,6 +40,7 @@ from raftq.cli.framework.output import (
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import AsyncClient
 from raftq.client.results import DeadLetter, Redriven
+from raftq.endings import REJECTED
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.parsing import normalize_choice
 from raftq.plurals import counted
@@ -94,7 +95,7 @@ def list_dead_letters(
         return
     rows = [_dead_letter_map(letter, with_body=False) for letter in letters]
     spent = [
-        row for row in rows if row["reason"] == "rejected" and row.get("cause") == ATTEMPTS_SPENT
+        row for row in rows if row["reason"] == REJECTED and row.get("cause") == ATTEMPTS_SPENT
     ]
     for row in spent:
         row["reason"] = f"rejected ({ATTEMPTS_SPENT})"

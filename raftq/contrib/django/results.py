@@ -29,6 +29,7 @@ from raftq.contrib.django.fates import FORGOTTEN, Position, TaskEnded
 from raftq.contrib.django.messages import from_seconds
 from raftq.contrib.django.options import Options
 from raftq.contrib.django.records import TIMES, Record, RecordStore, record_of, task_error
+from raftq.endings import TTL_EXPIRED
 
 _FINAL_STATUSES: Final = {
     "acked": str(base.TaskResultStatus.SUCCESSFUL),
@@ -168,7 +169,7 @@ def _tells_how_it_ended(record: Record, status: MessageStatus) -> bool:
         return bool(record.status == base.TaskResultStatus.SUCCESSFUL)
     has_failed = record.status in {base.TaskResultStatus.READY, base.TaskResultStatus.FAILED}
     is_of_last_delivery = record.delivery_count >= status.delivery_count
-    was_failure = status.state == "dead" and status.reason != "expired"
+    was_failure = status.state == "dead" and status.reason != TTL_EXPIRED
     return bool(record.errors) and has_failed and is_of_last_delivery and was_failure
 
 

@@ -6,14 +6,14 @@ Sessions store their errors as replies. Those texts are therefore snapshot data,
 from collections.abc import Iterator
 from typing import Final
 
+from raftq.endings import CANCELLED, SETTLED_BEFORE
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.offsets import Cancel
 from raftq.queue.effects import Result
 from raftq.queue.replies import Purged, no_partition
 from raftq.queue.state.group import State
-from raftq.queue.state.origins import CANCELLED
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.ranges import RangeSet, union
 
 READY_CANCELS_MARKER: Final = "raftq-cancels-ready"

@@ -9,6 +9,15 @@ from typing import Final
 
 from raftq import levels
 from raftq.batch import MAX_ARRIVAL
+from raftq.endings import (
+    FORWARDED,
+    PURGED,
+    PURGED_DEAD,
+    QUEUE_DELETED,
+    SETTLED_BEFORE,
+    SUBSCRIPTION_EXPIRED,
+    UNSUBSCRIBED,
+)
 from raftq.errors import (
     RETRY_SOON_SECONDS,
     Busy,
@@ -59,12 +68,12 @@ from raftq.queue.replies import (
     no_partition,
 )
 from raftq.queue.state import sweeps
-from raftq.queue.state.dead_letters import FORWARDED, QUEUE_DELETED, DeadSpan
+from raftq.queue.state.dead_letters import DeadSpan
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.group import DELETED_QUEUES, State
-from raftq.queue.state.partition import PURGED, Partition
+from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import EPOCH_MAX
-from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.tenants import displaces, make_room_for_producer
 from raftq.queue.state.transit import GONE
 from raftq.queue.structures.chunks import run
@@ -79,10 +88,6 @@ SORTED_AT_ONCE = 1_000
 """A new subscription with a longer backlog has it sorted by timestamp in steps."""
 _JOINED_AT_ONCE: Final = 500
 """A new subscription with more separate ranges in its backlog gets them from a sweep, if it can."""
-
-PURGED_DEAD: Final = "purged_dead"
-UNSUBSCRIBED: Final = "unsubscribed"
-SUBSCRIPTION_EXPIRED: Final = "subscription_expired"
 
 
 def configure(state: State, meta: Meta, command: Configure) -> Result[Configured]:

@@ -19,10 +19,11 @@ Rules:
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from raftq.endings import SUPERSEDED
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, RaftqError
 from raftq.machine import Applied, Meta
 from raftq.queue.administration import folding
-from raftq.queue.commands.removal import SUPERSEDED, ForgetKeys, RemoveMessages, SetErasure
+from raftq.queue.commands.removal import ForgetKeys, RemoveMessages, SetErasure
 from raftq.queue.effects import Result
 from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.replies import Forgotten, Removed, no_partition

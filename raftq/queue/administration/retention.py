@@ -26,6 +26,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftq import levels
+from raftq.endings import RETENTION
 from raftq.errors import InvalidArgument
 from raftq.ids import Index, Micros, Offset, QueueId
 from raftq.ids import Partition as PartitionNumber
@@ -35,7 +36,6 @@ from raftq.queue.administration.skipped import skipped, unexplained
 from raftq.queue.commands.holds import SetHold
 from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.commands.retention import Expire, OutcomeCount, ReleasedRange, ReleaseHistory
-from raftq.queue.consuming.settle import RETENTION
 from raftq.queue.effects import Effect, Result
 from raftq.queue.replies import HistoryReleased, HoldSet, LogsExpired, no_partition
 from raftq.queue.state import sweeps

@@ -13,10 +13,10 @@ from itertools import islice
 from typing import Final
 
 from raftq.batch import EXPIRE, Header
+from raftq.endings import FAILOVER, SETTLED_BEFORE
 from raftq.queue.state.origins import PUBLISH_OPTIONS
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.standby import FAILOVER
-from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.ranges import RangeSet, union
 
 MARKER_PREFIX: Final = "raftq-skipped-"

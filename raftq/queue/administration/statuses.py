@@ -8,12 +8,14 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from raftq.endings import (
+    COUNTED_AS_ACKED,
+    FORMER_DEAD_LETTERS,
+    SETTLED_BEFORE,
+)
 from raftq.queue.administration import queries
-from raftq.queue.administration.operations import PURGED_DEAD
-from raftq.queue.consuming.leases import ACKED_LATE
-from raftq.queue.state.dead_letters import FORWARDED
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.subscription import SETTLED, SETTLED_BEFORE, Subscription
+from raftq.queue.state.subscription import SETTLED, Subscription
 
 
 class Status(NamedTuple):
@@ -78,9 +80,9 @@ def _status(
 
 
 def _discarded_status(reason: str, subscription: Subscription) -> Status:
-    if reason == ACKED_LATE:
+    if reason in COUNTED_AS_ACKED:
         return ACKED
-    if reason in {FORWARDED, PURGED_DEAD}:
+    if reason in FORMER_DEAD_LETTERS:
         return Status(queries.DEAD, reason)
     if reason == SETTLED_BEFORE and subscription.is_joining:
         # A new subscription files its whole backlog under this reason until a sweep has revived it.

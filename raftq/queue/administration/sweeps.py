@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain, islice
 from typing import Final
 
+from raftq.endings import PURGED, PURGED_DEAD, QUEUE_DELETED, RETENTION, SETTLED_BEFORE
 from raftq.errors import Busy, QueueFull
 from raftq.limits import MAX_SWEEPS, SECOND
 from raftq.machine import Applied, Meta
@@ -38,15 +39,15 @@ from raftq.queue.commands.sweep import (
     Sweep,
 )
 from raftq.queue.consuming import eviction, receive_limit
-from raftq.queue.consuming.settle import RETENTION, dead_letter
+from raftq.queue.consuming.settle import dead_letter
 from raftq.queue.effects import Effect, Ended, Result
 from raftq.queue.journal import WAITING
 from raftq.queue.replies import SweepStep, Swept
 from raftq.queue.state import sweeps
-from raftq.queue.state.dead_letters import QUEUE_DELETED, DeadSpan
+from raftq.queue.state.dead_letters import DeadSpan
 from raftq.queue.state.group import State
-from raftq.queue.state.partition import PURGED, Partition
-from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.sweeps import DONE, MEASURING, RUNNING, UNDECIDED, SweepProgress
 from raftq.queue.structures.deadlines import Deadline
 from raftq.queue.structures.ranges import union
@@ -157,7 +158,7 @@ class _Step:
 
     def _purge_dead(self) -> None:
         dead = self._next_dead()
-        operations.discard_dead(self._partition, self._subscription, dead, operations.PURGED_DEAD)
+        operations.discard_dead(self._partition, self._subscription, dead, PURGED_DEAD)
         self._count(dead)
 
     def _fits(self, messages: int, message_bytes: int) -> bool:

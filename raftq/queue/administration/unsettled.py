@@ -6,14 +6,20 @@ from itertools import islice
 from typing import Any, Final
 
 from raftq import levels
+from raftq.endings import (
+    CANCELLED,
+    FAILURES,
+    FORMER_DEAD_LETTERS,
+    OVERFLOW,
+    REPEATED,
+    SETTLED_BEFORE,
+)
 from raftq.queue.administration.cancelling import READY_CANCELS_MARKER
-from raftq.queue.administration.operations import PURGED_DEAD
 from raftq.queue.config import BY_KEY, BY_TIME, DEAD_LETTER
-from raftq.queue.state.dead_letters import DELIVERY_LIMIT, FORWARDED, OVERFLOW, REJECTED
 from raftq.queue.state.group import Shared
-from raftq.queue.state.origins import CANCELLED, REPEATED, publish_options
+from raftq.queue.state.origins import publish_options
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.ranges import RangeSet
 
 _PAGE_RANGES: Final = 2_000
@@ -153,13 +159,13 @@ def _missed(partition: Partition, subscription: Subscription, start: int, stop: 
         or config.ordering == BY_TIME
         or (config.message_ttl_us and config.on_expiry == DEAD_LETTER)
     )
-    delivered = () if makes_letters else (FORWARDED, PURGED_DEAD)
+    delivered = () if makes_letters else FORMER_DEAD_LETTERS
     missed = RangeSet()
     for reason, ranges in subscription.discarded_ranges.items():
         for part in () if reason in delivered else ranges.covered(start, stop):
             missed.add(*part)
     for span in subscription.dead.overlapping(start, stop):
-        if span.reason not in (DELIVERY_LIMIT, REJECTED):
+        if span.reason not in FAILURES:
             missed.add(span.start, span.stop)
     if subscription.start:
         missed.add(0, subscription.start)

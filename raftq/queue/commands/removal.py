@@ -4,20 +4,14 @@ None of them holds a key, because deleting a key would otherwise store it again.
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
+from raftq.endings import REMOVALS
 from raftq.errors import InvalidArgument, ProtocolError
 from raftq.ids import Partition, QueueId
 from raftq.limits import FORMAT_VERSION, MAX_ACK_RANGES
 from raftq.queue.commands import layout
 from raftq.queue.commands.packing import OFFSET_MAX, exactly, packed, packed_ranges, unpacked
-
-SUPERSEDED: Final = "superseded"
-"""The discard reason of a message that `keep_last` has removed."""
-KEY_DELETED: Final = "key_deleted"
-"""The discard reason of a message that `delete_key` has removed."""
-_REASONS: Final = (SUPERSEDED, KEY_DELETED)
-"""A command stores its reason as a position in this tuple."""
 
 
 class RemoveMessages(NamedTuple):
@@ -72,7 +66,7 @@ def encode_remove_messages(
         layout.REMOVE_MESSAGES_STRUCT,
         layout.REMOVE_MESSAGES,
         FORMAT_VERSION,
-        _REASONS.index(reason),
+        REMOVALS.index(reason),
         len(ranges),
         queue,
         partition,
@@ -114,7 +108,7 @@ def read_remove_messages(header: bytes) -> RemoveMessages:
     rows = header[head.size :]
     if len(rows) != count * layout.RANGE_STRUCT.size or count > MAX_ACK_RANGES:
         raise ProtocolError(f"a removal claims {count} ranges in {len(header)} bytes")
-    if reason >= len(_REASONS):
+    if reason >= len(REMOVALS):
         raise ProtocolError(f"a removal has the unknown reason {reason}; upgrade raftq")
     ranges = tuple(layout.RANGE_STRUCT.iter_unpack(rows))
     if not all(start < stop <= OFFSET_MAX for start, stop in ranges):
@@ -123,7 +117,7 @@ def read_remove_messages(header: bytes) -> RemoveMessages:
         queue=QueueId(queue),
         partition=Partition(partition),
         arrival=arrival,
-        reason=_REASONS[reason],
+        reason=REMOVALS[reason],
         keep_last=keep_last,
         examined_from=examined_from,
         examined_to=examined_to,

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from heapq import merge
 from typing import Final
 
+from raftq.endings import OVERFLOW
 from raftq.queue.config import DEAD_LETTER, REJECT
 from raftq.queue.consuming.settle import dead_letter
 from raftq.queue.effects import Effect
-from raftq.queue.state.dead_letters import OVERFLOW
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.structures.ranges import RangeSet, union

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
+from raftq.endings import ACKED_LATE, PURGED
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.ids import Partition as PartitionNumber
 from raftq.ids import QueueId
@@ -36,7 +37,7 @@ from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.ordering.message_groups import MessageGroups
 from raftq.queue.state.deliveries import InFlight
 from raftq.queue.state.group import State
-from raftq.queue.state.partition import PURGED, Partition
+from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.suspects import EXPIRED
 from raftq.queue.structures.spans import HISTORY_ATTEMPTS, Span
@@ -45,8 +46,6 @@ RETRY_MICROS: Final = 300 * SECOND
 MAX_REQUESTS: Final = 10_000
 """A subscription remembers request ids for that long, and this many in each partition."""
 
-ACKED_LATE: Final = "acked_late"
-"""The discard reason of a message whose ack came after its lease had timed out."""
 
 OK: Final = "ok"
 GONE: Final = "gone"

@@ -10,14 +10,15 @@ Rules:
 
 from typing import Final
 
+from raftq.endings import DELIVERY_LIMIT, RETENTION
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.forward import SetMissingTarget
-from raftq.queue.consuming.settle import RETENTION, dead_letter, expire
+from raftq.queue.consuming.settle import dead_letter, expire
 from raftq.queue.effects import Effect, Result
 from raftq.queue.ordering.ready_queue import SpanSource
 from raftq.queue.replies import Configured, no_partition
 from raftq.queue.state import sweeps
-from raftq.queue.state.dead_letters import DELIVERY_LIMIT, DeadSpan
+from raftq.queue.state.dead_letters import DeadSpan
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription

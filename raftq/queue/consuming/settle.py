@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from raftq.endings import DELIVERY_LIMIT, REJECTED, RETENTION, TTL_EXPIRED
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.core import Ack, Extend, Item, Nack, Start
@@ -32,7 +33,7 @@ from raftq.queue.journal import GIVEN_BACK
 from raftq.queue.ordering.fair import FairQueue
 from raftq.queue.replies import Settled
 from raftq.queue.state import deliveries
-from raftq.queue.state.dead_letters import DELIVERY_LIMIT, REJECTED, DeadSpan
+from raftq.queue.state.dead_letters import DeadSpan
 from raftq.queue.state.deliveries import InFlight
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -54,9 +55,6 @@ from raftq.queue.structures.spans import (
 NACKED = "nacked"
 RELEASED = "released"
 """The stored outcome of a delivery that was requeued without a nack or a timeout, as after a disconnect."""
-RETENTION = "retention"
-TTL_EXPIRED = "expired"
-"""The dead-letter or discard reason of a message whose time to live has passed."""
 
 
 class Ending(NamedTuple):

@@ -7,6 +7,7 @@ verification, and a promotion discards them. Once a move has fixed the state, th
 from itertools import groupby
 from typing import Final
 
+from raftq.endings import LOST
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.operations import discard_dead
 from raftq.queue.commands.losses import DiscardLost
@@ -19,8 +20,6 @@ from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.transit import Transit
 from raftq.queue.structures.ranges import RangeSet, union
 
-LOST: Final = "lost"
-"""The reason under which they count as discarded."""
 _ALL: Final = 1 << 62
 
 

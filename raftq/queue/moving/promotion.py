@@ -3,6 +3,7 @@
 from itertools import repeat
 
 from raftq import levels
+from raftq.endings import FAILOVER
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.operations import configure
 from raftq.queue.commands.core import Configure
@@ -13,7 +14,7 @@ from raftq.queue.moving import backups, loading, losses, target
 from raftq.queue.replies import MoveStep
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
-from raftq.queue.state.standby import FAILOVER, Generation
+from raftq.queue.state.standby import Generation
 from raftq.queue.state.transit import OPEN, VERIFIED, Export, Transit
 from raftq.queue.structures.ranges import RangeSet, union
 

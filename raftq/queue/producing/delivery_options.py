@@ -20,15 +20,14 @@ from raftq.batch import (
     absolute_time,
     column,
 )
+from raftq.endings import LATE, REPEATED
 from raftq.errors import InvalidArgument
 from raftq.limits import DELAY_MICROS_MAX
 from raftq.machine import NO_LEAD, Lead
 from raftq.queue.config import BY_TIME, QueueConfig
 from raftq.queue.consuming.settle import dead_letter, expire
 from raftq.queue.effects import Effect
-from raftq.queue.state.dead_letters import LATE
 from raftq.queue.state.group import State
-from raftq.queue.state.origins import REPEATED
 from raftq.queue.state.partition import Partition
 from raftq.queue.structures.ranges import union
 from raftq.queue.structures.spans import Span

@@ -16,15 +16,6 @@ from raftq.queue.structures.ranges import RangeSet, union
 from raftq.queue.structures.span_rows import SpanRows, bounds, read_reason, read_row, span_row
 from raftq.queue.structures.spans import Attempt, read_history
 
-DELIVERY_LIMIT = "delivery_limit"
-REJECTED = "rejected"
-OVERFLOW = "overflow"
-LATE = "late"
-QUEUE_DELETED = "queue_deleted"
-
-FORWARDED = "forwarded"
-"""The discard reason of a dead letter that has arrived in the dead-letter queue."""
-
 _END = 1 << 64
 
 

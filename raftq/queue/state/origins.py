@@ -7,14 +7,11 @@ truncated past the messages.
 from collections.abc import Iterable
 from typing import Any, Final
 
+from raftq.endings import CANCELLED, REPEATED
 from raftq.queue.config import QueueConfig
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.chunks import Steps
 from raftq.queue.structures.ranges import RangeSet
-
-REPEATED: Final = "repeated"
-CANCELLED: Final = "cancelled"
-"""The reasons for discarding a message that apply to every subscription."""
 
 PUBLISH_OPTIONS: Final = ("delay_us", "message_ttl_us", "dedup_window_us", "max_message_bytes")
 """The options that apply when a message is published. Changing them leaves older messages alone."""

@@ -17,9 +17,9 @@ from itertools import count
 from typing import Final
 
 from raftq.batch import CODECS
+from raftq.endings import KEY_DELETED, SETTLED_BEFORE, SUPERSEDED
 from raftq.ids import Partition as PartitionNumber
 from raftq.ids import QueueId
-from raftq.queue.commands.removal import KEY_DELETED, SUPERSEDED
 from raftq.queue.config import BY_KEY, BY_TIME, REJECT, QueueConfig
 from raftq.queue.delivery_limits import limits_of
 from raftq.queue.effects import Available
@@ -37,14 +37,12 @@ from raftq.queue.state.key_versions import KeyVersions
 from raftq.queue.state.laggards import Laggards
 from raftq.queue.state.origins import NO_ORIGINS, Origins
 from raftq.queue.state.producers import Evicted, Producers
-from raftq.queue.state.subscription import SETTLED_BEFORE, Subscription
+from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.chunks import Steps, batches
 from raftq.queue.structures.message_bytes import MessageBytes
 from raftq.queue.structures.ranges import RangeSet
 from raftq.queue.structures.schedule import Schedule
 from raftq.queue.structures.spans import Span, joined
-
-PURGED: Final = "purged"
 
 _FEW_SUBSCRIPTIONS: Final = 4
 """Visiting up to this many subscriptions costs less than keeping `Laggards`."""

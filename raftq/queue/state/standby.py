@@ -1,14 +1,10 @@
 """What a group keeps for a partition of a standby queue, besides its batches."""
 
 from collections.abc import Generator
-from typing import Final
 
 from raftq.errors import RaftqError
 from raftq.queue.state.partition import Partition
 from raftq.queue_options import SubscriptionSpec
-
-FAILOVER: Final = "failover"
-"""Why messages are discarded that were copied after the promoted generation's cut."""
 
 
 class Generation:

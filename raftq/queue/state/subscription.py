@@ -28,8 +28,6 @@ from raftq.queue.structures.spans import START, Span
 from raftq.queue_options import SubscriptionSpec
 
 SETTLED: Final = "settled"
-SETTLED_BEFORE: Final = "settled_before"
-"""The discard reason of a message that every other subscription had finished before this one began."""
 _OFFSETS_PER_SPAN: Final = 4
 """Withdrawing this many messages of mixed priorities, keys or times costs as much as one failed span."""
 

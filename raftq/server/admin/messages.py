@@ -1,6 +1,7 @@
 """Operations on the contents of a queue: purge or trim it, and list and redrive its dead letters."""
 
 from raftq import levels
+from raftq.endings import DEAD_LETTER_REASONS
 from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotEmpty
 from raftq.ids import Offset
 from raftq.machine import Bound
@@ -190,8 +191,8 @@ async def _letter_pages(
 
 def _checked_reason(reason: str | None) -> str:
     """Empty means any. Raises: InvalidArgument, since a misspelt reason would match nothing."""
-    if not reason or reason in control.REASONS:
+    if not reason or reason in DEAD_LETTER_REASONS:
         return reason or ""
     raise InvalidArgument(
-        f"unknown dead-letter reason {reason!r}; choose from {', '.join(control.REASONS)}"
+        f"unknown dead-letter reason {reason!r}; choose from {', '.join(DEAD_LETTER_REASONS)}"
     )

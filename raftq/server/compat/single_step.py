@@ -3,13 +3,13 @@
 from collections import Counter
 from collections.abc import Mapping
 
+from raftq.endings import DEAD_LETTER_REASONS
 from raftq.ids import Partition
 from raftq.metadata import Queue
 from raftq.queue import commands
 from raftq.queue.commands import SESSIONLESS
 from raftq.server.routing.calls import Calls
 from raftq.server.routing.fan_out import each_partition
-from raftq.wire import control
 from raftq.wire import operations as ops
 
 
@@ -34,7 +34,7 @@ async def redrive(
     selection: Mapping[int, tuple[tuple[int, int], ...]],
 ) -> dict[str, int]:
     """The messages by reason. A command reports only its total, so each reason gets its own."""
-    reasons = (only,) if (only := fields.get("reason")) else control.REASONS
+    reasons = (only,) if (only := fields.get("reason")) else DEAD_LETTER_REASONS
     asked = [(number, reason) for number in selection for reason in reasons]
     parts = [
         ops.GROUP_PROPOSE(

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 from typing import TypeVar
 
+from raftq.endings import ACKED_LATE
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 from raftq.ids import Micros, Offset, Partition, QueueId
 from raftq.limits import MAX_RECEIVE_BYTES
@@ -16,7 +17,7 @@ from raftq.queue.commands.leases import (
     encode_settle,
     encode_take,
 )
-from raftq.queue.consuming.leases import ACKED_LATE, OK, Leased, LeasesSettled, items_of
+from raftq.queue.consuming.leases import OK, Leased, LeasesSettled, items_of
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery, Range, SessionOpened, Settled
 from raftq.queue.state.suspects import EXPIRED

@@ -22,6 +22,7 @@ from itertools import chain, starmap
 from typing import Final
 
 from raftq.backoff import Backoff
+from raftq.endings import KEY_DELETED, SUPERSEDED
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument
 from raftq.host import Group
 from raftq.host.background import BackgroundAllowance
@@ -30,12 +31,7 @@ from raftq.queue.administration.cancelling import waiting_everywhere
 from raftq.queue.administration.withholding import withholding_command
 from raftq.queue.commands.offsets import encode_cancel
 from raftq.queue.commands.origin import SESSIONLESS
-from raftq.queue.commands.removal import (
-    KEY_DELETED,
-    SUPERSEDED,
-    encode_forget_keys,
-    encode_remove_messages,
-)
+from raftq.queue.commands.removal import encode_forget_keys, encode_remove_messages
 from raftq.queue.commands.sweep import CLOSE, POLL, PURGE_DEAD, Sweep, encode_sweep
 from raftq.queue.replies import Removed, Swept
 from raftq.queue.state.partition import Partition

@@ -5,17 +5,11 @@ The counts are replicated state, so a new leader continues from those of the pre
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Final
 
+from raftq.endings import NOT_DROPPED
 from raftq.ids import QueueId
-from raftq.queue.consuming.leases import ACKED_LATE
 from raftq.queue.machine import QueueMachine
-from raftq.queue.state.dead_letters import FORWARDED
-from raftq.queue.state.subscription import SETTLED_BEFORE
 from raftq.server.stats.hosted import hosted
-
-_NOT_DROPPED: Final = frozenset({ACKED_LATE, FORWARDED, SETTLED_BEFORE})
-"""Reasons recorded for messages that were acknowledged, or live on in another queue."""
 
 
 def discarded(
@@ -26,6 +20,6 @@ def discarded(
     for partition in hosted(machine, queue, numbers):
         for name, subscription in partition.subscriptions.items():
             for reason, count in subscription.discarded.items():
-                if reason not in _NOT_DROPPED:
+                if reason not in NOT_DROPPED:
                     counts[name, reason] += count
     return counts

@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from itertools import chain, islice, pairwise
 from typing import Final
 
+from raftq.endings import FAILURES
 from raftq.failures import UNKNOWN_TASK
 from raftq.limits import SECOND
 from raftq.queue.consuming.settle import NACKED
-from raftq.queue.state.dead_letters import DELIVERY_LIMIT, REJECTED, DeadLetters
+from raftq.queue.state.dead_letters import DeadLetters
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.structures.spans import Span
@@ -63,7 +64,7 @@ class Failures:
     def add_deaths(self, dead: DeadLetters, since: int) -> None:
         """Count the last dead letters, as long as consumers have failed them from the time `since` on."""
         for span in reversed(dead):
-            is_failure = span.reason in {DELIVERY_LIMIT, REJECTED}
+            is_failure = span.reason in FAILURES
             if self.died >= DIED_MIN or span.died_at < since or not is_failure:
                 return
             self.died += span.stop - span.start

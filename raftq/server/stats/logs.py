@@ -2,9 +2,8 @@
 
 from collections.abc import Iterable
 
-from raftq.queue.commands.removal import KEY_DELETED, SUPERSEDED
+from raftq.endings import REMOVALS, RETENTION
 from raftq.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.queue.consuming.settle import RETENTION
 from raftq.queue.ordering.ready_queue import FifoQueue
 from raftq.queue.state.partition import Partition
 from raftq.wire import operations as ops
@@ -85,7 +84,7 @@ def _default_is_unused(partition: Partition, *, may_scan: bool = False) -> bool:
     if not found.used:
         return True
     # Resuming a queue sets `used` too, so it counts only if a delivery may have failed.
-    if found.failed_spans or found.discarded.keys() - {RETENTION, SUPERSEDED, KEY_DELETED}:
+    if found.failed_spans or found.discarded.keys() - {RETENTION, *REMOVALS}:
         return False
     ready = found.ready_queue
     if type(ready) is FifoQueue:

@@ -21,12 +21,13 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from raftq.batch import PUBLISH, Batch, key_hash
+from raftq.endings import KEY_DELETED
 from raftq.errors import RaftqError
 from raftq.ids import Partition
 from raftq.queue import commands
 from raftq.queue.commands import layout
 from raftq.queue.commands.reader import decode
-from raftq.queue.commands.removal import KEY_DELETED, ForgetKeys, RemoveMessages
+from raftq.queue.commands.removal import ForgetKeys, RemoveMessages
 from raftq.queue.commands.retention import Expire
 from raftq.queue.commands.sweep import PURGE_DEAD, Sweep
 from raftq.queue.config import QueueConfig

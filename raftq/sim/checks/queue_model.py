@@ -27,6 +27,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from raftq.batch import IMPORTED, PUBLISH, Buffer, read_header, read_stamp
+from raftq.endings import ACKED_LATE
 from raftq.errors import RaftqError
 from raftq.ids import Partition, QueueId
 from raftq.machine import NO_LEAD, Meta
@@ -41,7 +42,7 @@ from raftq.queue.commands.reader import decode
 from raftq.queue.commands.removal import RemoveMessages
 from raftq.queue.commands.retention import Expire
 from raftq.queue.config import BY_KEY, REJECT
-from raftq.queue.consuming.leases import ACKED_LATE, OK
+from raftq.queue.consuming.leases import OK
 from raftq.queue.machine import QueueMachine
 from raftq.queue.replies import Delivery, DropWaits, Published, Range, Settled, SweepStep
 from raftq.queue.state.transit import FENCED, OPEN, VERIFIED

@@ -23,11 +23,10 @@ from typing import Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from raftq.endings import DELIVERY_LIMIT, REPEATED
 from raftq.past.events import HELD
 from raftq.past.waits import BACKLOG
 from raftq.queue.journal import REMOVED, WAITING
-from raftq.queue.state.dead_letters import DELIVERY_LIMIT
-from raftq.queue.state.origins import REPEATED
 from raftq.spark.analysis import columns
 from raftq.spark.analysis.columns import TIME, coalesce, latest, only_where, run_starts
 from raftq.spark.analysis.excerpts import Excerpt, queue_names

@@ -19,6 +19,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from raftq.endings import WITHDRAWALS
 from raftq.spark.analysis import columns
 from raftq.spark.analysis.columns import coalesce, is_among, micros, only_where
 
@@ -52,8 +53,7 @@ def waits_of(periods: pa.Table, scope: Scope) -> pa.Table:
     has_waited = due <= coalesce(wait_end, scope.until)
     waited_until = coalesce(wait_end, np.maximum(due, scope.complete_until))
     wait = only_where(has_waited, waited_until - first_due)
-    # Nobody wanted a message that its sender withdrew, or whose subscription was deleted.
-    is_withdrawn = is_among(periods["reason"], ["cancelled", "unsubscribed"])
+    is_withdrawn = is_among(periods["reason"], list(WITHDRAWALS))
     is_acked = is_among(outcome, ["acked"])
     is_dead = is_among(outcome, ["dead"])
     is_open = is_among(outcome, ["open"])
