@@ -562,7 +562,7 @@ class QueueMachine:
     def readable_from(self, queue: QueueId, partition: Partition) -> int:
         """The first readable offset. Lower ones are expired or truncated, even if still on disk."""
         found = self._state.partitions.get((queue, partition))
-        return 0 if found is None else max(found.floor, found.released)
+        return 0 if found is None else found.line.readable_from
 
     def knows_number(self, session: SessionId, number: int) -> bool:
         """Whether a reply is stored for this command number, which makes the request a retry."""

@@ -60,7 +60,7 @@ class DueTimes:
             return None
         # Under a limit the floor rises all the time, and the report on a deleted key would never end.
         has_limit = partition.config.retain_seconds_us or partition.config.retain_bytes
-        was_trimmed = partition.floor > due.floor and not has_limit
+        was_trimmed = partition.line.floor > due.floor and not has_limit
         return None if was_trimmed else due.since
 
     def note_deletion(self, partition: Partition) -> None:
@@ -77,7 +77,7 @@ class DueTimes:
             elif any(_keepers(self._group, partition)):
                 self._times[place] = None
             elif self.of(partition) is None:
-                self._times[place] = _Due(began_at, partition.floor)
+                self._times[place] = _Due(began_at, partition.line.floor)
 
 
 def add_deleted_data(row: ops.PartitionStatus, group: Group, partition: Partition) -> None:
@@ -119,8 +119,8 @@ def _reason(name: str, until: int | None = None) -> ops.DeletedData:
 
 def _deleted_end(partition: Partition) -> int:
     """Return the offset after the newest deleted message that is not truncated, or else 0."""
-    end = max(partition.floor, partition.removed.end)
-    return end if end > partition.released else 0
+    end = max(partition.line.floor, partition.line.removed.end)
+    return end if end > partition.line.released else 0
 
 
 def _keepers(group: Group, partition: Partition) -> Iterator[ops.DeletedData]:
@@ -130,10 +130,12 @@ def _keepers(group: Group, partition: Partition) -> Iterator[ops.DeletedData]:
         return
     # A full search could stall the leader, so only one step is taken. That covers most partitions.
     # Beyond it, only the messages that `delete_key` has left are examined.
-    leftovers = next_leftovers(partition, partition.needed_from, end)
+    leftovers = next_leftovers(partition, partition.line.needed_from, end)
     ranges = [(offset, offset + 1) for offset in leftovers.offsets]
     found_dead_letter = any(has_dead_letter(partition, start, stop) for start, stop in ranges)
-    ranges += islice(partition.deleted_in_use.covered(leftovers.stop, end), _EXAMINED_RANGES_MAX)
+    ranges += islice(
+        partition.line.deleted_in_use.covered(leftovers.stop, end), _EXAMINED_RANGES_MAX
+    )
     if found_dead_letter or has_dead_letter_of_deleted_key(partition):
         yield _reason("dead_letters")
     elif not all(partition.is_gone(start, stop) for start, stop in ranges):

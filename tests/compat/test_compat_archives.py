@@ -222,7 +222,9 @@ def partitions_by_name(node):
 def check_folded(node):
     partitions = partitions_by_name(node)
     for kind in compat_aged.KINDS:
-        assert len(partitions[f"aged-{kind}"].folded) == 2, "one range follows each dead letter"
+        assert len(partitions[f"aged-{kind}"].line.folded) == 2, (
+            "one range follows each dead letter"
+        )
 
 
 @pytest.mark.parametrize("commit", since(FIFTH))

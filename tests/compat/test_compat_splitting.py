@@ -202,7 +202,9 @@ def test_the_release_before_it_backs_up_singles_with_an_unfolded_state(
     with Cluster(fourth, "n1", groups=1) as world:
         world.use(fill)
         world.age("filler", {("n1", "jobs"): SPLIT_JOBS})
-        assert any(each.folded for each in world.group("n1", 1).machine._state.partitions.values())
+        assert any(
+            each.line.folded for each in world.group("n1", 1).machine._state.partitions.values()
+        )
         world.use(copy, world.site("restored"))
 
 

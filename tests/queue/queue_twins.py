@@ -393,7 +393,7 @@ class Twins:
 
     def retain(self):
         (queue, _), expires = self._where(), self.draw.random() < 0.4
-        offset = self._offset(queue) if expires else self.original.partition(queue).needed_from
+        offset = self._offset(queue) if expires else self.original.partition(queue).line.needed_from
 
         def request(site):
             machine, bounds = site.group.machine, (Bound(site.queues[queue], 0, offset),)
@@ -580,6 +580,6 @@ def _bodies(site, queue):
     return {
         offset: body
         for batch, stop in site.group.stored[partition.queue, 0, partition.arrival]
-        if stop > partition.needed_from
+        if stop > partition.line.needed_from
         for offset, body in enumerate(Batch(batch.data).bodies(), batch.base_offset)
     }

@@ -300,13 +300,15 @@ def check_standings(machine, stats):
 def check_retention(partition):
     """Bytes add up, outcomes are known of every message, and what is gone is not there."""
     finished = RangeSet()
-    for part in partition._finished_elsewhere(None, partition.needed_from, partition.next_offset):
+    for part in partition._finished_elsewhere(
+        None, partition.line.needed_from, partition.next_offset
+    ):
         finished.add(*part)
-    counted = list(finished.missing(partition.needed_from, partition.next_offset))
+    counted = list(finished.missing(partition.line.needed_from, partition.next_offset))
     assert partition.message_bytes == sum(partition.sizes.between(*part) for part in counted)
     assert partition.messages == sum(stop - start for start, stop in counted)
-    removed = partition.removed.covered(partition.keep_from, partition.next_offset)
-    assert partition.removed_bytes == sum(partition.sizes.between(*part) for part in removed)
+    removed = partition.line.removed.covered(partition.line.keep_from, partition.next_offset)
+    assert partition.line.removed_bytes == sum(partition.sizes.between(*part) for part in removed)
     for subscription in partition.subscriptions.values():
         remembered = {
             reason: gone.count_below(partition.next_offset)
@@ -314,7 +316,7 @@ def check_retention(partition):
         }
         for reason, count in subscription.discarded.items():
             assert count == remembered.get(reason, 0) + subscription.released.get(reason, 0)
-        below = max(0, partition.released - subscription.start)
+        below = max(0, partition.line.released - subscription.start)
         assert below + subscription.folded.count() == sum(subscription.released.values())
         assert subscription.released.get("settled", 0) <= subscription.settled
 

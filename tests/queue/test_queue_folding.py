@@ -94,7 +94,7 @@ def test_folding_changes_nothing_that_clients_see(seed):
         for start in range(end + 1):
             first = next((each for each in needed if each >= start), None)
             assert world.machine.first_needed(QUEUE, at, start, 1 << 60) == first
-    assert any(each.is_folded for each in world.machine.partitions_of(QUEUE))
+    assert any(each.line.is_folded for each in world.machine.partitions_of(QUEUE))
 
 
 def test_folding_takes_steps_that_a_restored_replica_continues(monkeypatch):
@@ -198,7 +198,7 @@ def test_a_passed_backlog_folds_once_it_is_drained(monkeypatch):
     client.ack(client.take(500))
     assert stay_idle(world, 120) == 1
     (partition,) = world.machine.partitions_of(QUEUE)
-    assert partition.folded.count() == 495
+    assert partition.line.folded.count() == 495
     assert partition.traits.size < 200
 
 

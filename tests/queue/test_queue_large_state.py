@@ -127,7 +127,7 @@ def large_machine(messages, level):
     for offset in range(0, messages, 2):
         subscription.finished.add(offset, offset + 1)
         subscription.note_discarded(offset, offset + 1, "purged")
-        partition.void.add(offset, offset + 1)
+        partition.line.annul(offset, offset + 1)
     for offset in range(0, messages, 100):
         ids = memoryview(Random(offset).randbytes(1_600))
         partition.dedup.publish(ids, offset, now=NOON, window=SECOND)

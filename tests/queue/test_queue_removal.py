@@ -345,7 +345,7 @@ def test_every_message_is_either_removed_or_delivered(options, subscriptions):
                 acked[delivery.subscription].update(offsets(*delivery.ranges))
             else:
                 client.nack(delivery, delay_us=choose.choice((0, 2 * SECOND)))
-        end, truncated_to = state_of(world).next_offset, state_of(world).released
+        end, truncated_to = state_of(world).next_offset, state_of(world).line.released
         chosen = {each for each in choose.sample(range(end), 2) if each >= truncated_to}
         assert delete(world, *chosen) == Removed(len(chosen - removed))
         removed |= chosen
@@ -380,17 +380,17 @@ def test_removed_bytes_are_not_retained_bytes(monkeypatch):
     for size in range(1, 7):
         world.publish(1, size=100 * size, keys=[b"a"])
     delete(world, 1, 2, 3)
-    assert state_of(world).retained_bytes == 101 + 501 + 601
+    assert state_of(world).line.retained_bytes == 101 + 501 + 601
     world.release_past()
     world.expire((0, 2))
     world.subscribe("later")
     delete(world, 4)
     world.release_past()
-    assert state_of(world).retained_bytes == 601
+    assert state_of(world).line.retained_bytes == 601
     for size in range(20):
         delete(world, world.publish(2, size=7 * size, keys=[b"a", b"b"]).base_offset)
     world.update(retain="until_settled")
-    assert state_of(world).retained_bytes == 0
+    assert state_of(world).line.retained_bytes == 0
 
 
 @pytest.mark.parametrize("options", [{}, {"ordering": "key"}], ids=str)
@@ -444,7 +444,7 @@ def test_many_cold_keys_do_not_keep_the_records_of_hot_ones_from_being_folded(op
         supersede(world, [(hot, hot + 1)])
         hot += 2
     partition = state_of(world)
-    assert list(partition.folded) == list(partition.removed)
+    assert list(partition.line.folded) == list(partition.line.removed)
     assert partition.subscriptions["default"].discarded_ranges == {}
     assert drain(Client(world)) == [*range(0, 100, 2), hot]
 
@@ -457,7 +457,7 @@ def test_removed_ranges_do_not_pile_up_below_the_floor_behind_a_dead_letter():
     delete(world, *range(2, 41, 2))
     world.release_past()
     world.expire((0, 39))
-    assert list(state_of(world).removed) == [(40, 41)]
+    assert list(state_of(world).line.removed) == [(40, 41)]
 
 
 # --- Forgetting ------------------------------------------------------------------------------------

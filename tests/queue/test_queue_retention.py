@@ -213,7 +213,7 @@ def test_a_checker_can_be_checked():
     header = world.machine.release_command(2, CHAIN, (Bound(QUEUE, partition=0, offset=4),))
     meta = Meta(3, 1, NOON, 0)
     assert world.machine.apply(meta, header, b"").reply == HistoryReleased(2, 4)
-    assert world.machine._state.partitions[QUEUE, 0].released == 4
+    assert world.machine._state.partitions[QUEUE, 0].line.released == 4
     assert not world.machine.is_settled(QUEUE, 0, 0, 1)
 
 

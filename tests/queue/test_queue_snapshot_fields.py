@@ -44,7 +44,7 @@ def owners(state):
     yield from state.sessions.values()
     yield from state.transits.values()
     for partition in state.partitions.values():
-        yield from (partition, partition.origins, partition.evicted)
+        yield from (partition, partition.line, partition.origins, partition.evicted)
         yield from partition.producers.values()
         yield from partition.subscriptions.values()
 

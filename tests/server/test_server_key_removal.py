@@ -61,7 +61,7 @@ def partition_of(world):
 
 def retained(world):
     partition = partition_of(world)
-    ranges = partition.removed.missing(partition.earliest, partition.next_offset)
+    ranges = partition.line.removed.missing(partition.line.earliest, partition.next_offset)
     return [offset for start, stop in ranges for offset in range(start, stop)]
 
 
@@ -459,7 +459,7 @@ def test_keep_last_survives_a_new_leader_and_a_damaged_index():
     async def begin(client):
         await client.create_queue("log", keep_last=2, **LOG)
         await client.send_many("log", [b""] * 600, keys=keys[:600])
-        await until_async(lambda: partition_of(world).removed, every=0.0005)
+        await until_async(lambda: partition_of(world).line.removed, every=0.0005)
 
     async def go_on(client):
         await examined(world)
@@ -571,7 +571,9 @@ def test_a_key_that_is_overwritten_while_its_read_waits_is_not_empty(world, monk
 
     def skip_when_overwritten(index, partition, key_hash, wanted):
         waiting.append(wanted)
-        return real_skip(index, partition, key_hash, wanted) if partition.removed else (0, False)
+        return (
+            real_skip(index, partition, key_hash, wanted) if partition.line.removed else (0, False)
+        )
 
     async def pause(_seconds):
         await real_sleep(0.01)

@@ -190,7 +190,7 @@ def test_duplicates_stay_marked_among_messages_that_are_removed_and_folded(world
             if 0 in world.stored():
                 await world.remove(gone)
                 await world.compact(client, gone)
-                assert world.leading("log")[1].folded
+                assert world.leading("log")[1].line.folded
             return await learn(*arguments)
 
         await client.create_queue("log", dedup_window=3_600, **LOG)

@@ -103,9 +103,9 @@ def test_a_folded_queue_keeps_its_order_by_timestamp_when_a_restore_shifts_it():
 
     with Sites() as sites:
         sites.run(fill, sites.east)
-        assert list(pass_all(sites.east).folded) == [(1, 3)]
+        assert list(pass_all(sites.east).line.folded) == [(1, 3)]
         restore_an_hour_later(sites)
-        assert list(hosted(sites.west)[1].folded) == [(1, 3)]
+        assert list(hosted(sites.west)[1].line.folded) == [(1, 3)]
         sites.run(use, sites.west)
 
 

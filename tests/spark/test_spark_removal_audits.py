@@ -101,7 +101,7 @@ def log_of(world, group):
 
 def wait_for_keep_last(world):
     log = log_of(world, group=2)
-    world.until(lambda: log.removed.count() == SENT - len(RETAINED), 60)
+    world.until(lambda: log.line.removed.count() == SENT - len(RETAINED), 60)
 
 
 def is_split(world):
@@ -261,7 +261,7 @@ def expired(tmp_path_factory):
         world.carry_out(back_up)
         world.carry_out(lambda client: client.trim("state", before=EVERY_THIRD[1]))
         log = log_of(world, group=1)
-        churn_until(lambda: log.released == EVERY_THIRD[1])
+        churn_until(lambda: log.line.released == EVERY_THIRD[1])
         assert stored_offsets(world, "state") == EVERY_THIRD
         save(world, root / "data")
         world.carry_out(back_up)
@@ -329,7 +329,7 @@ def test_a_move_that_forgets_a_removal_is_convicted(tmp_path):
     with World("n1", groups=2) as world:
         world.carry_out(fill, ledger=ledger)
         wait_for_keep_last(world)
-        with sending_state(lambda partition: partition.removed.take(DELETED, DELETED + 1)):
+        with sending_state(lambda partition: partition.line.removed.take(DELETED, DELETED + 1)):
             world.carry_out(lambda client: move(client, "state", group=1))
         world.run(1)
         save(world, tmp_path / "data")

@@ -110,10 +110,10 @@ def test_skipped_messages_evict_no_value_and_are_removed_with_their_keys(sites):
     async def scenario(east, west):
         await promote_beyond_cut(east, west, **INDEXED)
         await west.delete_key("orders", b"c")
-        assert list(partition_of(sites.west).removed) == [(4, 5), (6, 7)]
+        assert list(partition_of(sites.west).line.removed) == [(4, 5), (6, 7)]
         await west.update_queue("orders", keep_last=1)
         await until_async(lambda: partition_of(sites.west).examined_to == 7)
-        assert list(partition_of(sites.west).removed) == [(0, 1), (3, 7)]
+        assert list(partition_of(sites.west).line.removed) == [(0, 1), (3, 7)]
         assert await bodies(west) == [b"placed", b"paid"]
 
     sites.run(scenario)
@@ -432,7 +432,7 @@ def test_other_undeliverable_messages_of_a_moved_log_are_not_taken_for_skipped(s
         assert await bodies(west) == [b"expired", b"first", b"duplicate", b"cancelled"]
 
     sites.run(fill, sites.west)
-    assert list(partition_of(sites.west).void) == [(0, 1), (2, 4)]
+    assert list(partition_of(sites.west).line.void) == [(0, 1), (2, 4)]
 
 
 def test_an_empty_expired_message_of_a_moved_log_is_not_taken_for_skipped(sites):
@@ -513,7 +513,7 @@ def test_a_replica_of_a_log_with_a_gap_is_repaired(has_markers):
         await replace_subscriptions(west)
         committed = committed[:CUT] + await send(west, "orders", (b"a", b"a kept message"))
         await west.create_queue("filler", audit_retention=0)
-        while partition_of(sites.west).passed < 8:
+        while partition_of(sites.west).line.passed < 8:
             await west.send("filler", bytes(16_000))
             await west.ack(await west.receive("filler", wait=5))
             await asyncio.sleep(0.2)

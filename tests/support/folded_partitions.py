@@ -27,5 +27,5 @@ def pass_all(site, audit_from=None):
     ):
         group.propose(header, b"", lambda *_: None)
         site.run(1)
-    assert partition.passed == 4
+    assert partition.line.passed == 4
     return partition

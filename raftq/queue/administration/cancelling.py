@@ -56,7 +56,7 @@ def _discard(state: State, partition: Partition, start: int, stop: int) -> bool:
     for subscription in partition.subscriptions.values():
         for span in state.withdraw(partition, subscription, start, stop):
             partition.discard(subscription, span.start, span.stop, CANCELLED)
-            partition.annul(span.start, span.stop)
+            partition.line.annul(span.start, span.stop)
             has_discarded = True
     return has_discarded
 

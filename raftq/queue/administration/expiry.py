@@ -41,7 +41,7 @@ def end_messages(
             for span in state.withdraw(partition, subscription, start, stop):
                 effects += expire(partition, subscription, span, meta.log_time)
                 pieces += 1
-        partition.annul(start, stop)
+        partition.line.annul(start, stop)
     for part in ended if partition.config.is_sqs else ():
         pieces += _end_leases(state, meta, partition, part, effects) * DELIVERY_WORK
     partition.trim()

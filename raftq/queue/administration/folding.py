@@ -28,7 +28,7 @@ be frequent enough to raise the p99 of its senders."""
 
 
 def begin(state: State, partition: Partition, now: int, refold_from: int) -> None:
-    if partition.needed_from < _limit(partition, now):
+    if partition.line.needed_from < _limit(partition, now):
         state.touch(partition)
         partition.is_folding, partition.refold_from = True, refold_from
         state.watch_folding(partition)
@@ -36,23 +36,23 @@ def begin(state: State, partition: Partition, now: int, refold_from: int) -> Non
 
 def search(partition: Partition, start: int, now: int, most: int) -> tuple[int | None, int]:
     """Read about `most` records. Returns the first offset to fold, and where to go on (0 at the end)."""
-    start, limit = max(start, partition.needed_from), _limit(partition, now)
+    start, limit = partition.line.skip_unneeded(start), _limit(partition, now)
     if partition.is_folding or start >= limit:
         return None, 0
     stop = _reach(partition, start, limit, most)
     for low, high in partition.gone(start, stop):
-        if (first := partition.folded.first_missing(low)) < high:
+        if (first := partition.line.folded.first_missing(low)) < high:
             return first, first
         for known in partition.origins.annulled.values():
             first, _ = next(known.covered(low, high), (high, high))
-            if first < min(high, partition.audit_from):
+            if first < min(high, partition.line.audit_from):
                 return first, first
     return None, stop if stop < limit else 0
 
 
 def step(state: State, partition: Partition, now: int, most: int) -> int:
     """Do about `most` work, and return the work done."""
-    if partition.removed:
+    if partition.line.removed:
         _advance(state, partition, now, most // _REMOVAL_STEP_SHARE)
         return most  # Otherwise the same tick would take further steps.
     return _advance(state, partition, now, most)
@@ -61,10 +61,10 @@ def step(state: State, partition: Partition, now: int, most: int) -> int:
 def _advance(state: State, partition: Partition, now: int, most: int) -> int:
     state.touch(partition)
     limit, work = _limit(partition, now), 1
-    if (start := max(partition.fold_from, partition.needed_from)) < limit:
+    if (start := partition.line.skip_unneeded(partition.fold_from)) < limit:
         partition.fold_from = _reach(partition, start, limit, most)
         work += _fold(partition, start, partition.fold_from)
-    elif (start := max(partition.refold_from, partition.needed_from)) < limit:
+    elif (start := partition.line.skip_unneeded(partition.refold_from)) < limit:
         stop, before = _reach(partition, start, limit, most), _progress(partition)
         work += _fold(partition, start, stop)
         partition.refold_from = stop if stop < limit else 0
@@ -77,7 +77,7 @@ def _advance(state: State, partition: Partition, now: int, most: int) -> int:
 
 def fold_removed(partition: Partition, ranges: list[tuple[int, int]], now: int) -> None:
     """Rule 6, for ascending ranges. The caller has touched the partition."""
-    first = partition.needed_from
+    first = partition.line.needed_from
     limit = min(_limit(partition, now), partition.fold_from)
     gone = [
         part
@@ -90,7 +90,7 @@ def fold_removed(partition: Partition, ranges: list[tuple[int, int]], now: int) 
 
 
 def _progress(partition: Partition) -> list[int]:
-    return [each.count() for each in (partition.folded, *partition.origins.annulled.values())]
+    return [each.count() for each in (partition.line.folded, *partition.origins.annulled.values())]
 
 
 def _limit(partition: Partition, now: int) -> int:
@@ -98,16 +98,16 @@ def _limit(partition: Partition, now: int) -> int:
         each.is_joining or is_unsorted(each) for each in partition.subscriptions.values()
     ):
         return 0
-    if partition.removed:
-        return partition.held_from(partition.passed)
+    if partition.line.removed:
+        return partition.held_from(partition.line.passed)
     # Without removals, no message from `keep_from` on is gone.
-    return partition.held_from(min(partition.passed, partition.keep_from))
+    return partition.held_from(min(partition.line.passed, partition.line.keep_from))
 
 
 def _reach(partition: Partition, start: int, stop: int, most: int) -> int:
     """An end up to which the subscriptions together have about `most` records of each kind."""
     most = most // len(partition.subscriptions) or 1
-    records = [partition.folded, partition.void, partition.removed]
+    records = [partition.line.folded, *partition.line.undeliverable]
     records += partition.origins.annulled.values()
     for each in partition.subscriptions.values():
         stop = each.dead.reach(start, stop, most)
@@ -125,14 +125,17 @@ def _fold(partition: Partition, start: int, stop: int) -> int:
 def _fold_gone(partition: Partition, gone: Iterable[tuple[int, int]]) -> int:
     work, whole = 0, []
     for low, high in gone:
-        work += len(partition.void.take(low, high))
-        work += len(partition.deleted_in_use.take(low, high))
+        work += partition.line.drop_records(low, high)
         work += partition.origins.fold(
-            low, high, partition.subscriptions.values(), partition.audit_from, partition.removed
+            low,
+            high,
+            partition.subscriptions.values(),
+            partition.line.audit_from,
+            partition.line.removed,
         )
         work += sum([1 + each.fold(low, high) for each in partition.subscriptions.values()])
-        whole.append(partition.note_folded(low, high))
+        whole.append(partition.line.note_folded(low, high))
     folded = union(whole)
-    partition.fold_sizes(list(folded))
+    partition.line.fold_sizes(list(folded))
     partition.traits.fold(folded)
     return work

@@ -71,6 +71,7 @@ from raftq.queue.state import sweeps
 from raftq.queue.state.dead_letters import DeadSpan
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.group import DELETED_QUEUES, State
+from raftq.queue.state.offset_line import OffsetLine
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import EPOCH_MAX
 from raftq.queue.state.subscription import Subscription
@@ -149,8 +150,7 @@ def restart_partition(state: State, meta: Meta, command: RestartPartition) -> Re
     partition = Partition(queue, number, version, config)
     partition.sizes = MessageBytes(end=(first, 0))
     run(partition.traits.restore([each and (first, b"") for each in partition.traits.encoded()]))
-    partition.needed_from = partition.released = first
-    partition.log_start = first if config.is_log else None
+    partition.line = OffsetLine(partition.sizes, is_log=config.is_log)
     partition.epoch = command.generation * GENERATION_EPOCHS
     if transit is not None:
         state.remove_transit(transit)
@@ -261,7 +261,7 @@ def subscribe(state: State, meta: Meta, command: Subscribe) -> Result[Subscribed
         )
     if len(partition.subscriptions) >= MAX_SUBSCRIPTIONS:
         return Applied(InvalidArgument(f"a queue has at most {MAX_SUBSCRIPTIONS} subscriptions"))
-    first, next_offset = partition.earliest, partition.next_offset
+    first, next_offset = partition.line.earliest, partition.next_offset
     if start == EARLIEST:
         start = first
     elif start == LATEST:
@@ -303,7 +303,7 @@ def _can_join_in_steps(partition: Partition) -> bool:
 
     No such log has a removal. A partition with removals stays scattered, so a refusal there would be for good.
     """
-    if partition.removed:
+    if partition.line.removed:
         return True
     traits = partition.traits
     return not (partition.config.is_bounded or traits.keys or traits.times)
@@ -336,7 +336,7 @@ def still_joining(queue: int, name: str) -> Busy:
 
 def _is_too_scattered(partition: Partition, start: int) -> bool:
     finished = (each.finished for each in partition.subscriptions.values())
-    sets = (partition.scheduled.waiting, partition.void, partition.removed, *finished)
+    sets = (partition.scheduled.waiting, *partition.line.undeliverable, *finished)
     ranges = chain.from_iterable(each.covered(start, partition.next_offset) for each in sets)
     dead = (
         each.dead.ranges(start, partition.next_offset) for each in partition.subscriptions.values()
@@ -621,8 +621,8 @@ def revive_dead(partition: Partition, subscription: Subscription, dead: list[Dea
     for span in dead:
         partition.unfinish(subscription, span.start, span.stop)
         # A redriven message no longer expires.
-        for start, stop in list(partition.void.covered(span.start, span.stop)):
-            partition.void.remove(start, stop)
+        for start, stop in list(partition.line.void.covered(span.start, span.stop)):
+            partition.line.void.remove(start, stop)
         # Reset the failure count, but keep the delivery count and history.
         revived = Span(span.start, span.stop, span.delivery_count, 0, span.history)
         partition.revive(subscription, revived)

@@ -128,9 +128,9 @@ def describe_partition(found: Partition) -> PartitionStats:
         found.number,
         found.version,
         found.next_offset,
-        found.earliest,
-        found.needed_from,
-        found.released,
+        found.line.earliest,
+        found.line.needed_from,
+        found.line.released,
         found.messages,
         found.message_bytes,
         len(found.producers),
@@ -316,7 +316,7 @@ def _recorded_standings(
 def _implied_standings(
     partition: Partition, subscription: Subscription, start: int, stop: int
 ) -> Iterator[Standing]:
-    truncated_to = min(max(start, partition.released), stop)
+    truncated_to = min(partition.line.skip_truncated(start), stop)
     if start < truncated_to:
         yield Standing(start, truncated_to, RELEASED)
     start = truncated_to

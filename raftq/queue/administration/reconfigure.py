@@ -54,7 +54,7 @@ def backlog(partition: Partition, most: int) -> int:
 
 def _needed(partition: Partition, schedule: Schedule) -> Iterator[Entry]:
     """By offset. A schedule may still list many older messages."""
-    return schedule.overlapping(partition.needed_from, partition.next_offset)
+    return schedule.overlapping(partition.line.needed_from, partition.next_offset)
 
 
 def apply_to_backlog(
@@ -95,7 +95,7 @@ def _derive_arrivals(partition: Partition, old: QueueConfig, now: int) -> None:
                 for part in arrivals.waiting.missing(start, stop)
             ]
         )
-    unknown = arrivals.waiting.missing(partition.needed_from, partition.next_offset)
+    unknown = arrivals.waiting.missing(partition.line.needed_from, partition.next_offset)
     arrivals.add([(now, *part) for part in unknown])
 
 
@@ -141,7 +141,7 @@ def _change_delay(partition: Partition, old_delay: int, now: int) -> None:
         (arrival + delay, *part)
         for arrival, start, stop in recent
         if arrival + delay > now
-        for ready in scheduled.waiting.missing(max(start, partition.needed_from), stop)
+        for ready in scheduled.waiting.missing(partition.line.skip_unneeded(start), stop)
         for part in exempt.missing(*ready)
     ]
     scheduled.add(delayed)

@@ -98,12 +98,12 @@ def _not_yet_removed(
     partition: Partition, ranges: Iterable[tuple[int, int]]
 ) -> list[tuple[int, int]]:
     """The parts of a command's ranges that rule 3 leaves, disjoint and ascending."""
-    first = max(partition.floor, partition.released)
+    first = partition.line.readable_from
     parts: list[tuple[int, int]] = []
     for start, stop in sorted(ranges):
         start = max(start, first)
-        if partition.removed.overlaps(start, stop):
-            parts += partition.removed.missing(start, stop)
+        if partition.line.removed.overlaps(start, stop):
+            parts += partition.line.removed.missing(start, stop)
         elif start < stop:
             parts.append((start, stop))
         first = max(first, stop)

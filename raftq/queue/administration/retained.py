@@ -27,35 +27,35 @@ class RetainedMessages:
     def span(self) -> range:
         partition = self._partition
         stop = partition.examined_to if partition.config.keep_last else partition.next_offset
-        return range(partition.earliest, stop)
+        return range(partition.line.earliest, stop)
 
     @property
     def may_have_gaps(self) -> bool:
         partition = self._partition
-        all_retained_from = max(partition.removed.end, partition.keep_from)
-        return bool(partition.config.keep_last) or partition.earliest < all_retained_from
+        all_retained_from = max(partition.line.removed.end, partition.line.keep_from)
+        return bool(partition.config.keep_last) or partition.line.earliest < all_retained_from
 
     @property
     def unsplit_from(self) -> int:
         partition = self._partition
         # Batches are split only in kept files, but an import can bring their singles into the log.
-        return partition.next_offset if partition.arrival else partition.passed
+        return partition.next_offset if partition.arrival else partition.line.passed
 
     def first_from(self, start: int) -> int:
         partition = self._partition
-        return partition.first_needed(max(start, partition.earliest))
+        return partition.first_needed(max(start, partition.line.earliest))
 
     def ranges(self, start: int, stop: int) -> list[tuple[int, int]]:
         partition = self._partition
-        start = max(start, partition.earliest)
-        if start >= min(stop, partition.keep_from):
-            return list(partition.removed.missing(start, stop))
+        start = max(start, partition.line.earliest)
+        if start >= min(stop, partition.line.keep_from):
+            return list(partition.line.removed.missing(start, stop))
         # What was sent before the queue became a log is retained only until it is settled.
         unsettled = partition.gone(start, stop).missing(start, stop)
-        return [part for each in unsettled for part in partition.removed.missing(*each)]
+        return [part for each in unsettled for part in partition.line.removed.missing(*each)]
 
     def count(self, start: int, stop: int) -> int:
         partition = self._partition
-        if start < partition.keep_from:
+        if start < partition.line.keep_from:
             return sum(high - low for low, high in self.ranges(start, stop))
-        return stop - start - partition.removed.count_between(start, stop)
+        return stop - start - partition.line.removed.count_between(start, stop)

@@ -71,7 +71,7 @@ def kept(state: State) -> Iterator[Kept]:
 
 
 def expiring(state: State) -> Iterator[Kept]:
-    logs = [each for each in state.activity.active.values() if each.log_start is not None]
+    logs = [each for each in state.activity.active.values() if each.line.log_start is not None]
     return (
         _kept(each) for each in logs if each.config.retain_seconds_us or each.config.retain_bytes
     )
@@ -96,12 +96,15 @@ def _kept_in_transit(state: State, transit: Transit) -> Kept:
     needed_from = truncated_to
     splits_first = state.shared.has_had_erasure
     if (saved := _oldest_saved(state, (transit.queue, transit.number))) is not None:
-        needed_from, audit_us = saved.needed_from, saved.config.audit_retention_us
+        needed_from, audit_us = saved.line.needed_from, saved.config.audit_retention_us
         splits_first = splits_first or saved.is_opted_in
     elif transit.export is not None:
         # The fence has fixed the state, and its batches must not need more than that state says.
         splits_first = transit.export.partition.is_opted_in
-        truncated_to, end = transit.export.partition.released, transit.export.partition.next_offset
+        truncated_to, end = (
+            transit.export.partition.line.released,
+            transit.export.partition.next_offset,
+        )
         needed_from = truncated_to
     elif transit.phase == GONE:
         needed_from, end = OFFSET_MAX, transit.passed
@@ -143,8 +146,8 @@ def _first_stored(partition: Partition, start: int, lost_in_transit: RangeSet | 
     It need not have lost messages, nor skipped ones: a standby never gets what its primary has expired.
     """
     first = partition.first_needed(start)
-    absent = [each for each in (partition.lost, lost_in_transit, skipped(partition)) if each]
-    is_undeliverable = partition.void.overlaps(first, first + 1)
+    absent = [each for each in (partition.line.lost, lost_in_transit, skipped(partition)) if each]
+    is_undeliverable = partition.line.void.overlaps(first, first + 1)
     if partition.arrival and is_undeliverable:
         # It may be skipped without a marker. A repair would then wait for good for a batch that no replica has.
         maybe_skipped = itertools.islice(unexplained(partition, first), 1)
@@ -176,12 +179,12 @@ def _kept(partition: Partition) -> Kept:
     return Kept(
         partition.queue,
         partition.number,
-        Offset(partition.held_from(partition.needed_from)),
+        Offset(partition.held_from(partition.line.needed_from)),
         Micros(config.audit_retention_us),
         Micros(config.retain_seconds_us) or None,
         config.retained_bytes_share(partition.number) or None,
-        Offset(partition.released),
-        Offset(max(partition.passed, partition.released)),
+        Offset(partition.line.released),
+        Offset(max(partition.line.passed, partition.line.released)),
         Offset(partition.next_offset),
         partition.arrival,
         splits_first=partition.is_opted_in,
@@ -198,7 +201,7 @@ def settled(
     if partition is None:
         return [(start, stop)] if _is_gone(state, queue, number) else []
     gone = partition.gone(start, partition.held_from(stop))
-    for each in partition.lost.covered(start, stop):
+    for each in partition.line.lost.covered(start, stop):
         gone.include(*each)
     return list(gone)
 
@@ -243,7 +246,7 @@ def past_summary(
 def _range(state: State, bound: Bound) -> ReleasedRange:
     """For a dropped partition, only the bound is recorded."""
     partition = state.partitions.get((bound.queue, bound.partition))
-    before = partition.released if partition else 0
+    before = partition.line.released if partition else 0
     # A move may have copied batches that the source truncated before it was fenced.
     offset = Offset(max(bound.offset, before)) if partition and partition.arrival else bound.offset
     outcomes = _outcomes(partition, offset) if partition else ()
@@ -254,7 +257,7 @@ def _outcomes(partition: Partition, bound: int) -> tuple[OutcomeCount, ...]:
     return tuple(
         OutcomeCount(subscription.name, *found)
         for subscription in partition.subscriptions.values()
-        for found in subscription.outcomes(partition.released, bound)
+        for found in subscription.outcomes(partition.line.released, bound)
     )
 
 
@@ -329,9 +332,9 @@ def _pass(state: State, found: ReleasedRange, now: int) -> None:
         return
     partition = state.partitions[found[:2]]
     passed = max(found.offset, min(found.passed, partition.next_offset))
-    if passed > partition.passed or found.audit_from != partition.audit_from:
+    if passed > partition.line.passed or found.audit_from != partition.line.audit_from:
         state.touch(partition)
-        partition.passed, partition.audit_from = max(passed, partition.passed), found.audit_from
+        partition.line.note_passed(passed, found.audit_from)
     folding.begin(state, partition, now, partition.refold_from)
 
 
@@ -344,10 +347,10 @@ def _refused(state: State, found: ReleasedRange, *, passes: bool) -> InvalidArgu
     partition = state.partitions.get((queue, number))
     if partition is None:
         return None
-    needed_from = partition.held_from(partition.needed_from)
-    if not partition.released == before <= offset <= needed_from:
+    needed_from = partition.held_from(partition.line.needed_from)
+    if not partition.line.released == before <= offset <= needed_from:
         return InvalidArgument(
-            f"queue {queue}, partition {number} is truncated below offset {partition.released} and "
+            f"queue {queue}, partition {number} is truncated below offset {partition.line.released} and "
             f"needs those from {needed_from} on: {before} to {offset} cannot be truncated"
         )
     if outcomes != _outcomes(partition, offset):
@@ -371,13 +374,13 @@ def expire(state: State, meta: Meta, command: Expire) -> Result[LogsExpired]:
 
 def _expire(state: State, partition: Partition, bound: int, now: int) -> int:
     """Raise a log's floor to `bound`; return the number of messages discarded."""
-    if partition.log_start is None:
+    if partition.line.log_start is None:
         return 0
     floor = min(bound, partition.next_offset)
-    if floor <= partition.floor:
+    if floor <= partition.line.floor:
         return 0
     state.touch(partition)
-    partition.raise_floor(floor)
+    partition.line.raise_floor(floor)
     messages = 0
     for subscription in partition.subscriptions.values():
         stop = floor

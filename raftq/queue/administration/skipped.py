@@ -125,14 +125,14 @@ def may_lack_record(partition: Partition) -> bool:
 
 def _without_reason(partition: Partition, start: int) -> Iterator[tuple[int, int]]:
     """The retained, undeliverable messages from `start` on that neither a subscription nor the partition explains."""
-    if not partition.arrival or not partition.void:
+    if not partition.arrival or not partition.line.void:
         return
     undeliverable = (
         part
-        for unseen in _unseen_by_all(partition, max(start, partition.keep_from))
-        for part in partition.void.covered(*unseen)
+        for unseen in _unseen_by_all(partition, max(start, partition.line.keep_from))
+        for part in partition.line.void.covered(*unseen)
     )
-    explanations = (skipped(partition), partition.lost, *partition.origins.annulled.values())
+    explanations = (skipped(partition), partition.line.lost, *partition.origins.annulled.values())
     for candidate in islice(undeliverable, _VOID_RANGES_MAX):
         remaining = [candidate]
         for explained in explanations:

@@ -211,32 +211,33 @@ class _Step:
         self._effects += effects[:1]
 
     def _discard_below_floor(self) -> None:
-        self._progress.stop = self._partition.floor
+        self._progress.stop = self._partition.line.floor
         self._partition.discard_all(self._subscription, self._next_waiting(), RETENTION)
 
     def _join(self) -> None:
         """The backlog counts as settled before the subscription began, until this finds it still alive."""
         partition, subscription, progress = self._partition, self._subscription, self._progress
-        start, stop = max(progress.cursor, partition.earliest), progress.stop
+        start, stop = max(progress.cursor, partition.line.earliest), progress.stop
         others = partition.subscriptions.values()
         most = self._most // len(others) or 1
         for each in others:
             stop = each.dead.reach(start, stop, most)
         for ranges in (
             partition.scheduled.waiting,
-            partition.void,
-            partition.removed,
+            *partition.line.undeliverable,
             *(each.finished for each in others),
         ):
             stop, _ = next(islice(ranges.covered(start, stop), most, None), (stop, stop))
-        if partition.traits.size and partition.removed:
-            stop = _end_of_first(partition.removed.missing(start, stop), self._most, default=stop)
+        if partition.traits.size and partition.line.removed:
+            stop = _end_of_first(
+                partition.line.removed.missing(start, stop), self._most, default=stop
+            )
         elif partition.traits.size:
             levels = partition.traits.levels
             stop = min(stop, (levels.skip_folded(start, stop) if levels else start) + self._most)
         progress.cursor = stop
         kept = partition.gone(start, stop).missing(start, stop)
-        for low, high in [alive for part in kept for alive in partition.receivable(*part)]:
+        for low, high in [alive for part in kept for alive in partition.line.receivable(*part)]:
             subscription.forget_discarded(low, high, SETTLED_BEFORE)
             partition.reopen(subscription, low, high)
             partition.revive(subscription, Span(low, high, 0, 0, ()))

@@ -55,7 +55,7 @@ def _void_in_log(partition: Partition, start: int, stop: int) -> Iterator[tuple[
     subscriptions = partition.subscriptions.values()
     if not partition.config.is_log:
         return
-    for void in partition.void.covered(start, stop):
+    for void in partition.line.void.covered(start, stop):
         parts = [void]
         for each in subscriptions:
             parts = [left for part in parts for left in each.dead.missing(*part)]
@@ -104,8 +104,8 @@ def unsettled(partition: Partition, start: int, shared: Shared) -> dict[str, Any
         "ranges": ranges,
         "more": next(needed, None) is not None,
         "end": end,
-        "earliest": partition.earliest,
-        "discarded": list(islice(partition.void.covered(start, end), _PAGE_RANGES)),
+        "earliest": partition.line.earliest,
+        "discarded": list(islice(partition.line.void.covered(start, end), _PAGE_RANGES)),
         "cancelled": list(islice(cancelled, _PAGE_RANGES)),
         "repeated": list(islice(_recorded(partition, REPEATED, start), _PAGE_RANGES)),
         "recorded_from": _recorded_from(partition, level),
@@ -128,7 +128,7 @@ def _withdrawn(partition: Partition, start: int) -> dict[str, Any]:
 
 def _folded(partition: Partition, start: int) -> dict[str, Any]:
     stop = partition.origins.folded_below
-    ranges = list(islice(partition.folded.covered(start, stop), _PAGE_RANGES))
+    ranges = list(islice(partition.line.folded.covered(start, stop), _PAGE_RANGES))
     return {"folded": ranges, "folded_below": stop} if ranges else {}
 
 

@@ -25,7 +25,7 @@ _MARKER: Final = "raftq-skipped-settled"
 
 def withholding_command(partition: Partition, below: int) -> bytes | None:
     """Return the command that raises the marker to an offset, or None if that would change nothing."""
-    if below <= max(withheld_below(partition), partition.released):
+    if below <= max(withheld_below(partition), partition.line.released):
         return None
     return encode_set_cursor(
         SESSIONLESS, queue=partition.queue, partition=partition.number, cursor=_MARKER, offset=below
@@ -35,7 +35,7 @@ def withholding_command(partition: Partition, below: int) -> bytes | None:
 def can_withhold_expired(partition: Partition) -> bool:
     """False if the expired messages need a marker, and all cursors are taken."""
     has_room = _MARKER in partition.cursors or len(partition.cursors) < MAX_CURSORS
-    return has_room or withholding_command(partition, partition.floor) is None
+    return has_room or withholding_command(partition, partition.line.floor) is None
 
 
 def skip_withheld(partition: Partition, offset: int) -> Offset:

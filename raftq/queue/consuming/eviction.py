@@ -47,7 +47,7 @@ def _evictable(partition: Partition, start: int, in_flight: RangeSet) -> Iterato
     They ascend, may touch, and are found on demand.
     """
     subscriptions, end = partition.subscriptions.values(), partition.next_offset
-    start = max(start, partition.needed_from)
+    start = partition.line.skip_unneeded(start)
     if any(each.delayed_messages > _FEW_RETRIES or each.in_flight.stored for each in subscriptions):
         oldest = [each.ready_queue.oldest() for each in subscriptions]
         start = max(start, min([offset for offset in oldest if offset is not None], default=end))

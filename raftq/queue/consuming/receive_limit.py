@@ -132,12 +132,12 @@ def make_ready(
 
 def _revive(partition: Partition, subscription: Subscription, span: Span, now: int) -> None:
     """Unlike a redrive, this does not save a message that is removed, or whose retention has ended."""
-    start = min(max(span.start, partition.floor), span.stop)
+    start = partition.line.skip_trimmed(span.start, span.stop)
     if span.start < start:
         partition.discard(subscription, span.start, start, RETENTION)
     partition.discard_removed(subscription, start, span.stop)
-    for part in partition.removed.missing(start, span.stop):
-        for low, high in partition.void.covered(*part):
+    for part in partition.line.removed.missing(start, span.stop):
+        for low, high in partition.line.void.covered(*part):
             expire(partition, subscription, span._replace(start=low, stop=high), now)
-    for low, high in partition.receivable(start, span.stop):
+    for low, high in partition.line.receivable(start, span.stop):
         partition.revive(subscription, span._replace(start=low, stop=high))

@@ -514,22 +514,22 @@ def _still_deliverable(
 ) -> list[Span]:
     """Return the parts of a span that can be requeued; discard or dead-letter the rest."""
     start, stop = span.start, span.stop
-    if start < partition.floor:
-        start = min(stop, partition.floor)
+    if start < partition.line.floor:
+        start = min(stop, partition.line.floor)
         partition.discard(subscription, span.start, start, RETENTION)
         subscription.ready_queue.end(span.start, start)
     remaining: Iterable[tuple[int, int]] = ((start, stop),)
-    if partition.removed:
+    if partition.line.removed:
         for low, high in partition.discard_removed(subscription, start, stop):
             subscription.ready_queue.end(low, high)
-        remaining = partition.removed.missing(start, stop)
+        remaining = partition.line.removed.missing(start, stop)
     deliverable = []
     for part in remaining:
-        for low, high in partition.void.covered(*part):
+        for low, high in partition.line.void.covered(*part):
             expired = span._replace(start=low, stop=high)
             dead_lettered += expire(partition, subscription, expired, now)
             subscription.ready_queue.end(low, high)
-        for low, high in partition.void.missing(*part):
+        for low, high in partition.line.void.missing(*part):
             deliverable.append(span._replace(start=low, stop=high))
     return deliverable
 

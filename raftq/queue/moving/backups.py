@@ -59,7 +59,7 @@ def folded(parts: list[bytes], audit_from: int) -> RangeSet:
     """The settled messages of a captured state whose history has ended. Raises: RaftqError."""
     if not levels.KEPT_FILES.at(state_stream.needed_level(parts)):
         return RangeSet()
-    return union(finish(state_stream.decode(parts)).partition.folded.covered(0, audit_from))
+    return union(finish(state_stream.decode(parts)).partition.line.folded.covered(0, audit_from))
 
 
 def importable(

@@ -83,7 +83,7 @@ def _check(transit: Transit, partition: Partition) -> Steps:
         fits = partition.queue == transit.queue
     if not fits or partition.number != transit.number or partition.next_offset < transit.copied:
         raise Corrupted("the state belongs to another partition, or to another kind of queue")
-    for gaps in batches(transit.offsets.missing(partition.needed_from, partition.next_offset)):
+    for gaps in batches(transit.offsets.missing(partition.line.needed_from, partition.next_offset)):
         for start, stop in gaps:
             if not partition.may_lack(start, stop):
                 raise Corrupted(f"the copy lacks messages between offsets {start} and {stop - 1}")
@@ -125,7 +125,7 @@ def install(state: State, transit: Transit, now: int) -> tuple[Effect, ...]:
     keys = dict.fromkeys(filter(None, (*partition.lease_keys, export.lease_key)))
     partition.lease_keys = list(keys)[-_LEASE_KEYS_MAX:]
     partition.arrival, partition.last_move = transit.arrival, transit.move
-    partition.passed = transit.passed
+    partition.line.change_group(transit.passed)
     if transit.replaced:
         partition.configure(*transit.replaced, sealed=False)
         adapt(partition)

@@ -49,15 +49,15 @@ def discard(state: State, meta: Meta, partition: Partition, lost: RangeSet) -> N
     """Discard those of the messages that are still needed, after requeuing the partition's deliveries."""
     ranges = tuple(
         part
-        for each in lost.covered(partition.needed_from, partition.next_offset)
+        for each in lost.covered(partition.line.needed_from, partition.next_offset)
         for part in partition.gone(*each).missing(*each)
     )
     if not ranges:
         return
     state.touch(partition)
-    partition.is_folded, partition.lost = True, union((*partition.lost, *ranges))
+    partition.line.note_lost(ranges)
     for each in ranges:
-        partition.annul(*each)
+        partition.line.annul(*each)
     for subscription in partition.subscriptions.values():
         requeue_all(state, meta, partition, subscription)
         for each in ranges:

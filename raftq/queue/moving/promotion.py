@@ -60,8 +60,8 @@ def _install(
     partition = export.partition
     partition.holds.clear()  # They belong to mirrors of the primary.
     _skip_to(partition, standby.copied)
-    if state.shared.released[0] and partition.released < partition.needed_from:
-        partition.truncate_below(partition.needed_from)  # This log may be truncated further.
+    if state.shared.released[0] and partition.line.released < partition.line.needed_from:
+        partition.truncate_below(partition.line.needed_from)  # This log may be truncated further.
     state.put_transit(transit)
     effects = loading.install(state, transit, meta.log_time)
     if state.has(levels.KEPT_FILES):
@@ -82,7 +82,7 @@ def _skip_to(partition: Partition, stop: int) -> None:
     for column in (traits.keys, traits.levels, traits.times):
         if column is not None:
             column.append(repeat(0, stop - start))
-    partition.annul(start, stop)
+    partition.line.annul(start, stop)
     for subscription in partition.subscriptions.values():
         partition.discard(subscription, start, stop, FAILOVER)
     partition.trim()

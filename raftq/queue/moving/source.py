@@ -34,7 +34,7 @@ def fence(state: State, meta: Meta, command: Move) -> Result[MoveStep]:
         text = f"queue {command.queue} is forwarding dead letters; retry"
         return Applied(Busy(text, retry_after=RETRY_SOON_SECONDS))
     transit = Transit(*key, command.move, FENCED, partition.arrival)
-    transit.since, transit.passed = meta.log_time, partition.passed
+    transit.since, transit.passed = meta.log_time, partition.line.passed
     transit.export = detach(state, partition, command.origin, meta.log_time)
     state.put_transit(transit)
     return Applied(MoveStep(FENCED), (Fenced(*key),))
@@ -64,7 +64,8 @@ def detach(state: State, partition: Partition, origin: int, now: int) -> Export:
     is_last = len(state.queues[partition.queue]) == 1
     deleted = shared.deleted.get(partition.queue, {}) if is_last else {}
     state.remove_partition(partition)
-    partition.reset_passing()
+    partition.line.change_group(passed=0)
+    partition.reset_folding()
     moved, times = list(guests.values()), (now, shared.unfinished_tick)
     return Export(
         partition, moved, holders, shared.next_delivery, shared.lease_key, deleted, *times

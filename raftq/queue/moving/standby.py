@@ -73,10 +73,10 @@ def _note_committed(state: State, transit: Transit, standby: Standby, generation
     standby.committed = max(standby.committed, generation)
     if (current := standby.at(standby.committed)) is not None:
         del standby.saved[: standby.saved.index(current)]
-        transit.offsets.forget_below(current.partition.needed_from)
+        transit.offsets.forget_below(current.partition.line.needed_from)
         # Otherwise the gaps between imported batches would pile up behind an old message.
-        folded = current.partition.folded
-        for each in folded.covered(current.partition.needed_from, transit.copied):
+        folded = current.partition.line.folded
+        for each in folded.covered(current.partition.line.needed_from, transit.copied):
             transit.offsets.include(*each)
 
 
@@ -146,10 +146,10 @@ def _problem(transit: Transit, standby: Standby, new: Partition, *, compares: bo
         return "the state belongs to another partition, or to another kind of queue"
     if new.next_offset < transit.copied:
         return f"the state ends at offset {new.next_offset}, and the copy at {transit.copied}"
-    absent = list(transit.offsets.missing(new.needed_from, new.next_offset))
+    absent = list(transit.offsets.missing(new.line.needed_from, new.next_offset))
     if compares and standby.saved:
         old = standby.saved[0].partition
-        absent += old.gone(old.needed_from, old.next_offset)
+        absent += old.gone(old.line.needed_from, old.next_offset)
     for start, stop in absent:
         if not new.may_lack(start, stop):
             return f"the copy lacks messages between offsets {start} and {stop - 1}"

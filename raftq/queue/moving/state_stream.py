@@ -23,7 +23,6 @@ from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.transit import Export
-from raftq.queue.structures.ranges import union
 
 _MAGIC: Final = b"rqps"
 _LEVELS: Final = {1: levels.BASE.level, 2: levels.KEPT_FILES.level, 3: levels.REMOVAL.level}
@@ -71,7 +70,7 @@ def with_losses(stream: Iterator[bytes], lost: Iterable[tuple[int, int]]) -> Ite
     except StopIteration as end:
         export: Export = end.value
     partition = export.partition
-    partition.is_folded, partition.lost = True, union((*partition.lost, *lost))
+    partition.line.note_lost(lost)
     yield from encode(export)
 
 

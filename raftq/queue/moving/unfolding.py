@@ -41,10 +41,10 @@ def is_possible(partition: Partition) -> bool:
     Below that level, a copy has no versions of keys, and must have every message that a log retains.
     """
     return (
-        partition.is_folded
+        partition.line.is_folded
         and not partition.is_opted_in
         and not partition.config.index_keys
-        and all(partition.is_gone(start, stop) for start, stop in partition.lost)
+        and all(partition.is_gone(start, stop) for start, stop in partition.line.lost)
     )
 
 
@@ -58,8 +58,7 @@ def added_bytes(partition: Partition) -> int:
 def unfolded(partition: Partition) -> Partition:
     """A view that shares the partition's structures. It serves only to be encoded, before they change."""
     view = copy(partition)
-    view.is_folded = False
-    view.folded = view.lost = empties.RANGES
+    view.line = partition.line.unfolded()
     view.origins = copy(partition.origins)
     view.origins.folded_below = 0
     # Without this, the copy would report a folded message as acknowledged, even a cancelled one.

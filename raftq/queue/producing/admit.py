@@ -386,7 +386,7 @@ class QueueAdmission:
         if failed:
             return failed
         if config.max_messages or config.max_bytes:
-            if partition.removed and _may_crowd_out_joiner(batch, partition, tail, size):
+            if partition.line.removed and _may_crowd_out_joiner(batch, partition, tail, size):
                 return Busy(
                     f"queue {batch.queue}, partition {batch.partition} may need its room for the "
                     "backlog of a new subscription; retry",
@@ -577,7 +577,7 @@ def _window_full(batch: Header) -> Busy:
 
 def _too_many_spans(partition: Partition) -> QueueFull | None:
     """Publishes are refused, and never a nack: a worker could do nothing with that error."""
-    backlog = partition.sizes.end_offset - partition.needed_from
+    backlog = partition.sizes.end_offset - partition.line.needed_from
     if backlog < MAX_FAILED_SPANS and backlog < MAX_TIMED_SPANS:
         return None
     if partition.timed_spans >= MAX_TIMED_SPANS:
@@ -612,7 +612,7 @@ def _may_crowd_out_joiner(
     starts = [each.start for each in partition.subscriptions.values() if each.is_joining]
     if not starts:
         return False
-    messages, message_bytes = partition.may_count_again(max(min(starts), partition.earliest))
+    messages, message_bytes = partition.may_count_again(max(min(starts), partition.line.earliest))
     if tail is not None:
         messages += tail.messages
         message_bytes += tail.message_bytes

@@ -91,7 +91,7 @@ def apply_options(
             )
             repeated = tuple(sorted(({n: base + n for n in marked} | dict(repeated)).items()))
         for position, _ in repeated:
-            partition.annul(base + position, base + position + 1)
+            partition.line.annul(base + position, base + position + 1)
     effects: dict[Effect, None] = {}
     for subscription in partition.subscriptions.values():
         for position, _ in repeated:
@@ -101,7 +101,7 @@ def apply_options(
                 span = Span(start, stop, 0, 0, ())
                 effects[dead_letter(partition, subscription, span, LATE, "", now)] = None
         for part in stale:
-            partition.annul(*part)
+            partition.line.annul(*part)
             for start, stop in list(subscription.finished.missing(*part)):
                 span = Span(start, stop, 0, 0, ())
                 effects |= dict.fromkeys(expire(partition, subscription, span, now))

@@ -36,6 +36,7 @@ from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state import empties
 from raftq.queue.state.group import Item, Shared, State
+from raftq.queue.state.offset_line import OffsetLine
 from raftq.queue.state.origins import Origins
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import Evicted, Producer
@@ -86,6 +87,7 @@ DERIVED: Final[dict[type, set[str]]] = {
         "unevictable",
     },
     Subscription: {"available", "delayed_messages", "in_flight_messages", "slot"},
+    OffsetLine: {"_sizes"},
     Producer: set(),
     Evicted: set(),
     Origins: set(),
@@ -165,10 +167,10 @@ def _partition(partition: Partition, added: dict[str, extensions.SnapshotField])
         partition.number,
         partition.version,
         partition.config.to_map(),
-        partition.needed_from,
-        partition.log_start,
-        partition.floor,
-        partition.released,
+        partition.line.needed_from,
+        partition.line.log_start,
+        partition.line.floor,
+        partition.line.released,
         partition.messages,
         partition.message_bytes,
         partition.epoch,
@@ -177,7 +179,7 @@ def _partition(partition: Partition, added: dict[str, extensions.SnapshotField])
         partition.traits.encoded(),
         partition.scheduled.encoded(),
         partition.lifetimes.encoded(),
-        partition.void.chunks(),
+        partition.line.void.chunks(),
         partition.dedup.encoded(),
         list(partition.cursors.items()),
         partition.producers.encoded(),
@@ -394,15 +396,16 @@ def _read_partition(values: Any) -> Generator[None, None, Partition]:
     if not shares:
         yield from partition.scheduled.restore(*scheduled)
         yield from partition.lifetimes.restore(*lifetimes)
-        yield from partition.void.restore(*void)
+        partition.line.void = RangeSet()
+        yield from partition.line.void.restore(*void)
         yield from partition.dedup.restore(dedup)
     partition.cursors = dict(cursors)
     for encoded in subscriptions:
         partition.add((yield from _read_subscription(partition, encoded)))
-    partition.needed_from = needed_from
-    partition.log_start = log_start
-    partition.floor = floor
-    partition.released = released
+    partition.line.needed_from = needed_from
+    partition.line.log_start = log_start
+    partition.line.floor = floor
+    partition.line.released = released
     partition.messages = messages
     partition.message_bytes = message_bytes
     partition.epoch = epoch

@@ -44,6 +44,14 @@ def _ranges(name: str) -> SnapshotField:
     return SnapshotField(lambda owner: (found := getattr(owner, name)) and found.chunks(), restore)
 
 
+def _of(part: str, field: SnapshotField) -> SnapshotField:
+    """A field of the owner's attribute `part`."""
+    return SnapshotField(
+        lambda owner: field.encode(getattr(owner, part)),
+        lambda owner, value: field.restore(getattr(owner, part), value),
+    )
+
+
 SHARED: Final[dict[str, SnapshotField]] = {
     "deleted": SnapshotField(
         lambda shared: [[queue, list(counts.items())] for queue, counts in shared.deleted.items()],
@@ -83,13 +91,13 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
     ),
     "arrival": attribute("arrival"),
     "fair": attribute("is_fair"),
-    "is_folded": attribute("is_folded"),
-    "folded": _ranges("folded"),
-    "lost": _ranges("lost"),
+    "is_folded": _of("line", attribute("is_folded")),
+    "folded": _of("line", _ranges("folded")),
+    "lost": _of("line", _ranges("lost")),
     "is_opted_in": attribute("is_opted_in"),
-    "removed": _ranges("removed"),
-    "removed_bytes": attribute("removed_bytes"),
-    "deleted_in_use": _ranges("deleted_in_use"),
+    "removed": _of("line", _ranges("removed")),
+    "removed_bytes": _of("line", attribute("removed_bytes")),
+    "deleted_in_use": _of("line", _ranges("deleted_in_use")),
     "examined_to": attribute("examined_to"),
     "last_move": attribute("last_move"),
     "lease_keys": attribute("lease_keys", default=[]),
@@ -106,8 +114,11 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
 }
 
 PARTITION: Final = EXPORTED_PARTITION | {
-    name: attribute(name)
-    for name in ("passed", "audit_from", "is_folding", "fold_from", "refold_from")
+    "passed": _of("line", attribute("passed")),
+    "audit_from": _of("line", attribute("audit_from")),
+    "is_folding": attribute("is_folding"),
+    "fold_from": attribute("fold_from"),
+    "refold_from": attribute("refold_from"),
 }
 """The added fields refer to one group's log, so they stay there."""
 

@@ -12,7 +12,7 @@ Due times and expiry times apply to all subscriptions. A message's key, priority
 the queue's ordering uses it.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import count
 from typing import Final
 
@@ -35,6 +35,7 @@ from raftq.queue.state import empties
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.key_versions import KeyVersions
 from raftq.queue.state.laggards import Laggards
+from raftq.queue.state.offset_line import OffsetLine
 from raftq.queue.state.origins import NO_ORIGINS, Origins
 from raftq.queue.state.producers import Evicted, Producers
 from raftq.queue.state.subscription import Subscription
@@ -58,22 +59,17 @@ class Partition:
     __slots__ = (
         "arrival",
         "arrivals",
-        "audit_from",
         "available",
         "config",
         "cursors",
         "dedup",
-        "deleted_in_use",
         "digest",
         "epoch",
         "evicted",
         "examined_to",
-        "floor",
         "fold_from",
-        "folded",
         "holds",
         "is_fair",
-        "is_folded",
         "is_folding",
         "is_opted_in",
         "is_plain",
@@ -84,21 +80,15 @@ class Partition:
         "lease_keys",
         "lifetimes",
         "limits",
-        "log_start",
-        "lost",
+        "line",
         "message_bytes",
         "messages",
         "missing_target",
-        "needed_from",
         "number",
         "origins",
-        "passed",
         "producers",
         "queue",
         "refold_from",
-        "released",
-        "removed",
-        "removed_bytes",
         "retention_us",
         "saved",
         "scheduled",
@@ -110,7 +100,6 @@ class Partition:
         "unevictable",
         "version",
         "versions",
-        "void",
     )
 
     def __init__(
@@ -136,9 +125,10 @@ class Partition:
         self.limits = limits_of(config, number)
         self.sealed = False
         """The queue is being deleted: publishes are rejected until a new configuration unseals it."""
-        self._init_retention(config)
+        self.reset_folding()
         self._init_removal(config)
         self.sizes = MessageBytes()
+        self.line = OffsetLine(self.sizes, is_log=config.is_log)
         self.messages = 0
         """Messages that count against max_messages."""
         self.message_bytes = 0
@@ -162,11 +152,6 @@ class Partition:
         """The messages in `arrivals` expire at this age; 0 is never."""
         self.missing_target = ""
         """The name of a dead-letter queue that does not exist."""
-        self.void = empties.RANGES if shares else RangeSet()
-        """Expired, cancelled and duplicate messages from `needed_from` on, which must not be delivered.
-
-        A message that expires in flight is ended when it is requeued.
-        """
         self.unevictable = empties.RANGES if shares and not self.skips_retries else RangeSet()
         """Some of the messages that wait for a retry or no longer count, which overflow can skip; derived, without a `touch`."""
         self.dedup = empties.DEDUP if shares else DedupIndex()
@@ -193,31 +178,9 @@ class Partition:
         """Its frames in the last snapshot, if they are few bytes; empty after a change."""
         self.journal: list[Change] | None = None
 
-    def _init_retention(self, config: QueueConfig) -> None:
-        self.needed_from = 0
-        self.log_start = 0 if config.is_log else None
-        """The offset at which retain="log" took effect; None if the partition is not a log."""
-        self.floor = 0
-        """Retention has expired the messages below this offset. It never falls while the partition is a log."""
-        self.released = 0
-        """The truncation point. Of the messages below this offset, only the totals of their outcomes remain."""
-        self.is_folded = False
-        """Whether records of it were ever folded, or messages lost. Its state then needs `levels.KEPT_FILES`."""
-        self.lost = empties.RANGES
-        """The messages that a forced recovery has given up. In a log they are absent although not `gone`."""
-        self.folded = empties.RANGES
-        """The messages without records, until they are truncated; see `administration.folding`."""
-        self.reset_passing()
-
     def _init_removal(self, config: QueueConfig) -> None:
         self.is_opted_in = config.removes_keys
         """Whether it has ever used removal, forgetting or erasure. Its state then needs `levels.REMOVAL`."""
-        self.removed = empties.RANGES
-        """The messages that `keep_last` or `delete_key` has removed; see `administration.removal`."""
-        self.removed_bytes = 0
-        """The size of the removed messages from `keep_from` on."""
-        self.deleted_in_use = empties.RANGES
-        """The messages that were in flight or dead when `delete_key` removed them. A requeue needs the reason."""
         self.examined_to = 0
         """`keep_last` has been applied to the key of every message below this offset."""
         self.strongest_codec = CODECS[config.compression if self.version <= 1 else "zstd"]
@@ -227,12 +190,8 @@ class Partition:
         field, and only a leader's proposals may depend on it.
         """
 
-    def reset_passing(self) -> None:
+    def reset_folding(self) -> None:
         """These fields refer to one group's log, so an export does not have them."""
-        self.passed = 0
-        """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
-        self.audit_from = 0
-        """The passed messages below this offset are beyond the audit retention."""
         self.is_folding = False
         self.fold_from = 0
         self.refold_from = 0
@@ -241,7 +200,7 @@ class Partition:
     def unshare(self) -> None:
         """Replace the structures of `empties` with its own, also in its subscriptions."""
         if self.dedup is empties.DEDUP:
-            self.lifetimes, self.arrivals, self.void = Schedule(), Schedule(), RangeSet()
+            self.lifetimes, self.arrivals = Schedule(), Schedule()
             self.dedup, self.origins, self.evicted = DedupIndex(), Origins(), Evicted()
         if self.scheduled is empties.SCHEDULE:
             self.scheduled = Schedule()
@@ -254,7 +213,7 @@ class Partition:
     def can_rest(self) -> bool:
         """Whether the log holds no message of it, so that periodic work has no reason to visit it."""
         return (
-            self.released == self.next_offset
+            self.line.released == self.next_offset
             and not self.arrival
             and not any(
                 len(each.in_flight) or each.dead.shipment for each in self.subscriptions.values()
@@ -296,29 +255,11 @@ class Partition:
     @property
     def needs_level_5(self) -> bool:
         """Whether only a group with `levels.KEPT_FILES` and `levels.KEY_INDEX` can import it."""
-        return self.is_folded or self.config.index_keys
+        return self.line.is_folded or self.config.index_keys
 
     @property
     def next_offset(self) -> int:
         return self.sizes.end_offset
-
-    @property
-    def keep_from(self) -> int:
-        """From this offset on messages stay readable when they are finished."""
-        return self.next_offset if self.log_start is None else max(self.log_start, self.floor)
-
-    @property
-    def retained_bytes(self) -> int:
-        """The size of the messages that a log retains."""
-        first = max(self.keep_from, self.needed_from)
-        if first >= self.next_offset:
-            return 0
-        return self.sizes.between(first, self.next_offset) - self.removed_bytes
-
-    @property
-    def earliest(self) -> int:
-        """The lowest offset at which a new subscription can start."""
-        return max(self.floor, self.needed_from)
 
     @property
     def delivery_limit(self) -> int:
@@ -380,50 +321,29 @@ class Partition:
         self.sealed = sealed
         if config.is_sqs:
             self.retention_us = config.message_ttl_us
-        if config.is_log and self.log_start is None:
-            # Settled messages may already be removed, so the retained history starts here.
-            self.log_start = self.next_offset
-        elif not config.is_log and self.log_start is not None:
-            self.log_start = None
-            self.floor = 0
-            self.removed_bytes = 0
+        if config.is_log and self.line.log_start is None:
+            self.line.begin_log()
+        elif not config.is_log and self.line.log_start is not None:
+            self.line.end_log()
             self.trim()
-
-    def raise_floor(self, floor: int) -> None:
-        """Expire a log's messages below `floor`. The caller discards those that wait."""
-        self.removed_bytes -= self._removed_bytes_in(0, floor)
-        self.floor = floor
-        # Behind an old dead letter nothing is truncated, so these records would otherwise pile up.
-        self.removed.forget_below(min(floor, self.audit_from))
 
     def note_removed(self, start: int, stop: int, reason: str) -> None:
         """Record a range that was not removed before. No subscription has any of it waiting."""
         self.is_opted_in = True
-        if not self.removed:
-            self.removed = RangeSet()  # An empty set may be the shared one.
-        self.removed.add(start, stop)
-        first_retained = max(start, self.keep_from)
-        if first_retained < stop:
-            self.removed_bytes += self.sizes.between(first_retained, stop)
+        self.line.note_removed(start, stop)
         if reason == KEY_DELETED and not self.is_gone(start, stop):
-            if not self.deleted_in_use:
-                self.deleted_in_use = RangeSet()
             for part in self.gone(start, stop).missing(start, stop):
-                self.deleted_in_use.include(*part)
-
-    def _removed_bytes_in(self, start: int, stop: int) -> int:
-        """The share of [start, stop) in `removed_bytes`."""
-        return self.sizes.total(self.removed.covered(max(start, self.keep_from), stop))
+                self.line.note_deleted_in_use(*part)
 
     def discard_removed(
         self, subscription: Subscription, start: int, stop: int
     ) -> list[tuple[int, int]]:
         """Discard the removed messages in a range that is returning to the subscription; return their ranges."""
-        ranges = list(self.removed.covered(start, stop))
+        ranges = list(self.line.removed.covered(start, stop))
         for removed in ranges:
-            for part in self.deleted_in_use.covered(*removed):
+            for part in self.line.deleted_in_use.covered(*removed):
                 self.discard(subscription, *part, KEY_DELETED)
-            for part in self.deleted_in_use.missing(*removed):
+            for part in self.line.deleted_in_use.missing(*removed):
                 self.discard(subscription, *part, SUPERSEDED)
         return ranges
 
@@ -471,20 +391,9 @@ class Partition:
             return False
         finished = self._finished_elsewhere(None, *dense)
         before = sum(self.sizes.between(*part) for part in finished)
-        self.removed_bytes -= self._removed_bytes_in(*dense)
-        self.sizes.thin(*dense)
-        self.removed_bytes += self._removed_bytes_in(*dense)
+        self.line.thin_sizes(*dense)
         self.message_bytes += before - sum(self.sizes.between(*part) for part in finished)
         return True
-
-    def fold_sizes(self, ranges: list[tuple[int, int]]) -> None:
-        """Drop the size marks inside these folded ranges, which ascend."""
-        # Only positions inside the ranges change. That matters if the floor has risen into one.
-        first = self.keep_from
-        stop = self.removed.first_missing(first)
-        self.removed_bytes -= self._removed_bytes_in(first, stop)
-        self.sizes.fold(ranges)
-        self.removed_bytes += self._removed_bytes_in(first, stop)
 
     def _counted_from(self) -> int:
         """The lowest offset that may still count against the limits."""
@@ -495,10 +404,10 @@ class Partition:
 
     def gone(self, start: int, stop: int) -> RangeSet:
         """The parts of [start, stop) whose bodies are no longer needed and may have been removed."""
-        keep_from = self.keep_from
+        keep_from = self.line.keep_from
         parts = self._finished_elsewhere(None, start, min(stop, keep_from))
-        if self.removed:
-            removed = list(self.removed.covered(max(start, keep_from), stop))
+        if self.line.removed:
+            removed = list(self.line.removed.covered(max(start, keep_from), stop))
             for other in self.subscriptions.values():
                 # Removed messages are nearly always finished, and this test is the faster way to tell.
                 first_unfinished = other.finished.first_missing
@@ -518,32 +427,28 @@ class Partition:
 
     def is_gone(self, start: int, stop: int) -> bool:
         """Whether `gone` covers the whole range. Once true, it stays true."""
-        if stop <= self.needed_from:
+        if stop <= self.line.needed_from:
             return True
         for subscription in self.subscriptions.values():
             if not subscription.is_done(start, stop):
                 return False
-        return stop <= self._first_retained(start)
-
-    def _first_retained(self, start: int) -> int:
-        """The lowest offset from `start` on whose message stays readable when it is finished."""
-        return self.removed.first_missing(max(start, self.keep_from))
+        return stop <= self.line.first_retained(start)
 
     def may_lack(self, start: int, stop: int) -> bool:
         """Whether a copy is complete without the bodies in this range."""
         return self.is_gone(start, stop) or all(
-            self.is_gone(*each) for each in self.lost.missing(start, stop)
+            self.is_gone(*each) for each in self.line.lost.missing(start, stop)
         )
 
     def held_from(self, limit: int) -> int:
         """The first offset that a hold keeps, or `limit` if that is lower."""
         lowest = min((offset for offset, _ in self.holds.values()), default=limit)
-        return min(max(lowest, self.floor, self.released), limit)
+        return min(max(lowest, self.line.readable_from), limit)
 
     def first_needed(self, start: int) -> int:
         """The lowest offset from `start` on that is not `gone`."""
-        start = max(start, self.needed_from)
-        first = self._first_retained(start)
+        start = self.line.skip_unneeded(start)
+        first = self.line.first_retained(start)
         for each in self.subscriptions.values():
             first = min(first, each.finished.first_missing(max(start, each.start)))
             if each.dead.messages and start < first:
@@ -555,11 +460,6 @@ class Partition:
         scheduled = self.scheduled.waiting.count()
         return any(each.scheduled_messages == scheduled for each in self.subscriptions.values())
 
-    def receivable(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
-        """The parts of [start, stop) that a new subscription may receive, if they are not `gone`."""
-        for part in self.void.missing(start, stop):
-            yield from self.removed.missing(*part)
-
     def would_count(self, start: int) -> tuple[int, int]:
         """The messages and bytes that would count again if a subscription started at `start`."""
         gone = self.gone(start, self.next_offset)
@@ -567,7 +467,7 @@ class Partition:
             alive
             for low, high in self._finished_elsewhere(None, start, self.next_offset)
             for part in gone.missing(low, high)
-            for alive in self.receivable(*part)
+            for alive in self.line.receivable(*part)
         ]
         messages = sum(high - low for low, high in again)
         return messages, sum(self.sizes.between(low, high) for low, high in again)
@@ -577,20 +477,11 @@ class Partition:
 
         It is too low only by the messages that still count although they are removed or expired.
         """
-        messages, message_bytes = self._unremoved_from(start)
-        all_messages, all_bytes = self._unremoved_from(self.earliest)
+        messages, message_bytes = self.line.unremoved_from(start)
+        all_messages, all_bytes = self.line.unremoved_from(self.line.earliest)
         uncounted_messages = max(all_messages - self.messages, 0)
         uncounted_bytes = max(all_bytes - self.message_bytes, 0)
         return min(messages, uncounted_messages), min(message_bytes, uncounted_bytes)
-
-    def _unremoved_from(self, start: int) -> tuple[int, int]:
-        """The number of messages from `start` on that are not removed, and a bound on their size."""
-        end = self.next_offset
-        removed = self.removed.count() - self.removed.count_below(start)
-        size = self.sizes.between(start, end)
-        if start <= self.keep_from:
-            return end - start - removed, size - self.removed_bytes
-        return end - start - removed, min(size, self.retained_bytes)
 
     def begin(self, subscription: Subscription, *, sorts_later: bool) -> None:
         """Add a new subscription, and enqueue the existing messages that it can still receive.
@@ -616,7 +507,7 @@ class Partition:
         for start, stop in self.gone(first, self.next_offset):
             finished.add(start, stop)
             subscription.note_discarded(start, stop, SETTLED_BEFORE)
-        for ended in self.void, self.removed:
+        for ended in self.line.undeliverable:
             for part in list(finished.missing(first, self.next_offset)):
                 for start, stop in ended.covered(*part):
                     finished.add(start, stop)
@@ -744,11 +635,6 @@ class Partition:
                     for low, high in each.delayed.ranges(*part):
                         self.note_unevictable(max(low, part[0]), min(high, part[1]))
 
-    def annul(self, start: int, stop: int) -> None:
-        """Prevent these messages from being delivered, even to a later subscription."""
-        for part in list(self.void.missing(start, stop)):
-            self.void.add(*part)
-
     def discard(self, subscription: Subscription, start: int, stop: int, reason: str) -> None:
         """Finish messages without settling them."""
         subscription.note_discarded(start, stop, reason)
@@ -803,33 +689,17 @@ class Partition:
         else:
             needed = [subscription.lowest_needed() for subscription in self.subscriptions.values()]
             lowest = min(needed) if needed else self.next_offset
-        if self.log_start is not None:
-            lowest = min(lowest, self.keep_from)
-        if lowest > self.needed_from:
-            self.needed_from = lowest
-            self.sizes.forget_below(lowest)
-            self.traits.forget_below(lowest)
-            self.void.forget_below(lowest)
+        if self.line.raise_needed_from(lowest):
+            self.traits.forget_below(self.line.needed_from)
             if self.unevictable:
-                self.unevictable.forget_below(lowest)
+                self.unevictable.forget_below(self.line.needed_from)
 
     def truncate_below(self, bound: int) -> None:
         """Truncate the messages below `bound`, none of which may be needed."""
         for subscription in self.subscriptions.values():
-            subscription.note_truncated(self.released, bound)
+            subscription.note_truncated(self.line.released, bound)
         self.origins.forget_below(bound)
-        self.folded.forget_below(bound)
-        self.lost.forget_below(bound)
-        self.removed.forget_below(bound)
-        self.deleted_in_use.forget_below(bound)
-        self.released = bound
-
-    def note_folded(self, start: int, stop: int) -> tuple[int, int]:
-        """Returns the whole folded range that these messages are now part of, from `needed_from` on."""
-        self.is_folded, self.folded = True, self.folded or RangeSet()
-        self.folded.include(start, stop)
-        start, stop = self.folded.range_of(start)
-        return max(start, self.needed_from), stop
+        self.line.truncate_below(bound)
 
     def _count(self, start: int, stop: int) -> None:
         self.messages += stop - start

@@ -55,7 +55,7 @@ class _Recount:
 
     def advance(self, partition: Partition, room: int) -> int:
         """Work until the count is up to date or `room` is used up, and return what is left of it."""
-        state = (self.size.retained.span, partition.removed.count())
+        state = (self.size.retained.span, partition.line.removed.count())
         while room > 0 and (self._steps is not None or state != self._counted_state):
             if self._steps is None:
                 self._counted_state = state
@@ -73,7 +73,7 @@ class _Recount:
 
     def bound(self, partition: Partition) -> int:
         """The last count, and all that was sent since."""
-        start = max(self._counted_to, partition.earliest)
+        start = max(self._counted_to, partition.line.earliest)
         end = partition.next_offset
         return self._message_bytes + (partition.sizes.between(start, end) if start < end else 0)
 
@@ -134,7 +134,7 @@ class _GroupMeter:
         size = 0
         for each in partitions:
             is_recounted = row.creator in self._recounted_users and each.config.is_log
-            if is_recounted and each.removed:
+            if is_recounted and each.line.removed:
                 known = before.recounts.get(each.number) if before else None
                 recounts[each.number] = self._advance_recount(each, known)
             size += _size(each, before.dead if before else {}, dead, recounts.get(each.number))
@@ -172,7 +172,7 @@ def _size(
                 found = (count, sum(sizes.between(each.start, each.stop) for each in spans))
             dead[partition.number, name] = found
             dead_bytes += found[1]
-    size = max(partition.message_bytes + dead_bytes, partition.retained_bytes)
+    size = max(partition.message_bytes + dead_bytes, partition.line.retained_bytes)
     return size if recount is None else min(size, recount.bound(partition) + dead_bytes)
 
 

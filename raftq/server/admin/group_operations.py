@@ -187,7 +187,7 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
     for partition in hosted(call.machine, fields["queue"], fields["partitions"]):
         if not can_withhold_expired(partition):
             reply["cannot_withhold"] = True
-        if has_room and partition.removed and partition.config.is_log:
+        if has_room and partition.line.removed and partition.config.is_log:
             name = call.context.metadata.name_of(partition.queue) or ""
             for cursor, lag in cursor_lags(partition, name).items():
                 reply.setdefault("lags", []).append((partition.number, cursor, lag))

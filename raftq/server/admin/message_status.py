@@ -89,7 +89,7 @@ async def _holds_batch(call: ServerCall, fields: ops.FindBatch) -> ops.BatchPres
     start = fields["base_offset"]
     count = min(fields.get("count") or 1, MAX_BATCH_MESSAGES)
     # The log may be truncated inside the batch, which is then still kept for its later messages.
-    offsets = range(max(start, partition.released), min(start + count, partition.next_offset))
+    offsets = range(partition.line.skip_truncated(start), min(start + count, partition.next_offset))
     batches = _stored_batches(call, partition, offsets)
     first = next(batches, None)
     if first is None:

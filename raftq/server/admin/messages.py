@@ -55,7 +55,7 @@ async def _trim(call: ServerCall, fields: ops.Trim) -> ops.Empty:
     check_in_service(call.context.metadata, call.group, call.partition[0])
     expected = [] if fields["force"] else await _expected_cursors(call, name)
     # An EXPIRE that a move overtakes does nothing, so the result is checked.
-    while (log := _hosted_log(call, name)).floor < before:
+    while (log := _hosted_log(call, name)).line.floor < before:
         if before > log.next_offset:
             raise OffsetOutOfRange(
                 f"cannot trim {where} before {before}: its next offset is {log.next_offset}"
@@ -95,7 +95,7 @@ def _hosted_log(call: ServerCall, name: str) -> Partition:
     queue, number = call.partition
     for partition in call.machine.partitions_of(queue):
         if partition.number == number:
-            if partition.log_start is None:
+            if partition.line.log_start is None:
                 raise InvalidArgument(f"only a log can be trimmed, and {name!r} lacks retain='log'")
             return partition
     raise call.machine.unavailable(queue, number) or Busy(f"{name!r} is not ready; retry")

@@ -55,10 +55,10 @@ async def _removed_offsets(call: ServerCall, fields: ops.GetRemoved) -> ops.Remo
     partition = open_partition(call.machine, *call.partition)
     # The offsets below the first readable one are one gap, whatever became of each.
     first = call.machine.readable_from(*call.partition)
-    overlaps = partition.removed.covered(max(fields["start"], first), fields["stop"])
+    overlaps = partition.line.removed.covered(max(fields["start"], first), fields["stop"])
     ranges = []
     for member, _ in islice(overlaps, PAGE_REMOVED_RANGES):
-        start, stop = partition.removed.range_of(member)
+        start, stop = partition.line.removed.range_of(member)
         ranges.append((max(start, first), stop))
     following, _ = next(overlaps, (None, None))
     return {"ranges": encode_ranges(ranges), "next": following, "end": partition.next_offset}

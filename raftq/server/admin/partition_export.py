@@ -96,7 +96,7 @@ class PartitionExport:
         command = move_command(call, fields, is_source=True)
         group, export = call.group, _fenced(call.group, fields)
         partition = export.partition if export else _live(group, fields)
-        start = max(fields["start"], partition.released)
+        start = partition.line.skip_truncated(fields["start"])
         end = partition.next_offset
         # While the partition is fenced, clients wait for the copy.
         if start < end and export is None:

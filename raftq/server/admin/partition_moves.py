@@ -135,7 +135,7 @@ def _progress(group: Group, row: PartitionMove, offsets: list[int]) -> tuple[int
         if (transit := machine_of(group).transit(part.queue, part.partition)) and transit.export:
             partition, is_fenced = transit.export.partition, True
         if partition is not None:
-            size, first = stored_bytes(partition), partition.released
+            size, first = stored_bytes(partition), partition.line.released
             total += size
             copied += size * max(offset - first, 0) // max(partition.next_offset - first, 1)
     return min(copied, total), total, is_fenced

@@ -58,7 +58,7 @@ class _Captured:
     ) -> None:
         captures.add(partition, now, level=level)
         self.partition = partition
-        self.released, self.end = partition.released, partition.next_offset
+        self.released, self.end = partition.line.released, partition.next_offset
         self._reader = StateReader(excusing_gaps(group, partition, captures.stream(partition)))
         self._last: tuple[bytes, bool] = (b"", False)
 
@@ -210,7 +210,7 @@ class BackupCuts:
                 cut.captured[key] = _Captured(group, cut.states, partition, now, level)
         producers = [found[at].producers.get(number) for at, number in fields["producers"]]
         return {
-            "bounds": [(each.released, each.next_offset) for each in found],
+            "bounds": [(each.line.released, each.next_offset) for each in found],
             "sequences": [each.next_sequence if each else 0 for each in producers],
             "revisions": revisions,
             "log_time": now,
@@ -234,7 +234,7 @@ class BackupCuts:
         group, partition = call.group, _live(call, fields["queue"], fields["partition"])
         if fields.get("level") is None:
             _refuse_opted_in(call, [partition])
-        truncated_to, end = partition.released, partition.next_offset
+        truncated_to, end = partition.line.released, partition.next_offset
         if fields["cut"]:
             captured = _captured(self._find(group, fields), fields)
             if captured.partition is not partition:
@@ -266,7 +266,7 @@ class BackupCuts:
             "released": truncated_to,
             "end": end,
             "term": group.raft.term,
-            "audit_from": partition.audit_from,
+            "audit_from": partition.line.audit_from,
         }
         if partition.is_opted_in:
             reply["level"] = levels.REMOVAL.level

@@ -48,7 +48,7 @@ def postpone_folding(call: ServerCall, partitions: Iterable[Partition], standby_
     for each in partitions:
         known = each.cursors.get(UNFOLDED_UNTIL, 0)
         fits = known or len(each.cursors) < MAX_CURSORS
-        if known < until - _RENEWAL_MICROS and fits and not each.is_folded:
+        if known < until - _RENEWAL_MICROS and fits and not each.line.is_folded:
             header = encode_set_cursor(
                 SESSIONLESS,
                 queue=each.queue,

@@ -356,7 +356,9 @@ class Reconciler:
     def _withhold_expired(self, group: Group, work: Configure | Seal) -> None:
         """Keep a log's expired messages from readers when it becomes a queue. They may have a deleted key."""
         partition = machine_of(group).partition_state(work.queue, work.partition)
-        if partition is not None and (header := withholding_command(partition, partition.floor)):
+        if partition is not None and (
+            header := withholding_command(partition, partition.line.floor)
+        ):
             self._propose(group, ("withhold", work.queue, work.partition), header, lambda _: None)
 
     def _activate_rule(self, group: Group, rule: levels.Rule) -> None:

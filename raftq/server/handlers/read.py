@@ -154,7 +154,7 @@ class ReadHandler:
             raise QueueNotFound(f"partition {read.partition} is not open in its group yet")
         end = Offset(partition.next_offset)
         first = first_readable(group, partition)
-        removed = partition.removed
+        removed = partition.line.removed
         found: Sequence[StoredBatch] = ()
         ranges: list[tuple[int, int]] | None = [] if removed else None
         if read.offset < end:
@@ -187,7 +187,7 @@ def first_readable(group: Group, partition: PartitionState) -> Offset:
     end = partition.next_offset
     held = group.log.first_offset(partition.queue, partition.number)
     first = end if held is None else min(skip_withheld(partition, held), end)
-    first = before_removed(partition.removed, first)
+    first = before_removed(partition.line.removed, first)
     return Offset(max(first, machine_of(group).readable_from(partition.queue, partition.number)))
 
 
@@ -222,7 +222,7 @@ def offset_at(
     if found is not None and found < first:
         return offset, False
     # Removed messages may be newer than the time, but no reader misses them.
-    preceding_end = Offset(before_removed(state.removed, offset))
+    preceding_end = Offset(before_removed(state.line.removed, offset))
     if not preceding_end:
         return offset, True
     return offset, _follows_older(group, queue, partition, preceding_end, since.entry)

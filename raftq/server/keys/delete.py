@@ -54,7 +54,7 @@ class DeleteKeyOperation:
         before = min(fields["before"], partition.next_offset)
         start = fields.get("start")
         if start is None:  # Rule 1.
-            return {"before": before, "removed": 0, "next": min(partition.released, before)}
+            return {"before": before, "removed": 0, "next": min(partition.line.released, before)}
         try:
             plan = self.planner.begin(call.group, partition, is_request=True)
             return await self._delete_page(call, plan, fields, range(start, before))
@@ -109,7 +109,7 @@ class _KeySearch:
                 if self.now() > deadline:
                     return Scanned(offsets, start, compacted_below)
                 yield
-            start = partition.removed.first_missing(max(start, partition.floor, partition.released))
+            start = partition.line.removed.first_missing(max(start, partition.line.readable_from))
             settled_from = lookup.first_settled(start, stop)
             if start < settled_from:
                 step = yield from self._in_index(start, settled_from, deadline)

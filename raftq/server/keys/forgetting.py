@@ -46,7 +46,7 @@ def find_forgettable(lookup: KeyLookup, after_hash: int) -> Search[Forgettable]:
             if offset not in hidden:
                 candidates.pop(key_hash, None)
 
-    earliest = partition.earliest
+    earliest = partition.line.earliest
     uncertain = {key_hash for key_hash, version in candidates.items() if version >= earliest}
     yield from lookup.visit_rows(uncertain, max(candidates.values(), default=0), spare)
     return Forgettable(versions=list(candidates.items()), last_hash=last_hash)

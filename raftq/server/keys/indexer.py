@@ -121,12 +121,12 @@ class ReplicaIndexes:
         if index is None:
             index = KeyIndex(self._files, key, ())
             self._indexes[key] = index
-        index.retain_from(partition.earliest)
+        index.retain_from(partition.line.earliest)
         if key in self._unverified:
             # Rule 2. A log loses only its end, so a run that matches vouches for the earlier ones.
             while index.runs and not self._matches_log(partition, index.runs[-1]):
                 index.drop_from(index.runs[-1].start)
-                index.retain_from(partition.earliest)
+                index.retain_from(partition.line.earliest)
             self._unverified.discard(key)
         return index
 
@@ -156,7 +156,10 @@ class ReplicaIndexes:
             # A merge drops the rows of messages that are gone: those below the earliest offset, the
             # *folded* ones above it, which are settled and of which only totals are left, and the removed.
             is_merging = index.merge_step(
-                partition.earliest, partition.folded, partition.removed, reserve_bytes
+                partition.line.earliest,
+                partition.line.folded,
+                partition.line.removed,
+                reserve_bytes,
             )
         except DamagedRun as damage:
             rebuild(index, damage)

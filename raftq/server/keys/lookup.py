@@ -77,18 +77,22 @@ class KeyLookup:
             return offsets
         start = offsets[0]
         stop = offsets[-1] + 1
-        is_all_in_log = start >= max(partition.keep_from, partition.earliest)
-        if is_all_in_log and not partition.lost and not partition.removed.overlaps(start, stop):
+        is_all_in_log = start >= max(partition.line.keep_from, partition.line.earliest)
+        if (
+            is_all_in_log
+            and not partition.line.lost
+            and not partition.line.removed.overlaps(start, stop)
+        ):
             return offsets
         return list(filter(self.retention_test(), offsets))
 
     def retention_test(self) -> Callable[[int], bool]:
         """Return a function that tells whether an offset is retained. It is valid during this step."""
         partition = self.partition
-        earliest = partition.earliest
-        overlaps_removed = partition.removed.overlaps
+        earliest = partition.line.earliest
+        overlaps_removed = partition.line.removed.overlaps
         # From this offset on only a removal can have ended a message, which spares the slower test.
-        logged_from = partition.next_offset if partition.lost else partition.keep_from
+        logged_from = partition.next_offset if partition.line.lost else partition.line.keep_from
 
         def is_retained(offset: int) -> bool:
             if offset < earliest or overlaps_removed(offset, offset + 1):
@@ -100,10 +104,10 @@ class KeyLookup:
     def skip_unretained(self, offset: int) -> int:
         """Pass over unretained offsets from `offset` on. It may stop early, so the result need not be retained."""
         partition = self.partition
-        offset = max(offset, partition.earliest)
-        if offset < partition.keep_from:
+        offset = max(offset, partition.line.earliest)
+        if offset < partition.line.keep_from:
             offset = partition.first_needed(offset)
-        return partition.lost.first_missing(partition.removed.first_missing(offset))
+        return partition.line.lost.first_missing(partition.line.removed.first_missing(offset))
 
     def hidden_among(self, offsets: Sequence[int]) -> set[int]:
         """Return those of the ascending, retained offsets that `read_key` leaves out: duplicates and skipped ones."""
@@ -114,9 +118,9 @@ class KeyLookup:
         start = offsets[0]
         stop = offsets[-1] + 1
         # A duplicate is `void`, and that set is much faster to search than the records of duplicates.
-        if self.skipped.overlaps(start, stop) or partition.void.overlaps(start, stop):
+        if self.skipped.overlaps(start, stop) or partition.line.void.overlaps(start, stop):
             for offset in offsets:
-                is_void = partition.void.overlaps(offset, offset + 1)
+                is_void = partition.line.void.overlaps(offset, offset + 1)
                 is_skipped = self.skipped.overlaps(offset, offset + 1)
                 if is_skipped or (is_void and is_duplicate(partition, offset)):
                     hidden.add(offset)
@@ -156,7 +160,7 @@ class KeyLookup:
 
         They come in no order. A row may come again if a merge replaces its run during the search.
         """
-        start = self.partition.earliest
+        start = self.partition.line.earliest
         while hashes and start < stop:
             index = yield from self.index_up_to(stop)
             search = index.search(hashes, start, stop)
@@ -177,13 +181,13 @@ class KeyLookup:
     def first_settled(self, start: int, stop: int) -> int:
         """Return the first offset in [start, stop) that may be settled and outside a log, or else `stop`."""
         for subscription in self.partition.subscriptions.values():
-            if start >= max(subscription.start, self.partition.needed_from):
+            if start >= self.partition.line.skip_unneeded(subscription.start):
                 start, _ = next(subscription.finished.covered(start, stop), (stop, stop))
-        return start if start < self.partition.keep_from else stop
+        return start if start < self.partition.line.keep_from else stop
 
     def scan(self, key: bytes, key_hash: int, start: int, stop: int) -> Scanned:
         """Search the first stored batches in [start, stop) for a key, without the index."""
-        removed = self.partition.removed
+        removed = self.partition.line.removed
         batches = self.indexes.batches(self.partition, start, stop)
         if not batches:
             return Scanned([], stop, self._end_of_compacted(start, stop))
@@ -211,7 +215,7 @@ class KeyLookup:
         """Return the offset after the last one in a gap that another replica could serve, or 0."""
         partition = self.partition
         ranges = [(start, stop)]
-        for unserved in partition.removed, partition.lost, self.skipped:
+        for unserved in partition.line.removed, partition.line.lost, self.skipped:
             ranges = [part for low, high in ranges for part in unserved.missing(low, high)]
         for low, high in ranges:
             if not partition.is_gone(low, high):  # Rule 2.

@@ -98,7 +98,9 @@ class ReadKeyOperation:
         limit = min(fields["limit"], PAGE_MESSAGES)
         if not limit:  # The version alone needs no index.
             version = _version(partition, fields)
-            return ops.KeyPage(version=version, first=partition.earliest, batches=[], last=None)
+            return ops.KeyPage(
+                version=version, first=partition.line.earliest, batches=[], last=None
+            )
         try:
             extent = await self._wait_for_index(call, partition, fields)
             return self._page(call, partition, fields, extent, limit)
@@ -123,7 +125,7 @@ class ReadKeyOperation:
         version = _version(partition, fields)
         first = 0
         while True:
-            first = max(first, partition.earliest)
+            first = max(first, partition.line.earliest)
             if partition.is_opted_in:
                 version = _version(partition, fields)  # Rule 5.
                 if version is None:  # It may have been forgotten since the client's last page.
@@ -165,7 +167,7 @@ class ReadKeyOperation:
         index = indexes.advance(partition, wanted.stop)
         reverse = fields["reverse"]
         rows = index.offsets(fields["key_hash"], wanted.start, wanted.stop, reverse=reverse)
-        removed = partition.removed
+        removed = partition.line.removed
         offsets = []
         for examined, offset in enumerate(rows, 1):
             if not removed or not removed.overlaps(offset, offset + 1):  # Rule 6.
@@ -198,7 +200,7 @@ def _skip_removed(
     """Pass over the hash's first removed rows, and return the offset reached and whether the search has ended."""
     rows = index.offsets(key_hash, offsets.start, offsets.stop, reverse=False)
     for examined, offset in enumerate(rows, 1):
-        following = partition.removed.first_missing(offset)
+        following = partition.line.removed.first_missing(offset)
         if following == offset:
             return offset, True
         if examined == _REMOVED_ROWS:
@@ -235,7 +237,7 @@ def _fill_page(
     # Above the earliest offset, messages can be missing for two reasons: a forced recovery has accepted
     # their loss, or they are settled and below `keep_from`, the offset from which a log retains settled
     # messages. `may_lack` tests both, and is not asked about each offset if neither is possible.
-    if partition.lost or partition.keep_from > partition.earliest:
+    if partition.line.lost or partition.line.keep_from > partition.line.earliest:
         offsets = [offset for offset in offsets if not partition.may_lack(offset, offset + 1)]
     position = 0
     read_bytes = 0

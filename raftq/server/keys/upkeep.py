@@ -76,13 +76,13 @@ class _Leadership:
 
 def _losses(partition: Partition) -> _Losses | None:
     """Return None if the partition can also lose a message by an ack, which leaves no cheap trace."""
-    if partition.earliest < partition.keep_from:
+    if partition.line.earliest < partition.line.keep_from:
         return None
     return _Losses(
         arrival=partition.arrival,
-        earliest=partition.earliest,
+        earliest=partition.line.earliest,
         removed=removed_messages(partition),
-        lost=partition.lost.count(),
+        lost=partition.line.lost.count(),
     )
 
 

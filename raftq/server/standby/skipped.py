@@ -123,7 +123,9 @@ def _commands(partition: Partition, unmarked: list[tuple[int, int]]) -> list[byt
         encode_set_cursor, SESSIONLESS, queue=partition.queue, partition=partition.number
     )
     # A marker is no longer needed once the log is truncated past its offsets. The newest stay anyway.
-    truncated = [(start, stop) for start, stop in markers(partition) if stop <= partition.released]
+    truncated = [
+        (start, stop) for start, stop in markers(partition) if stop <= partition.line.released
+    ]
     outdated = truncated[:-_OLD_MARKERS]
     deletions = [encode(cursor=marker(start, stop), offset=None) for start, stop in outdated]
     # At the highest offset, no released node takes a marker for a reader that lags.

@@ -11,11 +11,11 @@ from raftq.wire.cursors import cursor_lag, is_marker
 
 
 def log_status(partition: Partition, queue: str) -> ops.LogStatus:
-    first, end = partition.earliest, partition.next_offset
+    first, end = partition.line.earliest, partition.next_offset
     stored_bytes = partition.sizes.between(first, end) if first < end else 0
     lowest_cursor = min(_reader_cursors(partition, queue).values(), default=None)
     return {
-        "retained_bytes": stored_bytes - partition.removed_bytes,
+        "retained_bytes": stored_bytes - partition.line.removed_bytes,
         "cursor_lag": None if lowest_cursor is None else _lag(partition, lowest_cursor),
         "default_is_unused": _default_is_unused(partition),
     }
@@ -23,14 +23,16 @@ def log_status(partition: Partition, queue: str) -> ops.LogStatus:
 
 def removed_messages(partition: Partition) -> int:
     """The number of offsets from the earliest on whose messages `keep_last` or `delete_key` has removed."""
-    return partition.removed.count() - partition.removed.count_below(partition.earliest)
+    return partition.line.removed.count() - partition.line.removed.count_below(
+        partition.line.earliest
+    )
 
 
 def unexamined(partition: Partition) -> int:
     """Return the number of offsets to which `keep_last` has yet to be applied."""
     if not partition.config.keep_last:
         return 0
-    return partition.next_offset - max(partition.examined_to, partition.earliest)
+    return partition.next_offset - max(partition.examined_to, partition.line.earliest)
 
 
 def cursor_lags(partition: Partition, queue: str) -> dict[str, int]:
@@ -49,8 +51,8 @@ def _reader_cursors(partition: Partition, queue: str) -> dict[str, int]:
 
 def _lag(partition: Partition, offset: int) -> int:
     """The number of messages that a reader gets from `offset` on, which excludes the removed ones."""
-    offsets = cursor_lag(offset, first=partition.earliest, end=partition.next_offset)
-    removed = partition.removed
+    offsets = cursor_lag(offset, first=partition.line.earliest, end=partition.next_offset)
+    removed = partition.line.removed
     if not (offsets and removed):
         return offsets
     return offsets - removed.count() + removed.count_below(partition.next_offset - offsets)
@@ -65,7 +67,11 @@ def needing(partition: Partition, queue: str, before: int, expected: Iterable[st
     positions = [("cursor", name, offset) for name, offset in cursors.items()]
     positions += [("cursor", name, 0) for name in expected if name not in partition.cursors]
     positions += [
-        ("subscription", name, each.finished.first_missing(max(each.start, partition.earliest)))
+        (
+            "subscription",
+            name,
+            each.finished.first_missing(max(each.start, partition.line.earliest)),
+        )
         for name, each in partition.subscriptions.items()
         if name != DEFAULT_SUBSCRIPTION or not _default_is_unused(partition, may_scan=True)
     ]
@@ -73,7 +79,7 @@ def needing(partition: Partition, queue: str, before: int, expected: Iterable[st
     return [
         f"{kind} {name!r} is at offset {offset}"
         for kind, name, offset in positions
-        if max(offset, partition.floor, partition.released) < before
+        if max(offset, partition.line.readable_from) < before
     ]
 
 
@@ -88,7 +94,7 @@ def _default_is_unused(partition: Partition, *, may_scan: bool = False) -> bool:
         return False
     ready = found.ready_queue
     if type(ready) is FifoQueue:
-        if not (ready.waiting and partition.removed):
+        if not (ready.waiting and partition.line.removed):
             return not ready.waiting
         # A removal splits the new messages into spans, which wait among those that were tried.
         if not may_scan:

@@ -38,8 +38,10 @@ def stored_bytes(partition: PartitionState) -> int:
     """About what a move copies. Settled messages that are still retained count at the average size."""
     sizes, end = partition.sizes, partition.next_offset
     count = end % GENERATION_OFFSETS or 1
-    settled = min(partition.needed_from - partition.released, count)
-    needed = sizes.between(partition.needed_from, end) if partition.needed_from < end else 0
+    settled = min(partition.line.needed_from - partition.line.released, count)
+    needed = (
+        sizes.between(partition.line.needed_from, end) if partition.line.needed_from < end else 0
+    )
     return needed + sizes.end_position * settled // count
 
 

@@ -142,7 +142,7 @@ def sample_queue(
         if partition.config.is_log:
             log = log_status(partition, queue_name)
             total.log_partitions += 1
-            total.retained_messages += partition.next_offset - partition.earliest
+            total.retained_messages += partition.next_offset - partition.line.earliest
             total.retained_messages -= removed_messages(partition)
             total.retained_bytes += log["retained_bytes"]
             total.cursor_lag += log["cursor_lag"] or 0

@@ -44,7 +44,7 @@ def _has_figures(partitions: Iterable[Partition]) -> bool:
     for partition in partitions:
         if partition.message_bytes or partition.arrival or partition.config.paused:
             return True
-        if partition.config.is_log and partition.earliest < partition.next_offset:
+        if partition.config.is_log and partition.line.earliest < partition.next_offset:
             return True
         for each in partition.subscriptions.values():
             if each.unfinished or each.dead.messages or each.discarded:

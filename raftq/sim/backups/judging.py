@@ -150,7 +150,11 @@ class Judge:
         queue = self._history.queues[name]
         return [
             Event(
-                COMPACTION, partition.number, partition.passed, queue.config, self._sites.loop.now
+                COMPACTION,
+                partition.number,
+                partition.line.passed,
+                queue.config,
+                self._sites.loop.now,
             )
             for group in dict.fromkeys(queue.groups)
             for replica in self._sites.primary.replicas(group).values()

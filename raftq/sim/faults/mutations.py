@@ -366,14 +366,14 @@ def _page_with_deleted(
     extent: Any,
     limit: int,
 ) -> object:
-    removed = partition.removed
+    removed = partition.line.removed
     if not partition.config.keep_last:
-        partition.removed = RangeSet()
-        extent = extent._replace(first=partition.earliest)
+        partition.line.removed = RangeSet()
+        extent = extent._replace(first=partition.line.earliest)
     try:
         return page(operation, call, partition, fields, extent, limit)
     finally:
-        partition.removed = removed
+        partition.line.removed = removed
 
 
 async def _without_catch_up(find_end: Function, partition: PartitionReader[Any]) -> None:

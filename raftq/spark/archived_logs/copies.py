@@ -233,7 +233,7 @@ def _arrivals_in(part: Part) -> Iterator[Partition]:
 
 
 def _removed_and_not_archived(partition: Partition, choice: Choice) -> list[tuple[int, int]]:
-    absent = list(partition.removed)
+    absent = list(partition.line.removed)
     for series, offsets in choice.offsets.items():
         if series.queue == partition.queue and series.partition == partition.number:
             absent = [part for start, stop in absent for part in offsets.missing(start, stop)]

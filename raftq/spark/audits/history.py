@@ -437,7 +437,7 @@ def _bounds(
     ends: dict[tuple[int, int], int] = {}
     for queue_id, number in dict.fromkeys(own):
         state = state_of(machine, queue_id, number)
-        end = EVERYTHING if state is None else state.released
+        end = EVERYTHING if state is None else state.line.released
         kept = None if machine.passing is None else machine.kept_of(queue_id, number)
         if kept is not None:
             end = max(end, kept.passed)
@@ -467,5 +467,5 @@ def _unkept(machine: QueueMachine, members: list[Planned]) -> Iterator[LostRange
                 yield LostRange(key.queue, key.partition, start, stop)
     for kept in machine.kept():
         if (state := state_of(machine, kept.queue, kept.partition)) is not None:
-            for start, stop in state.lost:
+            for start, stop in state.line.lost:
                 yield LostRange(kept.queue, kept.partition, start, stop)

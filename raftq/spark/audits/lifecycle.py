@@ -397,8 +397,8 @@ def _deliverable_from(machine: QueueMachine) -> dict[tuple[int, int], int]:
     firsts: dict[tuple[int, int], int] = dict.fromkeys(machine.transits, 0)
     for queue in {queue for queue, _, _ in machine.partitions()}:
         for partition in machine.partitions_of(queue):
-            if partition.needed_from < partition.next_offset:
-                firsts[queue, partition.number] = partition.needed_from
+            if partition.line.needed_from < partition.next_offset:
+                firsts[queue, partition.number] = partition.line.needed_from
     return firsts
 
 

@@ -160,9 +160,9 @@ def _needs(partition: Partition) -> Needs:
     # A standby never gets what its primary has expired, so skipped offsets may have no batch. If an
     # older node has lost their record, they are among the undeliverable ones that nothing explains.
     maybe_skipped = (*skipped(partition), *unexplained(partition, 0), *without_size(partition))
-    without_batch = union((*partition.lost, *maybe_skipped))
+    without_batch = union((*partition.line.lost, *maybe_skipped))
     offsets: list[tuple[int, int]] = []
-    for start, stop in without_batch.missing(partition.needed_from, partition.next_offset):
+    for start, stop in without_batch.missing(partition.line.needed_from, partition.next_offset):
         offsets += partition.gone(start, stop).missing(start, stop)
     key = MoveKey(move=partition.last_move, queue=partition.queue, partition=partition.number)
     return Needs(key=key, arrival=partition.arrival, offsets=offsets)

@@ -44,7 +44,7 @@ class DescribedState(NamedTuple):
 
 def describe(group: int, partition: Partition, shift: int) -> DescribedState:
     """`shift` is what the move has added to the partition's log times."""
-    first = max(partition.floor, partition.released)
+    first = partition.line.readable_from
     bounds = f"{first} to {partition.next_offset}"
     rows: dict[str, Iterable[Row]] = {
         "the range of offsets": [Row(None, bounds)],
@@ -57,7 +57,7 @@ def describe(group: int, partition: Partition, shift: int) -> DescribedState:
             Row(None, f"{name!r} at {offset}") for name, offset in sorted(partition.cursors.items())
         ),
     }
-    removed = list(partition.removed.covered(first, partition.next_offset))
+    removed = list(partition.line.removed.covered(first, partition.next_offset))
     if removed:
         rows["the set of removed offsets"] = _removal_rows(removed)
     for subscription, ranges in standings(partition).items():

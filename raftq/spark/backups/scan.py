@@ -125,13 +125,13 @@ class ScanState(NamedTuple):
             state = shares.read_state(repository, self.place, self.parts)
         except Corrupted as error:
             return str(error)
-        retained = (state.needed_from, state.next_offset)
-        optional = union((*state.gone(*retained), *state.lost))
+        retained = (state.line.needed_from, state.next_offset)
+        optional = union((*state.gone(*retained), *state.line.lost))
         return Needs(
             end=state.next_offset,
             offsets=list(optional.missing(*retained)),
-            lost=list(state.lost),
-            removed=list(state.removed),
+            lost=list(state.line.lost),
+            removed=list(state.line.removed),
         )
 
 

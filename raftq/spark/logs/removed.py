@@ -32,10 +32,10 @@ class Removals(NamedTuple):
     @classmethod
     def of(cls, partition: PartitionState) -> "Removals":
         if not partition.is_opted_in or not partition.config.index_keys:
-            return cls(offsets=partition.removed, known_from=0)
-        beyond_audit_retention = min(partition.floor, partition.audit_from)
-        known_from = skip_withheld(partition, max(partition.released, beyond_audit_retention))
-        return cls(offsets=partition.removed, known_from=known_from)
+            return cls(offsets=partition.line.removed, known_from=0)
+        beyond_audit_retention = min(partition.line.floor, partition.line.audit_from)
+        known_from = skip_withheld(partition, max(partition.line.released, beyond_audit_retention))
+        return cls(offsets=partition.line.removed, known_from=known_from)
 
 
 RemovedInLogs = dict[tuple[int, int], Removals]

@@ -129,13 +129,13 @@ def read_partition(partition: PartitionState) -> DuplicateRecord:
     # backed up had at least the level of backups.
     shared = State().shared
     shared.level = levels.BACKUPS.level
-    return _read_pages(lambda start: unsettled(partition, start, shared), partition.released)
+    return _read_pages(lambda start: unsettled(partition, start, shared), partition.line.released)
 
 
 def read_machine(machine: QueueMachine, queue: QueueId, partition: Partition) -> DuplicateRecord:
     """Return the record of a partition that is in service."""
     [state] = (state for state in machine.partitions_of(queue) if state.number == partition)
-    return _read_pages(partial(machine.unsettled, queue, partition), state.released)
+    return _read_pages(partial(machine.unsettled, queue, partition), state.line.released)
 
 
 def _read_pages(page_at: Callable[[int], Any], truncated_below: int) -> DuplicateRecord:

@@ -1,0 +1,271 @@
+"""The offset line of a partition: which of its messages are still there, for all subscriptions alike.
+
+    0          released        needed_from            keep_from                 end
+    |-------------|-----------------|---------------------|---------------------|
+       truncated:    finished by all;  needed while some     retained by a log,
+       only totals   stored only for   subscription has it   finished or not,
+       remain        audits and holds  unfinished or dead    unless removed
+
+In a log, `keep_from` is the higher of `log_start` and `floor`. In any other queue it is `end`.
+
+Two more boundaries say where the bodies are. They move independently of those above:
+
+    0               audit_from                passed                            end
+    |-------------------|-----------------------|-------------------------------|
+       in kept files,      in kept files,          in the group's log
+       if still needed     also for audits
+
+Five sets hold the exceptions: `void`, `lost`, `folded`, `removed` and `deleted_in_use`. They may overlap.
+What each subscription has finished is not known here. `Partition.gone` combines the two.
+
+Other code may pass a boundary on, or look into one set. Only this class changes a field, computes with a
+boundary or combines sets, so that a new way for a message to end is taught to one class.
+`broken_invariants` has the invariants, which the simulator asserts.
+"""
+
+from collections.abc import Iterable, Iterator
+from copy import copy
+
+from raftq.queue.state import empties
+from raftq.queue.structures.message_bytes import MessageBytes
+from raftq.queue.structures.ranges import RangeSet, union
+
+
+class OffsetLine:
+    """The boundaries and sets that say what became of a partition's messages.
+
+    An empty set may be `empties.RANGES`, so it is replaced before anything is added.
+    """
+
+    __slots__ = (
+        "_sizes",
+        "audit_from",
+        "deleted_in_use",
+        "floor",
+        "folded",
+        "is_folded",
+        "log_start",
+        "lost",
+        "needed_from",
+        "passed",
+        "released",
+        "removed",
+        "removed_bytes",
+        "void",
+    )
+
+    def __init__(self, sizes: MessageBytes, *, is_log: bool) -> None:
+        """Begin a line without messages at the end of `sizes`, which the partition extends."""
+        self._sizes = sizes
+        self.released = sizes.end_offset
+        """The truncation point. Of the messages below this offset, only the totals of their outcomes remain."""
+        self.needed_from = sizes.end_offset
+        """No subscription needs a message below this offset, and no log retains one."""
+        self.log_start = sizes.end_offset if is_log else None
+        """The offset at which retain="log" took effect; None if the partition is not a log."""
+        self.floor = 0
+        """Retention has expired the messages below this offset. It never falls while the partition is a log."""
+        self.passed = 0
+        """A RELEASE_PAST has taken the messages below this offset out of this group's log."""
+        self.audit_from = 0
+        """The passed messages below this offset are beyond the audit retention."""
+        self.void = empties.RANGES
+        """Expired, cancelled and duplicate messages from `needed_from` on, which must not be delivered.
+
+        A message that expires in flight is ended when it is requeued.
+        """
+        self.lost = empties.RANGES
+        """The messages that a forced recovery has given up. In a log they are absent although not gone."""
+        self.folded = empties.RANGES
+        """The messages without records, until they are truncated; see `administration.folding`."""
+        self.is_folded = False
+        """Whether records were ever folded, or messages lost. The state then needs `levels.KEPT_FILES`."""
+        self.removed = empties.RANGES
+        """The messages that `keep_last` or `delete_key` has removed; see `administration.removal`."""
+        self.removed_bytes = 0
+        """The size of the removed messages from `keep_from` on."""
+        self.deleted_in_use = empties.RANGES
+        """The messages that were in flight or dead when `delete_key` removed them. A requeue needs the reason."""
+
+    # Questions about the boundaries.
+
+    @property
+    def end(self) -> int:
+        return self._sizes.end_offset
+
+    @property
+    def keep_from(self) -> int:
+        """From this offset on messages stay readable when they are finished."""
+        return self._sizes.end_offset if self.log_start is None else max(self.log_start, self.floor)
+
+    @property
+    def earliest(self) -> int:
+        """The lowest offset at which a new subscription can start."""
+        return max(self.floor, self.needed_from)
+
+    @property
+    def readable_from(self) -> int:
+        """The lowest offset that is neither truncated nor expired by a log's retention."""
+        return max(self.floor, self.released)
+
+    @property
+    def removals_known_from(self) -> int:
+        """The offset below which `removed` may have forgotten members."""
+        return max(self.released, min(self.floor, self.audit_from))
+
+    def skip_unneeded(self, start: int) -> int:
+        return max(start, self.needed_from)
+
+    def skip_truncated(self, start: int) -> int:
+        return max(start, self.released)
+
+    def skip_trimmed(self, start: int, stop: int) -> int:
+        """The first offset of [start, stop) that a log's retention has not expired, or else `stop`."""
+        return start if start >= self.floor else min(stop, self.floor)
+
+    # Questions about the sets.
+
+    def first_retained(self, start: int) -> int:
+        """The lowest offset from `start` on whose message stays readable when it is finished."""
+        return self.removed.first_missing(max(start, self.keep_from))
+
+    def receivable(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """The parts of [start, stop) that a new subscription may receive, if they are not gone."""
+        for part in self.void.missing(start, stop):
+            yield from self.removed.missing(*part)
+
+    @property
+    def undeliverable(self) -> tuple[RangeSet, ...]:
+        """The sets that `receivable` leaves out."""
+        return self.void, self.removed
+
+    @property
+    def retained_bytes(self) -> int:
+        """The size of the messages that a log retains."""
+        first = max(self.keep_from, self.needed_from)
+        if first >= self.end:
+            return 0
+        return self._sizes.between(first, self.end) - self.removed_bytes
+
+    def unremoved_from(self, start: int) -> tuple[int, int]:
+        """The number of messages from `start` on that are not removed, and a bound on their size."""
+        messages = self.end - start - self.count_removed_from(start)
+        size = self._sizes.between(start, self.end)
+        if start <= self.keep_from:
+            return messages, size - self.removed_bytes
+        return messages, min(size, self.retained_bytes)
+
+    def count_removed_from(self, start: int) -> int:
+        return self.removed.count() - self.removed.count_below(start)
+
+    def _removed_bytes_in(self, start: int, stop: int) -> int:
+        """The share of [start, stop) in `removed_bytes`."""
+        return self._sizes.total(self.removed.covered(max(start, self.keep_from), stop))
+
+    # Changes of the boundaries.
+
+    def begin_log(self) -> None:
+        """Retain messages from the end on. Earlier ones that are settled may have left the disk."""
+        self.log_start = self.end
+
+    def end_log(self) -> None:
+        self.log_start = None
+        self.floor = 0
+        self.removed_bytes = 0
+
+    def raise_floor(self, floor: int) -> None:
+        """Expire a log's messages below `floor`. The caller discards those that wait."""
+        self.removed_bytes -= self._removed_bytes_in(0, floor)
+        self.floor = floor
+        # Behind an old dead letter nothing is truncated, so these records would otherwise pile up.
+        self.removed.forget_below(min(floor, self.audit_from))
+
+    def raise_needed_from(self, lowest: int) -> bool:
+        """Note the lowest offset that a subscription needs; return whether `needed_from` rose."""
+        if self.log_start is not None:
+            lowest = min(lowest, max(self.log_start, self.floor))
+        if lowest <= self.needed_from:
+            return False
+        self.needed_from = lowest
+        self._sizes.forget_below(lowest)
+        if self.void is not empties.RANGES:
+            self.void.forget_below(lowest)
+        return True
+
+    def truncate_below(self, bound: int) -> None:
+        for ranges in self.folded, self.lost, self.removed, self.deleted_in_use:
+            ranges.forget_below(bound)
+        self.released = bound
+
+    def note_passed(self, passed: int, audit_from: int) -> None:
+        self.passed = max(passed, self.passed)
+        self.audit_from = audit_from
+
+    def change_group(self, passed: int) -> None:
+        """Replace the two boundaries that refer to one group's log, as the partition leaves or arrives."""
+        self.passed = passed
+        self.audit_from = 0
+
+    # Changes of the sets.
+
+    def annul(self, start: int, stop: int) -> None:
+        """Prevent these messages from being delivered, even to a later subscription."""
+        if self.void is empties.RANGES:
+            self.void = RangeSet()
+        for part in list(self.void.missing(start, stop)):
+            self.void.add(*part)
+
+    def reinstate(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """Undo `annul`, and return the parts that were void."""
+        return self.void.take(start, stop)
+
+    def note_lost(self, ranges: Iterable[tuple[int, int]]) -> None:
+        self.is_folded = True
+        self.lost = union((*self.lost, *ranges))
+
+    def note_removed(self, start: int, stop: int) -> None:
+        """Record a range that was not removed before."""
+        self.removed = self.removed or RangeSet()
+        self.removed.add(start, stop)
+        first_retained = max(start, self.keep_from)
+        if first_retained < stop:
+            self.removed_bytes += self._sizes.between(first_retained, stop)
+
+    def note_deleted_in_use(self, start: int, stop: int) -> None:
+        self.deleted_in_use = self.deleted_in_use or RangeSet()
+        self.deleted_in_use.include(start, stop)
+
+    def drop_records(self, start: int, stop: int) -> int:
+        """Forget why messages that are gone were undeliverable; return the number of ranges dropped."""
+        return len(self.void.take(start, stop)) + len(self.deleted_in_use.take(start, stop))
+
+    def note_folded(self, start: int, stop: int) -> tuple[int, int]:
+        """Record folded messages; return the whole folded range around them, from `needed_from` on."""
+        self.is_folded = True
+        self.folded = self.folded or RangeSet()
+        self.folded.include(start, stop)
+        start, stop = self.folded.range_of(start)
+        return max(start, self.needed_from), stop
+
+    def unfolded(self) -> "OffsetLine":
+        """A view for encoding, in which nothing was ever folded or lost."""
+        view = copy(self)
+        view.is_folded = False
+        view.folded = view.lost = empties.RANGES
+        return view
+
+    # Dropping size marks changes the estimated size of a range, which `removed_bytes` must follow.
+
+    def thin_sizes(self, start: int, stop: int) -> None:
+        self.removed_bytes -= self._removed_bytes_in(start, stop)
+        self._sizes.thin(start, stop)
+        self.removed_bytes += self._removed_bytes_in(start, stop)
+
+    def fold_sizes(self, ranges: list[tuple[int, int]]) -> None:
+        """Drop the size marks inside these folded ranges, which ascend."""
+        # Only positions inside the ranges change. That matters if the floor has risen into one.
+        first = self.keep_from
+        stop = self.removed.first_missing(first)
+        self.removed_bytes -= self._removed_bytes_in(first, stop)
+        self._sizes.fold(ranges)
+        self.removed_bytes += self._removed_bytes_in(first, stop)
