@@ -25,7 +25,6 @@ from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.writer import GroupWriter, Sizes
 from raftq.env.clock import RealClock
-from raftq.env.directory_store import DirectoryStore
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
 from raftq.past.cluster import LiveLog
 from raftq.past.record import BEGINNING, ReplayableRange, Start
@@ -34,6 +33,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.state.sessions import session_id
 from raftq.raft.entry import COMMANDS, Command, Entry, build
 from raftq.sim.backups.store import MemoryStore
+from raftq.stores.directory_store import DirectoryStore
 
 ROOT = Path(__file__).resolve().parent.parent
 GROUP = GroupId(1)

@@ -42,7 +42,7 @@ from raftq.spark.pipeline.live import SCHEMA, LiveReader
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.session import session
 from raftq.spark.source import register
-from raftq.tasks import together
+from raftq.task_groups import together
 
 PARTITIONS = 2
 BATCH = 5_000

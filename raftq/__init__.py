@@ -3,9 +3,11 @@
 Each name is imported on first use, so the command line starts without loading the client.
 """
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raftq.compat import MovedModules
 from raftq.version import VERSION as __version__  # noqa: N811 - the name that Python gives it.
 
 if TYPE_CHECKING:
@@ -229,6 +231,8 @@ _MODULES = {
     "worker": "Schedule Worker",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
+
+sys.meta_path.append(MovedModules())
 
 if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt name.
 

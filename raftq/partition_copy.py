@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from raftq.errors import Busy, QueueFull, RaftqError, StorageFull, UnsupportedVersion
 from raftq.limits import KIB
-from raftq.tasks import at_most
+from raftq.task_groups import at_most
 from raftq.wire import operations as ops
 
 FRAGMENT_BYTES: Final = 1_000 * KIB

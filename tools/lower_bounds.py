@@ -34,8 +34,8 @@ TEST_TOOLS = (
 FORMAT_TESTS = (
     "tests/django_backend/test_django_backend.py",
     "tests/env/test_env_dependencies.py",
-    "tests/env/test_env_s3.py",
-    "tests/env/test_env_s3_replies.py",
+    "tests/stores/test_stores_s3.py",
+    "tests/stores/test_stores_s3_replies.py",
     "tests/metadata",
     "tests/queue/test_queue_commands.py",
     "tests/wire",

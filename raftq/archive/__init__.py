@@ -15,7 +15,7 @@ Invariants:
     contents    what a sequence of records adds up to
     repository  writes the files of intervals, and reads and verifies them
     damage      what is wrong with a record
-    version_1   reads an archive of format 1, which has no chain
+    compat      reads an archive of format 1, which has no chain
     chain       an archive as it was read, and whether its store has changed since
     reader      reads the records, and reports where they are damaged
     source      an archive as the source for `queue_at` and `history`

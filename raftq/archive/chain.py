@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from raftq.archive import compat
 from raftq.archive import format as formats
-from raftq.archive import version_1
 from raftq.archive.contents import Contents, GroupLog
 from raftq.archive.damage import Damage
 from raftq.archive.format import NEWEST_PRUNE, PruneNotice, Record, record_name
@@ -112,5 +112,5 @@ def _firsts_after_newest_prune(store: Store, contents: Contents) -> dict[GroupId
     if contents.number == 0:
         # An archive of format 1 has no records and no notice. Its head says what is pruned.
         with suppress(Corrupted):
-            return version_1.pruned_now(store)
+            return compat.pruned_now(store)
     return {}

@@ -31,8 +31,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftq.archive import compat
 from raftq.archive import format as formats
-from raftq.archive import version_1
 from raftq.archive.chain import Chain, Tip, is_unchanged
 from raftq.archive.format import Added, File, FileKind, Origin, Pruned, PruneNotice, Record, Step
 from raftq.archive.merging import merge_steps
@@ -172,10 +172,10 @@ class Journal:
         self.undeleted = [name for name in self._recorded.pruned_files if name in sizes]
         left_drafts = [name for name in self._recorded.replaced_drafts if name in sizes]
         await offload(self._delete_drafts, left_drafts)
-        if self.contents.origin.was_version_1 and version_1.BARRIER not in sizes:
+        if self.contents.origin.was_version_1 and compat.BARRIER not in sizes:
             # An archiver of format 1 deletes files that it does not know, so it must never run here again.
             await offload(self._check_tip)
-            await offload(version_1.bar_old_archivers, self._store)
+            await offload(compat.bar_old_archivers, self._store)
 
     def add(self, step: Step) -> None:
         self.contents.apply(step)
@@ -334,7 +334,7 @@ class Journal:
         """Write what a new or upgraded archive needs once. The head follows, so a kill here repeats this."""
         if self._recorded.origin.was_version_1:
             # Otherwise, with the old head put back, an audit of format 1 would pass a part of the archive.
-            version_1.retire_catalog(self._store)
+            compat.retire_catalog(self._store)
         # Many copying tools list all files first, and fetch them later. If the first prune came in between,
         # such a copy would lack both the pruned files and the notice. So the notice exists from the start.
         self._write_prune_notice()

@@ -20,8 +20,8 @@ from functools import partial
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from raftq.archive import compat
 from raftq.archive import format as formats
-from raftq.archive import version_1
 from raftq.archive.chain import Chain, Tip
 from raftq.archive.contents import Contents
 from raftq.archive.damage import Damage
@@ -43,7 +43,7 @@ _THREADS: Final = 16
 def read_chain(repository: ArchiveRepository, *, holds_last_files: bool = True) -> Chain:
     """Start from the head if it fits the chain, and read only the later records.
 
-    `holds_last_files` matters only for format 1; see `version_1.read`.
+    `holds_last_files` matters only for format 1; see `compat.read_version_1`.
 
     Raises: UnsupportedVersion, and what the store raises.
     """
@@ -142,7 +142,9 @@ class _Reader:
         # In format 1 the head is no cache, so a problem with it is damage, and is reported below.
         chain.head_problem = ""
         try:
-            draft = version_1.read(self._store, chain.damage, holds_last_files=holds_last_files)
+            draft = compat.read_version_1(
+                self._store, chain.damage, holds_last_files=holds_last_files
+            )
             chain.drafts.append(draft)
         except Corrupted as error:
             chain.damage.append(Damage.of(error))

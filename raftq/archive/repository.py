@@ -25,11 +25,11 @@ from raftq.archive import format as formats
 from raftq.archive.format import File, FileKind, Interval, Offsets, Origin
 from raftq.backup import credentials
 from raftq.backup.store import Store, read_checked
-from raftq.env.stores import is_s3, open_store
 from raftq.errors import AuthenticationFailed, Corrupted, InvalidArgument
 from raftq.ids import METADATA_GROUP, GroupId
 from raftq.past.cluster import parse_entries
 from raftq.raft.entry import Entry, verify
+from raftq.stores.opening import is_s3, open_store
 
 VERSION_1_CATALOG: Final = "archive/catalog"
 _CONTEXT: Final = b"raftq log archive"

@@ -34,7 +34,7 @@ from raftq.past.cluster import Cluster
 from raftq.past.lease import LogLease
 from raftq.past.record import ReplayableRange
 from raftq.queue.machine import QueueMachine
-from raftq.tasks import at_most
+from raftq.task_groups import at_most
 
 _GROUPS_AT_ONCE: Final = 8
 _ATTEMPTS: Final = 3

@@ -21,13 +21,13 @@ from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.backup.store import Store
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.env.stores import open_store
 from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange
 from raftq.ids import GroupId, Index, Micros, Offset, Partition, QueueId
 from raftq.metadata.records import PastMove
 from raftq.past.files import find_batch, named_queue
 from raftq.past.record import RecordedLog, ReplayableRange, Start, utc
 from raftq.raft.entry import Entry
+from raftq.stores.opening import open_store
 
 
 class Archive:

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from raftq.archive import version_1
+from raftq.archive import compat
 from raftq.archive.contents import Contents
 from raftq.archive.format import DRAFT_NAME, HEAD, NEWEST_PRUNE, RECORD_NAME
 from raftq.archive.repository import VERSION_1_CATALOG
@@ -20,7 +20,7 @@ _EXAMPLES: Final = 3
 def find_strays(names: Iterable[str], contents: Contents) -> list[str]:
     expected = contents.file_names()
     expected.update(contents.pruned_files)
-    expected.update((HEAD, NEWEST_PRUNE, VERSION_1_CATALOG, version_1.BARRIER))
+    expected.update((HEAD, NEWEST_PRUNE, VERSION_1_CATALOG, compat.BARRIER))
     unnamed = (name for name in names if name not in expected)
     return sorted(name for name in unnamed if not _is_bookkeeping(name, contents))
 

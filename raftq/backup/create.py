@@ -37,7 +37,7 @@ from raftq.errors import (
 )
 from raftq.ids import GroupId
 from raftq.limits import SECOND
-from raftq.tasks import at_most
+from raftq.task_groups import at_most
 from raftq.wire import operations as ops
 
 _ATTEMPTS: Final = 10

@@ -10,7 +10,7 @@ from raftq.client.compat import older_nodes
 from raftq.errors import InvalidArgument, QueueNotFound, SessionExpired
 from raftq.ids import GroupId, QueueId
 from raftq.limits import FEATURE_LEVEL, SECOND
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 Key = tuple[int, int]

@@ -32,7 +32,7 @@ from raftq.errors import (
 )
 from raftq.partition_copy import PartitionCopy, copy_partitions
 from raftq.queue_options import LINK_OPTIONS, exported_options
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _QUEUES_AT_ONCE: Final = 500

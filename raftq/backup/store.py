@@ -1,4 +1,4 @@
-"""Where backups are kept; `raftq.env.stores.open_store` opens one. S3 has no rename, so nor has this."""
+"""Where backups are kept; `raftq.stores.opening.open_store` opens one. S3 has no rename, so nor has this."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

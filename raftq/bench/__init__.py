@@ -19,5 +19,4 @@ A case is a named workload. It runs on a cluster from `clusters`, through a driv
     warm_up                     waits for a JVM broker's JIT compiler
     child, tasks                run clients in another process, or concurrently
     extra                       imports the optional packages of the `bench` extra
-    processes                   an alias of `raftq.launcher.processes`
 """

@@ -31,7 +31,7 @@ from raftq.client.options import QueueOptions
 from raftq.client.partitions import PartitionClient
 from raftq.ids import Offset, Partition
 from raftq.limits import PRODUCER_WINDOW
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire.reading import encode_batches
 
 GROWTH: Final = 10

@@ -17,7 +17,7 @@ from raftq.client.administration.stats import QueueStats
 from raftq.client.held import HeldMessages
 from raftq.client.results import DEFAULT_SUBSCRIPTION
 from raftq.errors import RaftqError
-from raftq.tasks import together
+from raftq.task_groups import together
 
 MESSAGES_MAX: Final = 20_000
 """For each queue and kind of leg."""

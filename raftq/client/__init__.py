@@ -9,7 +9,7 @@
 - `message`, `options`, `results`: received messages, arguments and administrative results.
 - `encryption`, `tracing`, `ledger`, `hybrid_clock`: optional features and message timestamps.
 - `partitions`: batch-level access for connectors. `ports`: the clock, network and randomness.
-- `compat/`, `scaling`, `task_names`: released import paths and pickles, and the errors of older nodes.
+- `compat/`: what serves only earlier releases. `scaling`: the public path of `ClusterAdmin`.
 
 Rules:
 
@@ -19,9 +19,3 @@ Rules:
    the retry safe. Otherwise the error has `outcome == "unknown"`.
 3. `send_many`, `submit` and `receive` work by batch: they create no task or future per message.
 """
-
-import sys
-
-from raftq.client.compat.moved import MovedModules
-
-sys.meta_path.append(MovedModules())

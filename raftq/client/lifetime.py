@@ -19,7 +19,7 @@ from raftq.client.transport.session import Sessions
 from raftq.env.process import after_fork, never_finalize
 from raftq.errors import ConnectionFailed, NoQuorum, RaftqError
 from raftq.redaction import printable
-from raftq.tasks import finish_all
+from raftq.task_groups import finish_all
 
 _log = logging.getLogger("raftq.client")
 

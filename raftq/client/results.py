@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftq.batch import HeaderValue
-from raftq.client.compat.moved import added_fields
+from raftq.client.compat.pickles import added_fields
 from raftq.client.options import QueueOptions, public_options
 from raftq.client.ports import SECOND_US
 from raftq.wire.operations import StoredConfig

@@ -36,7 +36,7 @@ from raftq.errors import InvalidArgument, RaftqError
 from raftq.limits import BALLAST_BYTES, FEATURE_LEVEL, MAX_NODE_NAME
 from raftq.observability.logs import logger
 from raftq.parsing import Duration, Size
-from raftq.pending import small_port_limit
+from raftq.pending_connections import small_port_limit
 from raftq.security import scram
 from raftq.server import Address, Member, NodeConfig, read_buffer_memory, read_tuning
 from raftq.server import Node as ServerNode

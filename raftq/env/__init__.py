@@ -5,7 +5,6 @@ simulator (`raftq.sim`). The modules here are the real implementations:
 
     clock, entropy, boot          time, randomness and the machine's boot id
     disk, aio, disk_threads       the data directory, and background syncs by Linux AIO or threads
-    stores, directory_store, s3_* where backups and exports are kept
     lookups                       whether files exist, without hiding I/O errors
     spool                         a reader's overflow into a temporary file
     secret_files                  files with passwords, tokens, keys and certificates

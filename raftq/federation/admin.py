@@ -42,7 +42,7 @@ from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
 from raftq.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 

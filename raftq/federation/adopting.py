@@ -22,7 +22,7 @@ from raftq.federation.rebuilding import Held, end_move, inspect, layout_of, may_
 from raftq.federation.subscriptions import specs_of, subscribe_like
 from raftq.placement.federation import QueueRecord
 from raftq.redaction import printable
-from raftq.tasks import at_most, together
+from raftq.task_groups import at_most, together
 from raftq.wire import operations as ops
 
 _AT_ONCE: Final = 32

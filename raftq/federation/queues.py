@@ -15,7 +15,7 @@ from raftq.client.administration.existing import (
     log_differences,
 )
 from raftq.client.administration.unread import check_read
-from raftq.client.compat.moved import added_fields
+from raftq.client.compat.pickles import added_fields
 from raftq.client.options import QueueOptions, Start, read_queue_options
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
@@ -45,7 +45,7 @@ from raftq.ids import QueueId
 from raftq.parsing import Duration, parse_choice
 from raftq.placement.federation import Layout, Preference, QueueRecord
 from raftq.queue_options import exported_options
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 Result = TypeVar("Result")

@@ -22,7 +22,7 @@ from raftq.federation.moves.republishing import adopt_copy, is_unfinished_copy
 from raftq.placement.federation import MOVE_LABEL, Layout, Move, QueueRecord
 from raftq.placement.shards import ShardMap, pages
 from raftq.security.permissions import SYSTEM_QUEUES
-from raftq.tasks import at_most, together
+from raftq.task_groups import at_most, together
 from raftq.wire import operations as ops
 
 _AT_ONCE: Final = 32

@@ -17,7 +17,7 @@ from raftq.federation.moves.republishing import Progress
 from raftq.federation.rebuilding import RebuiltQueue, Unnoted, rebuild
 from raftq.parsing import parse_choice
 from raftq.placement.shards import ShardMap
-from raftq.tasks import at_most
+from raftq.task_groups import at_most
 from raftq.wire import operations as ops
 
 _POLL_SECONDS: Final = 0.1

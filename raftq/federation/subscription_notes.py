@@ -14,7 +14,7 @@ from xxhash import xxh3_64_hexdigest
 from raftq.errors import AccessDenied, RaftqError
 from raftq.federation.member import MemberClient
 from raftq.placement.federation import SUBSCRIBED_PREFIX, Layout
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _CROWDED: Final = 120

@@ -12,7 +12,7 @@ from raftq.federation.member import PROBE_SECONDS, MemberClient, log
 from raftq.federation.subscription_notes import SubscriptionNote
 from raftq.placement.federation import HOLD_PREFIX, Layout
 from raftq.queue_options import SubscriptionSpec
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _CHECK_SECONDS: Final = 30.0

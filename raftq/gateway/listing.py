@@ -19,7 +19,7 @@ from raftq.federation.client import AsyncFederatedClient
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 from raftq.gateway.federation import GatewayClient
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _ALL: Final = 1 << 32

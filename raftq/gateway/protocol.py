@@ -16,7 +16,7 @@ from raftq.errors import TlsError
 from raftq.gateway.sqs import replies
 from raftq.limits import CLIENT_BYTES_PER_SECOND_MIN, KIB, MIB
 from raftq.observability.admin_port import encode_answer, json_answer
-from raftq.pending import PendingConnections, Stage
+from raftq.pending_connections import PendingConnections, Stage
 
 MAX_URL_BYTES: Final = 8 * KIB
 MAX_HEADER_BYTES: Final = 16 * KIB

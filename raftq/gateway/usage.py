@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq.observability.logs import logger
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 
 FLUSH_SECONDS: Final = 10.0
 _PATIENCE_SECONDS: Final = 2.0

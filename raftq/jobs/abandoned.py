@@ -13,7 +13,7 @@ from raftq.errors import RaftqError
 from raftq.jobs.core.queues import application_of
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.definitions import Registry
-from raftq.tasks import at_most
+from raftq.task_groups import at_most
 from raftq.worker.logs import log
 
 _SEARCH_SECONDS: Final = 5.0

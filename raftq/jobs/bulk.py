@@ -14,7 +14,7 @@ from typing import Final
 from raftq.errors import RaftqError
 from raftq.jobs.core.queues import Outgoing, TaskQueues
 from raftq.jobs.unique import Sent, UniqueSender
-from raftq.tasks import at_most, together
+from raftq.task_groups import at_most, together
 
 _CALLS_AT_ONCE: Final = 5_000
 """Each such part has the client's timeout to itself, and holds up the client's thread only briefly."""

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 import h11
 
-from raftq.pending import SMALL_PORT_CONNECTIONS, PendingConnections, Stage
+from raftq.pending_connections import SMALL_PORT_CONNECTIONS, PendingConnections, Stage
 
 HEAD_BYTES_MAX: Final = 8 * 1024
 """Limit for the request line and headers together."""

@@ -20,7 +20,7 @@ from raftq.client.transport.routing import Router
 from raftq.client.transport.url import Address
 from raftq.errors import RaftqError
 from raftq.ids import GroupId, Index
-from raftq.tasks import cancel_all, together
+from raftq.task_groups import cancel_all, together
 from raftq.wire import operations as ops
 
 _RENEW_SECONDS: Final = 5.0

@@ -13,7 +13,7 @@ from raftq.sim.scenario import ScenarioDriver
 from raftq.sim.workloads.appending import AppendLoad
 from raftq.sim.workloads.workload import EXPECTED
 from raftq.sim.workloads.writers import BOOKINGS, JOBS, KEYS, place_of
-from raftq.tasks import together
+from raftq.task_groups import together
 
 _BURST_SECONDS: Final = 0.05
 _ELECTION_SECONDS: Final = 5.0

@@ -65,7 +65,7 @@ from raftq.sim.workloads.probes import Probes
 from raftq.sim.workloads.queues import THROTTLES
 from raftq.sim.workloads.side_load import watched
 from raftq.sim.workloads.workload import Workload
-from raftq.tasks import together
+from raftq.task_groups import together
 
 SECONDS = 30
 OPERATIONS = 2_000

@@ -6,8 +6,8 @@
                  parse its options
     usage.py     adds up usage records
     analysis/    the table `attempts`, and what is computed from it
-    audits/      audits data directories
-    archives/    audits a log archive, which archived_logs/ reads
+    audits/      audits data directories and, in audits/archives/, a log archive
+    archived_logs/  reads a log archive
     files/       the data source's reads of data directories, log archives and backups
     pipeline/    the live source, the sink, export and replay
     backups/     reads and audits a backup

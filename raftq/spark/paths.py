@@ -2,9 +2,9 @@
 
 from urllib.parse import unquote, urlsplit
 
-from raftq.env.stores import is_s3
 from raftq.errors import InvalidArgument
 from raftq.parsing import parse_path
+from raftq.stores.opening import is_s3
 
 
 def source_path(text: str) -> str:

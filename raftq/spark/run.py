@@ -15,7 +15,7 @@ from raftq.archive.repository import find_archive
 from raftq.errors import InvalidArgument
 from raftq.parsing import Duration, normalize_choice
 from raftq.past.inventory import data_directories, local_nodes
-from raftq.spark.archives.expectations import Expectations
+from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.scanned_logs import Logs
 from raftq.spark.engines import engine_for_master, engine_for_session
 from raftq.spark.java import SparkUnavailableError
@@ -262,7 +262,7 @@ def _ledgers(request: _Request) -> "Ledgers | None":
 
 def _open_archive(request: _Request) -> _Audit | None:
     """None unless the request names a log archive."""
-    from raftq.spark.archives.audit import ArchiveAudit  # noqa: PLC0415 - optional dependencies.
+    from raftq.spark.audits.archives.audit import ArchiveAudit  # noqa: PLC0415 - optional dependencies.
 
     if request.url or request.backup is not None or request.ledger_is_before_cut:
         return None

@@ -17,7 +17,7 @@ from raftq.errors import (
 from raftq.ids import KEPT_RUN
 from raftq.queue_options import LINK_OPTIONS
 from raftq.standby.selection import Selection
-from raftq.tasks import at_most
+from raftq.task_groups import at_most
 from raftq.wire import operations as ops
 
 _COLOCATION: Final = "colocate_with"

@@ -14,7 +14,7 @@ from raftq.standby.partition import Diverged, FollowedPartition
 from raftq.standby.progress import QueueProgress, StandbyProgress
 from raftq.standby.queues import WAITING, CannotFollow, StandbyQueues
 from raftq.standby.selection import Selection
-from raftq.tasks import at_most, together
+from raftq.task_groups import at_most, together
 from raftq.wire import operations as ops
 
 PAUSE_MICROS: Final = SECOND // 4

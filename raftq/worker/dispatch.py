@@ -20,7 +20,7 @@ from raftq.errors import RaftqError
 from raftq.federation.polled import PolledParts
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.queue_options import OPTIONS
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 from raftq.worker import failures
 from raftq.worker.burst import Burst
 from raftq.worker.health import QueueJobs, WorkerHealth

@@ -25,7 +25,7 @@ from raftq.federation.clusters.registry import ClusterOptions
 from raftq.federation.queues import FederatedQueue
 from raftq.limits import DEFAULT_MESSAGE_BYTES
 from raftq.security.permissions import UNRESTRICTED
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 from raftq.worker.logs import escape, log
 from raftq.worker.schedule import Schedule

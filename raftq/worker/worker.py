@@ -24,7 +24,7 @@ from raftq.federation.polled import WorkerClient
 from raftq.limits import BACKOFF_MICROS_MAX
 from raftq.parsing import Duration, Size
 from raftq.platforms import require_posix
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 from raftq.worker.burst import Burst
 from raftq.worker.dispatch import (
     DispatchOptions,

@@ -46,7 +46,7 @@ BANNED_CALLS = {
     "signal": "a stop method that the command line calls",
     "asyncio.wait_for": "`async with asyncio.timeout(...)`",
     "asyncio.wait": "asyncio.gather, or futures that are awaited in order: it iterates a set",
-    "asyncio.TaskGroup": "raftq.tasks.together: a TaskGroup cancels in the order of a set",
+    "asyncio.TaskGroup": "raftq.task_groups.together: a TaskGroup cancels in the order of a set",
     "asyncio.as_completed": "futures that are awaited in order: it iterates a set",
     "asyncio.open_connection": "the network port (raftq.env)",
     "asyncio.start_server": "the network port (raftq.env)",

@@ -14,10 +14,11 @@ ROOT = Path(__file__).resolve().parents[2]
 SKIPPED = frozenset({"__pycache__", "build", "dist", "site", "node_modules", "results"})
 TEXT_SUFFIXES = frozenset({".py", ".md", ".toml", ".yml", ".yaml", ".cfg", ".sh", ""})
 
-# raftq.env is the outside world, and the simulator imitates it. Command line and Spark jobs are
-# programs of their own, outside any simulation.
+# raftq.env and raftq.stores are the outside world, and the simulator imitates it. Command line and
+# Spark jobs are programs of their own, outside any simulation.
 OUTSIDE = (
     "raftq/env/",
+    "raftq/stores/",
     "raftq/sim/",
     "raftq/cli/",
     "raftq/bench/",

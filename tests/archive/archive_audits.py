@@ -1,8 +1,8 @@
 """Audits a simulated cluster's log archive without a JVM."""
 
 from raftq.archive.repository import ArchiveRepository
-from raftq.spark.archives.audit import ArchiveAudit
-from raftq.spark.archives.expectations import Expectations
+from raftq.spark.audits.archives.audit import ArchiveAudit
+from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.report import AUDITS
 from raftq.spark.tasks import IN_PROCESS, no_progress
 

@@ -39,8 +39,8 @@ from raftq.errors import AccessDenied, Busy, ConnectionFailed, Corrupted, Invali
 from raftq.host.identity import Identity, Member
 from raftq.past.lives import history
 from raftq.server.replicas.relocation import relocated
-from raftq.spark.archives import results
-from raftq.spark.archives.expectations import Expectations
+from raftq.spark.audits.archives import results
+from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.ledger import read_ledgers
 
 SHORTCUTS = {HEAD, formats.NEWEST_PRUNE}

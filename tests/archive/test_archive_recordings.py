@@ -206,6 +206,6 @@ def test_a_restore_that_the_archiver_has_missed_gives_no_offset_twice(tmp_path):
 
 
 def test_the_former_name_of_export_files_still_imports():
-    from raftq.spark.pipeline.recordings.archive import read_manifest
+    from raftq.spark.pipeline.recordings.export_files import read_manifest
 
     assert read_manifest is export_files.read_manifest

@@ -12,9 +12,9 @@ from support.server_world import World
 from raftq.backup.prune import prune
 from raftq.backup.repository import Repository
 from raftq.backup.verify import verify
-from raftq.env.stores import open_store
 from raftq.errors import AccessDenied, Busy, ConnectionFailed, Corrupted, Timeout
 from raftq.limits import KIB
+from raftq.stores.opening import open_store
 
 BODIES = [random.Random(number).randbytes(400 * KIB) for number in range(7)]
 
@@ -93,7 +93,7 @@ def test_a_backup_is_not_listed_if_the_server_fails_midway(node, s3, s3_proxy, m
 def test_a_failed_read_is_not_taken_for_damage(node, s3, s3_proxy, monkeypatch):
     repository = at(s3)
     manifest = back_up(node, repository)
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 0)
     for fault, error in (
         (seaweed.error(403, "AccessDenied"), AccessDenied),
         ((404, b"404 page not found"), ConnectionFailed),
@@ -111,7 +111,7 @@ def test_a_prune_deletes_nothing_after_an_unclear_listing(node, s3, s3_proxy, mo
     for _ in range(2):
         back_up(node, repository)
     before = dict(repository.store.walk())
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 0)
     for folder in "backups", "objects", "damaged", "locks":
         fault = seaweed.error(200, "InternalError")
         s3_proxy.fault = lambda _, path, folder=folder, fault=fault: (

@@ -17,7 +17,6 @@ from raftq.backup.restore import restore
 from raftq.backup.unfinished import interrupted_backup
 from raftq.cli.framework.output import print_failure
 from raftq.embedded.metrics import NodeCollector
-from raftq.env.directory_store import DirectoryStore
 from raftq.errors import (
     Busy,
     ClusterMismatch,
@@ -27,6 +26,7 @@ from raftq.errors import (
     QueueNotFound,
 )
 from raftq.limits import SECOND
+from raftq.stores.directory_store import DirectoryStore
 from raftq.wire import operations as ops
 
 YEAR = 365 * 24 * HOUR

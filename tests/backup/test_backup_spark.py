@@ -22,7 +22,6 @@ from raftq.backup.manifest import Piece
 from raftq.backup.repository import Repository
 from raftq.backup.verify import ranges_of
 from raftq.client.ledger import digest_of
-from raftq.env.stores import open_store
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
 from raftq.queue.moving import pieces
 from raftq.spark.backups import shares
@@ -33,6 +32,7 @@ from raftq.spark.pipeline.recordings.sources import backup_at, open_recording
 from raftq.spark.run import audit, audit_with
 from raftq.spark.source import register
 from raftq.spark.tables import arrow_schema, columns_of, schema_of
+from raftq.stores.opening import open_store
 
 ORDERS = [b"order %d" % number for number in range(30)]
 EVENTS = [b"event %d " % number * 50 for number in range(8)]

@@ -14,9 +14,9 @@ from raftq.backup.locks import LOCK_MICROS
 from raftq.backup.prune import prune
 from raftq.backup.restore import restore
 from raftq.backup.verify import verify
-from raftq.env.directory_store import DirectoryStore
 from raftq.errors import Busy, ClusterMismatch, Corrupted, InvalidArgument
 from raftq.limits import KIB
+from raftq.stores.directory_store import DirectoryStore
 
 
 def body(number):

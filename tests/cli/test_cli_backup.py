@@ -10,8 +10,8 @@ import pytest
 from raftq.backup import create, manifest, prune, restore
 from raftq.backup.manifest import Manifest, SavedQueue
 from raftq.backup.repository import Repository
-from raftq.env.directory_store import DirectoryStore
 from raftq.launcher.processes import Processes
+from raftq.stores.directory_store import DirectoryStore
 
 
 @pytest.mark.cluster

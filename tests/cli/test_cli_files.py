@@ -16,12 +16,12 @@ from raftq.cli.backup.passphrases import new_passphrase, possible_passphrases
 from raftq.cli.demo.command import _directory
 from raftq.cli.framework.passwords import read_password
 from raftq.client.transport.credentials import TokenFile
-from raftq.env.directory_store import DirectoryStore
-from raftq.env.s3_settings import read_settings
 from raftq.env.tls.contexts import client_context, with_certificate
 from raftq.errors import AuthenticationFailed, InvalidArgument
 from raftq.gateway.settings import read_key_file
 from raftq.storage.offline import find_replicas
+from raftq.stores.directory_store import DirectoryStore
+from raftq.stores.s3_settings import read_settings
 
 WORDS = "corrèct horse"
 FORMS = {

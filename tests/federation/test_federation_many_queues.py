@@ -10,7 +10,7 @@ from federation_world import simulate, simulated
 from raftq.errors import ProtocolError
 from raftq.federation.clusters import load
 from raftq.gateway.listing import queue_names
-from raftq.tasks import at_most
+from raftq.task_groups import at_most
 from raftq.wire import operations as ops
 
 ADDED = 200

@@ -15,7 +15,7 @@ from gateway_world import Gateway, now, run
 
 from raftq.client.consuming.leases import LeaseSource
 from raftq.gateway.sqs import lease_changes, polling, publishing
-from raftq.tasks import together
+from raftq.task_groups import together
 
 pytestmark = pytest.mark.simulation
 

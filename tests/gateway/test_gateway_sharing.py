@@ -11,7 +11,7 @@ from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.sharing import LINGER_SECONDS
 from raftq.errors import AccessDenied, InvalidArgument, Timeout
 from raftq.placement.partitioner import partition_for
-from raftq.tasks import together
+from raftq.task_groups import together
 
 pytestmark = pytest.mark.simulation
 

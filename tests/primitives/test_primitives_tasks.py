@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftq.sim.environment.loop import SimLoop
-from raftq.tasks import at_most, cancel_all, finish_all, together
+from raftq.task_groups import at_most, cancel_all, finish_all, together
 
 
 class Jobs:

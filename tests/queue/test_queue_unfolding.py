@@ -11,7 +11,7 @@ from raftq.machine import finish
 from raftq.queue import commands
 from raftq.queue.administration.statuses import statuses
 from raftq.queue.commands.losses import DiscardLost, encode_discard_lost
-from raftq.queue.moving import backups, state_stream, unfolding
+from raftq.queue.moving import backups, compat, state_stream
 from raftq.queue.structures import chunks
 from raftq.queue.structures.chunks import run
 
@@ -95,9 +95,9 @@ def test_a_capture_keeps_the_columns_of_its_moment(monkeypatch):
 def test_an_indexed_log_stays_folded():
     world, _ = folded_world(retain="log")
     partition = partition_of(world)
-    assert unfolding.is_possible(partition)
+    assert compat.can_unfold(partition)
     partition.config = replace(partition.config, index_keys=True)
-    assert not unfolding.is_possible(partition)
+    assert not compat.can_unfold(partition)
 
 
 @pytest.mark.parametrize("retain", ["until_settled", "log"])
@@ -113,7 +113,7 @@ def test_only_a_log_needs_level_5_for_its_losses(retain):
 def test_a_cut_unfolds_no_more_than_a_group_could_restore(monkeypatch):
     world, _ = folded_world(ordering="key")
     partition = partition_of(world)
-    monkeypatch.setattr(backups, "MAX_STATE_BYTES", unfolding.added_bytes(partition))
+    monkeypatch.setattr(backups, "MAX_STATE_BYTES", compat.added_bytes(partition))
     captures, are_folded = world.machine.captures(), []
     for _ in range(2):
         captures.add(partition, world.now, level=4)
@@ -130,7 +130,7 @@ class UnfoldedTwins(FoldedTwins):
             for queue in self.copy.queues:
                 partition = machine._state.partitions[queue, 0]
                 machine._state.touch(partition)
-                traits, encoded = partition.traits, unfolding.unfolded(partition).traits.encoded()
+                traits, encoded = partition.traits, compat.unfolded(partition).traits.encoded()
                 columns = (traits.keys, traits.levels, traits.times)
                 for column, stored in zip(columns, encoded, strict=True):
                     if column is not None:

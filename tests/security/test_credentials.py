@@ -24,7 +24,7 @@ from raftq.client.transport.url import parse_url
 from raftq.embedded import Node
 from raftq.gateway.clients import Clients
 from raftq.gateway.settings import Settings
-from raftq.spark.pipeline.connection import Connection as SparkConnection
+from raftq.spark.connection import Connection as SparkConnection
 
 PASSWORD = "planted-Zq9-password"
 UNKNOWN = f"rqt_{'1' * 16}.{'2' * 64}"

@@ -39,7 +39,7 @@ from raftq.embedded import Node
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
 from raftq.redaction import redact
-from raftq.spark.pipeline.connection import Connection as SparkConnection
+from raftq.spark.connection import Connection as SparkConnection
 
 PASSWORD = "Zq9planted7Xy"
 WRONG_TOKEN = f"rqt_{'1' * 16}.{'5ec2e7' * 10}5ec2"

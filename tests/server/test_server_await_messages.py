@@ -10,7 +10,7 @@ import raftq
 from raftq.client.waiting import WAIT_SECONDS, MessageWaits
 from raftq.limits import LAZY_ACK_MICROS, SECOND
 from raftq.server.handlers import awaited
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 from raftq.wire import cbor
 from raftq.wire import operations as ops
 from raftq.wire.frames import FrameKind

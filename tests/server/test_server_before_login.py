@@ -12,7 +12,7 @@ from support.server_world import PEER_PORT
 
 from raftq import AuthenticationFailed, Throttled
 from raftq.limits import SECOND
-from raftq.pending import PendingConnections, Stage
+from raftq.pending_connections import PendingConnections, Stage
 from raftq.security import scram
 from raftq.server.access.login_throttle import CHECKS_PER_ROUND, ROUND_SECONDS
 

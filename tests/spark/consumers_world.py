@@ -12,11 +12,11 @@ from support.server_world import CLIENT_PORT, SECOND, World
 
 from raftq.past.events import events_of_steps
 from raftq.past.inventory import data_directories, local_nodes
+from raftq.spark.client import PipelineClient
 from raftq.spark.logs import plan
 from raftq.spark.logs.events import group_replay
-from raftq.spark.pipeline.client import PipelineClient
 from raftq.spark.pipeline.consumers.scripts import Attempt
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 
 
 def new_client(world, **options):

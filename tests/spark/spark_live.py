@@ -13,8 +13,8 @@ import raftq
 from raftq.embedded import Cluster
 from raftq.host.tuning import DEFAULT_TUNING
 from raftq.server.context import NodeConfig
+from raftq.spark.connection import Connection, loop_thread
 from raftq.spark.pipeline import live
-from raftq.spark.pipeline.connection import Connection, loop_thread
 
 KEY = bytes(range(32))
 

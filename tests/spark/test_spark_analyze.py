@@ -43,7 +43,7 @@ from raftq.spark.analysis.html_report import render_html
 from raftq.spark.analysis.pairing import PERIODS
 from raftq.spark.analysis.reading import Reading
 from raftq.spark.analysis.report import make_report
-from raftq.spark.pipeline.connection import loop_thread
+from raftq.spark.connection import loop_thread
 
 
 class ShopWithHandovers(Shop):

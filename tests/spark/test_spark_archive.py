@@ -17,7 +17,6 @@ from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.writer import GroupWriter, Sizes
 from raftq.env.clock import RealClock
-from raftq.env.directory_store import DirectoryStore
 from raftq.past.record import BEGINNING, ReplayableRange
 from raftq.queue import commands
 from raftq.queue.consuming import deliver
@@ -25,6 +24,7 @@ from raftq.queue.machine import QueueMachine
 from raftq.queue.structures.spans import Span
 from raftq.raft.entry import Command
 from raftq.spark.run import audit
+from raftq.stores.directory_store import DirectoryStore
 
 PRODUCER = {"producer": 9, "epoch": 0}
 
@@ -122,14 +122,14 @@ def test_a_double_delivery_is_found(log, monkeypatch):
 
 def test_both_engines_find_a_loss_and_a_duplicate(log, spark):
     log.extend(log.leader.command([b"c"], offset=4, sequence=2, **PRODUCER))
-    work = ["raftq.spark.archives.parts.check_interval"]
+    work = ["raftq.spark.audits.archives.parts.check_interval"]
     report = on_both_engines(spark, work, log.path, full=True)
     assert (report.messages, report.archive.audited) == (4, 2)
     assert {each.name for each in report.audits if not each.passed} >= {"offsets", "duplicates"}
 
 
 def test_auto_counts_only_the_intervals_without_a_saved_result(log, monkeypatch):
-    monkeypatch.setattr("raftq.spark.archives.audit.SMALL_BYTES", 1)
+    monkeypatch.setattr("raftq.spark.audits.archives.audit.SMALL_BYTES", 1)
     monkeypatch.setattr("raftq.spark.run.session", Mock(side_effect=RuntimeError("Spark starts")))
     assert audit(log.path).engine == "in-process"
     with pytest.raises(RuntimeError, match="Spark starts"):

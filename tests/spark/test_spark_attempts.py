@@ -24,7 +24,7 @@ from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.analysis.attempts import attempts
 from raftq.spark.analysis.history import read_history
-from raftq.spark.pipeline.connection import loop_thread
+from raftq.spark.connection import loop_thread
 
 TOLERANCE = 0.15
 """The seconds by which a client's view of a time may differ from the log's."""

@@ -9,9 +9,9 @@ from support.server_world import CLIENT_PORT, World
 from support.small_segments import SMALL
 
 from raftq.errors import OffsetOutOfRange
+from raftq.spark.client import PipelineClient
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks, live
-from raftq.spark.pipeline.client import PipelineClient
-from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.recordings.recording import Cursor
 from raftq.spark.pipeline.recordings.sources import _open_cluster
 

@@ -17,7 +17,6 @@ from support.server_world import CLIENT_PORT, World
 
 from raftq.backup.create import create
 from raftq.backup.repository import Repository
-from raftq.env.stores import open_store
 from raftq.errors import Corrupted, OffsetOutOfRange
 from raftq.past import inventory
 from raftq.past.cluster import Cluster
@@ -33,6 +32,7 @@ from raftq.spark.logs.plan import plan
 from raftq.spark.run import audit, audit_with
 from raftq.storage import small_file
 from raftq.storage.kept import format as formats
+from raftq.stores.opening import open_store
 from raftq.wire import operations as ops
 
 EVENTS = [b"event %03d" % number for number in range(60)]

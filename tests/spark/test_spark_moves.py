@@ -14,8 +14,8 @@ from pyspark.sql.streaming.datasource import ReadAllAvailable
 from spark_live import live_cluster, read, rows_of, shipped
 
 from raftq.errors import OffsetOutOfRange
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline import live
-from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.writing.sink import QueueWriter
 from raftq.wire import operations as ops
 

@@ -16,14 +16,13 @@ from raftq.backup.create import create
 from raftq.backup.repository import Repository
 from raftq.cli.main import app
 from raftq.embedded import Node
-from raftq.env.directory_store import DirectoryStore
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.host.tuning import Tuning
 from raftq.server.standby.skipped import SkippedOffsets
 from raftq.spark import tasks as spark_tasks
+from raftq.spark.connection import Connection
 from raftq.spark.logs import machine_replay
-from raftq.spark.pipeline.connection import Connection
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.mirror_audit import MirrorReport, audit_mirror
 from raftq.spark.pipeline.replay import replay
@@ -31,6 +30,7 @@ from raftq.spark.run import audit
 from raftq.spark.source import RaftqReader
 from raftq.spark.tables import schema_of
 from raftq.storage.sizes import Sizes
+from raftq.stores.directory_store import DirectoryStore
 
 HISTORY = {0: b"placed", 1: b"placed", 2: b"paid", 7: b"cancelled"}
 

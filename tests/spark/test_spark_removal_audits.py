@@ -21,7 +21,6 @@ from support.server_world import SECOND, SHORT_LOGS, World
 
 from raftq.backup.create import create
 from raftq.backup.repository import Repository
-from raftq.env.stores import open_store
 from raftq.past.inventory import data_directories, local_nodes
 from raftq.queue.commands.losses import LostRange
 from raftq.sim.backups.store import MemoryStore
@@ -29,6 +28,7 @@ from raftq.spark.audits.history import GroupHistory, read_history
 from raftq.spark.logs.plan import catalog_of
 from raftq.spark.pipeline.export import export
 from raftq.spark.run import audit_with
+from raftq.stores.opening import open_store
 
 BATCH = 10
 BATCHES = 4

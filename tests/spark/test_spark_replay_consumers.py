@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 import raftq
 from raftq.cli.main import app
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline.connection import Connection
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline.consumers import playing, recorded, slots
 from raftq.spark.pipeline.consumers.origins import pack
 from raftq.spark.pipeline.consumers.scripts import Attempt

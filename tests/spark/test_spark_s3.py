@@ -19,8 +19,6 @@ from typer.testing import CliRunner
 
 from raftq.cli.main import app
 from raftq.client.ports import real_outside
-from raftq.env.s3_store import S3Store
-from raftq.env.stores import open_store
 from raftq.errors import AccessDenied, Busy, Corrupted, InvalidArgument, OffsetOutOfRange
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.export import export
@@ -29,6 +27,8 @@ from raftq.spark.pipeline.recordings.s3_files import LOCKS
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.source import RaftqReader
 from raftq.spark.tables import schema_of
+from raftq.stores.opening import open_store
+from raftq.stores.s3_store import S3Store
 
 
 @pytest.fixture(scope="module")

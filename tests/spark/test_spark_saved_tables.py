@@ -24,7 +24,6 @@ from typer.testing import CliRunner
 from raftq.archive.writer import Sizes
 from raftq.calls.format import Call, encode
 from raftq.cli.main import app
-from raftq.env.stores import open_store
 from raftq.errors import InvalidArgument
 from raftq.sim.backups.store import MemoryStore
 from raftq.spark.analysis import analyze as analyze_module
@@ -35,6 +34,7 @@ from raftq.spark.analysis.history import read_history
 from raftq.spark.analysis.reading import read_periods
 from raftq.spark.analysis.saved_tables import SavedTables
 from raftq.spark.time_span import ALL_TIME
+from raftq.stores.opening import open_store
 
 FEW_ENTRIES = Sizes(interval_entries=9)
 

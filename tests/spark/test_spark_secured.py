@@ -9,7 +9,7 @@ from raftq.embedded import Cluster
 
 
 def test_jobs_log_in_and_usage_adds_up(spark, tmp_path):
-    from raftq.spark.pipeline.connection import Connection
+    from raftq.spark.connection import Connection
     from raftq.spark.pipeline.export import export
     from raftq.spark.pipeline.recordings.sources import open_recording
     from raftq.spark.source import register

@@ -16,7 +16,7 @@ from raftq.errors import InvalidArgument, Timeout
 from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate
 from raftq.spark.pipeline.consumers.scripts import Action, Step, script_of
 from raftq.spark.pipeline.consumers.slots import Job, Slots
-from raftq.tasks import together
+from raftq.task_groups import together
 
 
 def step(action=Action.ACK, seconds=0.0, *, retry=0.0, error=""):

@@ -23,8 +23,8 @@ import raftq
 from raftq.client.partitions import Columns, PartitionWriter
 from raftq.client.transport.url import parse_url
 from raftq.placement.partitioner import partition_for
-from raftq.spark.pipeline.client import PipelineClient
-from raftq.spark.pipeline.connection import Connection
+from raftq.spark.client import PipelineClient
+from raftq.spark.connection import Connection
 from raftq.spark.pipeline.writing import fencing, identity, sink, write_history
 from raftq.spark.pipeline.writing.sink import QueueStreamWriter, QueueWriter, Written
 

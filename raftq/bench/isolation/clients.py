@@ -17,10 +17,10 @@ from raftq.bench.isolation.slow_link import SlowLink
 from raftq.bench.tasks import background
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
-from raftq.env.stores import open_store
 from raftq.errors import QueueFull, Timeout
 from raftq.limits import KIB
-from raftq.tasks import together
+from raftq.stores.opening import open_store
+from raftq.task_groups import together
 
 NOISY: Final = "noisy"
 SLOW_CONSUMERS: Final = 40

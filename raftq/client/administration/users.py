@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from raftq import levels
 from raftq.client.compat import older_nodes
-from raftq.client.compat.moved import added_fields
+from raftq.client.compat.pickles import added_fields
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router

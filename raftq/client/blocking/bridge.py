@@ -24,7 +24,7 @@ from raftq.env.loop import private_loop
 from raftq.env.process import after_exit_handlers, after_fork, at_exit, never_finalize, process_id
 from raftq.env.threads import Promise, RealRLock, RealThread, refuse_eventlet
 from raftq.errors import ConnectionFailed, InvalidArgument
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 
 Result = TypeVar("Result")
 Undo = Callable[[Result], Coroutine[Any, Any, None] | None]

@@ -1,5 +1,6 @@
 """Compatibility: what the client has only for earlier releases.
 
-- `moved`: their import paths and pickles.
+- `pickles`: loads the values that they pickled.
+- `task_names`: two functions that they offered.
 - `older_nodes`: recognizes their nodes by the errors that they return.
 """

@@ -22,7 +22,7 @@ from raftq.client.message import BaseMessage, DeliveryReceipt
 from raftq.client.ports import SECOND_US
 from raftq.errors import RaftqError, StaleReceipt
 from raftq.ids import GroupId
-from raftq.tasks import cancel_all, finish_all
+from raftq.task_groups import cancel_all, finish_all
 from raftq.wire.requests import ACK
 
 PAUSE_SECONDS: Final = 0.005

@@ -54,7 +54,7 @@ from raftq.errors import InvalidArgument, RaftqError, StaleReceipt
 from raftq.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
 from raftq.parsing import Duration, Size, parse_size
 from raftq.redaction import printable
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 from raftq.wire.requests import NACK
 
 DefersNack = Callable[[BaseMessage, Nack], bool]

@@ -19,7 +19,7 @@ from raftq.client.transport.session import ANY_SESSION, REQUEUE_SECONDS, Session
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.ids import QueueId
 from raftq.limits import MAX_ACK_RANGES
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 from raftq.wire import operations as ops
 from raftq.wire.requests import NACK, Item
 

@@ -17,7 +17,7 @@ from raftq.client.consuming.feed import Feed
 from raftq.client.reading.requests import QueueReads
 from raftq.errors import RaftqError
 from raftq.ids import Offset, Partition
-from raftq.tasks import together
+from raftq.task_groups import together
 
 _PAUSE_SECONDS: Final = 0.2
 _PARTITIONS_PER_SECOND: Final = 200

@@ -32,7 +32,7 @@ from raftq.client.transport.routing import Router
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
 from raftq.ids import Partition
 from raftq.plurals import counted
-from raftq.tasks import cancel_all, finish_all, together
+from raftq.task_groups import cancel_all, finish_all, together
 from raftq.wire.control import check_cursor
 
 WAIT_SECONDS: Final = 2.0

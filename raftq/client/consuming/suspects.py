@@ -18,7 +18,7 @@ from raftq.client.consuming.settle import Settling, runs_of
 from raftq.client.message import AnyMessage, BaseMessage
 from raftq.client.transport.connection import ATTEMPT_SECONDS
 from raftq.errors import RaftqError
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 from raftq.wire.requests import ISOLATE, START
 
 _REQUEST_SECONDS: Final = ATTEMPT_SECONDS

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Generic, TypeVar
 
 from raftq.errors import RaftqError
-from raftq.tasks import at_most
+from raftq.task_groups import at_most
 
 Key = TypeVar("Key")
 

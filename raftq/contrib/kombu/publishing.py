@@ -14,7 +14,7 @@ from raftq.contrib.kombu.lengths import Lengths
 from raftq.contrib.kombu.queues import Queues, log
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.redaction import printable
-from raftq.tasks import finish_all
+from raftq.task_groups import finish_all
 
 EVENTS_MAX: Final = 10_000
 """The most events that wait to be sent. Older ones are dropped."""

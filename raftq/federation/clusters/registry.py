@@ -45,7 +45,7 @@ from raftq.placement.federation import (
 )
 from raftq.placement.shards import ShardMap
 from raftq.redaction import printable
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 REFRESH_SECONDS: Final = 0.5

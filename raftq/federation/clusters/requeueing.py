@@ -10,7 +10,7 @@ from typing import Final
 from raftq.errors import Busy, QueueNotFound, RaftqError
 from raftq.federation.member import MemberClient
 from raftq.ids import QueueId
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _SECONDS_MAX: Final = 5.0

@@ -20,7 +20,7 @@ from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.mirrors import compat
 from raftq.federation.mirrors.holds import partition_state
 from raftq.limits import DELAY_MICROS_MAX, SECOND
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _CLOCK_SKEW_MICROS: Final = 2 * SECOND

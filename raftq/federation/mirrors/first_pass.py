@@ -7,7 +7,7 @@ from typing import Final
 
 from raftq.federation.copying.partition import Side
 from raftq.federation.mirrors.holds import list_holds
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _CURSOR: Final = "raftq-first-pass"

@@ -14,7 +14,7 @@ from raftq.client.partitions import PartitionClient
 from raftq.errors import AccessDenied, UnsupportedVersion
 from raftq.federation.mirrors import compat
 from raftq.placement.federation import HOLD_PREFIX
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _TARGET_BYTES_MAX: Final = 255

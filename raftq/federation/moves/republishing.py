@@ -36,7 +36,7 @@ from raftq.federation.member import MemberClient
 from raftq.ids import Partition, QueueId
 from raftq.placement.federation import Destination, Move, Phase, QueueRecord
 from raftq.queue_options import SubscriptionSpec, exported_options
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 from raftq.wire.cursors import RESERVED_PREFIXES
 

@@ -31,7 +31,7 @@ from raftq.gateway.sqs.requests import OPERATIONS
 from raftq.gateway.sqs.signature import Signature
 from raftq.gateway.usage import UsageLog
 from raftq.observability.logs import logger
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 
 _NOBODY: Final = Owner(None)
 _READ_ONLY: Final = ("Get", "List")

@@ -46,7 +46,7 @@ from raftq.gateway.memory import Claim, Owner, overloaded
 from raftq.gateway.sqs.subscriptions import SqsSubscription
 from raftq.limits import DEFAULT_MESSAGE_BYTES, MAX_RECEIVE_BYTES, MIB
 from raftq.observability.logs import logger
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 
 _TAKE_MESSAGES_MAX: Final = 200
 """Bounds the work that one message causes while thousands of polls wait."""

@@ -28,7 +28,7 @@ from raftq.gateway.sqs.errors import (
 from raftq.gateway.sqs.message_ids import message_id, sequence_number
 from raftq.gateway.sqs.publishing import NO_DELAY, Outgoing
 from raftq.gateway.sqs.sqs_queue import MAX_MESSAGE_BYTES, SqsQueue
-from raftq.tasks import together
+from raftq.task_groups import together
 
 _TRACE_HEADER: Final = re.compile(r"[ -~]{1,512}")
 _WRONG_TYPE: Final = "The request include parameter that is not valid for this queue type."

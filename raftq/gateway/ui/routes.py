@@ -51,7 +51,7 @@ from raftq.gateway.ui.sampler import Sampler
 from raftq.gateway.ui.sessions import SESSION_SECONDS, VisitorSessions
 from raftq.gateway.ui.visit import Context, Params, Reveal, Visit, visit_of
 from raftq.limits import MIB
-from raftq.tasks import cancel_all
+from raftq.task_groups import cancel_all
 
 _Handler = Callable[[Request, Params], Awaitable[Response]]
 _Action = Callable[[Visit, Params], Awaitable[str | Reveal]]

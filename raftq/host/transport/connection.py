@@ -32,7 +32,7 @@ from raftq.host.transport.padding import (
 from raftq.host.transport.peers import Handshake, Peers
 from raftq.host.transport.tunnels import Route, Tunnels
 from raftq.limits import HANDSHAKE_MICROS, SECOND
-from raftq.pending import Stage
+from raftq.pending_connections import Stage
 from raftq.wire import errors, forwarding, handshake, raft_messages, repair_messages
 from raftq.wire.connection import PING
 from raftq.wire.frames import Frame, FrameKind, FrameReader, encode_frame

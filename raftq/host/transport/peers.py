@@ -16,7 +16,7 @@ from raftq.ids import GroupId, Micros, NodeIncarnation
 from raftq.limits import FEATURE_LEVEL
 from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
-from raftq.pending import SMALL_PORT_CONNECTIONS, PendingConnections
+from raftq.pending_connections import SMALL_PORT_CONNECTIONS, PendingConnections
 from raftq.raft import Message
 from raftq.wire import handshake
 from raftq.wire.feature_level import level_features, level_of

@@ -12,7 +12,7 @@ from raftq.limits import FEATURE_LEVEL, MAX_STATE_BYTES
 from raftq.machine import Meta, finish
 from raftq.queue.administration.operations import forward
 from raftq.queue.commands.forward import Forward
-from raftq.queue.moving import loading, losses, source, state_stream, unfolding
+from raftq.queue.moving import compat, loading, losses, source, state_stream
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.transit import VERIFIED, Export, Transit
@@ -33,8 +33,8 @@ class Captures:
 
     def add(self, partition: Partition, now: int, *, level: int = FEATURE_LEVEL) -> None:
         """`level` is the highest feature level of what will load the state."""
-        if not levels.KEPT_FILES.at(level) and unfolding.is_possible(partition):
-            added_bytes = unfolding.added_bytes(partition)
+        if not levels.KEPT_FILES.at(level) and compat.can_unfold(partition):
+            added_bytes = compat.added_bytes(partition)
             if added_bytes <= self._room_bytes:
                 self._room_bytes -= added_bytes
                 self._to_unfold.add(partition)
@@ -44,7 +44,7 @@ class Captures:
     def keep(self, item: object) -> None:
         """The item is about to change."""
         if isinstance(item, Partition) and (found := self._unchanged.pop(item, None)):
-            shown = unfolding.unfolded(item) if item in self._to_unfold else item
+            shown = compat.unfolded(item) if item in self._to_unfold else item
             self._to_unfold.discard(item)
             stream = state_stream.encode(Export(shown, [], {}, found[0], b"", {}, *found[1:]))
             self._streams[item] = chain((next(stream),), stream)

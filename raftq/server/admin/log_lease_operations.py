@@ -13,7 +13,7 @@ from raftq.metadata.users import no_such_user
 from raftq.server.log_leases import LogLeaseKey
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _ID: Final = re.compile(r"(?P<user_id>[0-9]{1,10})-(?P<number>[0-9]{1,20})")

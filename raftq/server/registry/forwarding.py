@@ -12,7 +12,7 @@ from raftq.placement.federation import ClusterRecord, QueueRecord
 from raftq.placement.shards import ShardMap
 from raftq.server.admin.federation import fill
 from raftq.server.registry.links import Peer, ShardLinks, peers_of
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _BEFORE_ALL: Final = 1

@@ -17,7 +17,7 @@ from raftq.server.registry.links import Peer, ShardLinks, peers_of
 from raftq.server.registry.records import command_of
 from raftq.server.routing.dispatcher import serves
 from raftq.server.routing.server_call import ServerCall
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _REBUILT_MAX: Final = 1 << 32

@@ -28,7 +28,7 @@ from raftq.sim.checks.coverage import COMPACTION, PROMOTION, UPGRADE, Pair, pair
 from raftq.sim.checks.history import CommittedHistory, Event, Original
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.checks.twin import Twin, Window
-from raftq.tasks import together
+from raftq.task_groups import together
 
 Result = TypeVar("Result")
 Work = Callable[[AsyncClient], Coroutine[Any, Any, Result]]

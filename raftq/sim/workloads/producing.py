@@ -15,7 +15,7 @@ from raftq.sim.checks.status_calls import WOKEN, WatchedMessage
 from raftq.sim.workloads.queues import READY_CANCELS, QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import Workload
-from raftq.tasks import together
+from raftq.task_groups import together
 
 ATTEMPTS_MAX: Final = 3
 EARLIER_MESSAGES: Final = 5

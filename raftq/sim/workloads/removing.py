@@ -30,7 +30,7 @@ from raftq.sim.workloads.key_users import CUSTOMERS, PROFILES, KeyUsers, Target
 from raftq.sim.workloads.marked import MarkedMessages
 from raftq.sim.workloads.side_load import SideLoad, watched
 from raftq.sim.workloads.workload import EXPECTED, EXPECTED_OF_CONSUMERS
-from raftq.tasks import together
+from raftq.task_groups import together
 
 PAUSE_SECONDS: Final = 1.5
 """The longest pause between two bursts."""

@@ -17,7 +17,7 @@ from raftq.sim.workloads.consuming import WAIT_SECONDS
 from raftq.sim.workloads.queues import QueuePlan
 from raftq.sim.workloads.worker import WorkloadWorker
 from raftq.sim.workloads.workload import SEPARATOR, payload_of
-from raftq.tasks import together
+from raftq.task_groups import together
 
 MOVED: Final = "/moved"
 """The suffix is not a number, so the ledger does not check the order of moved messages."""

@@ -22,7 +22,7 @@ from raftq.errors import (
 from raftq.placement.partitioner import partition_for
 from raftq.sim.checks.appends import Append, KeyRead, LogHistory, Place, Record, Write
 from raftq.sim.checks.replication import ViolationError
-from raftq.tasks import together
+from raftq.task_groups import together
 
 BOOKINGS: Final = "bookings"
 ACCOUNTS: Final = "accounts"

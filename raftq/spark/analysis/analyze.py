@@ -13,9 +13,6 @@ from pyspark.sql import SparkSession
 
 from raftq.archive.repository import find_archive
 from raftq.client.transport.url import parse_url
-from raftq.env.directory_store import DirectoryStore
-from raftq.env.s3_store import S3Store
-from raftq.env.stores import is_s3, open_store
 from raftq.errors import InvalidArgument
 from raftq.limits import SECOND
 from raftq.parsing import Duration
@@ -36,6 +33,9 @@ from raftq.spark.places import is_url, local_path
 from raftq.spark.session import is_local, session
 from raftq.spark.tasks import DEFAULT_MASTER, Progress, no_progress, task_errors
 from raftq.spark.time_span import Moment, TimeSpan, positive_micros
+from raftq.stores.directory_store import DirectoryStore
+from raftq.stores.opening import is_s3, open_store
+from raftq.stores.s3_store import S3Store
 
 _SLO_MICROS_MAX: Final = 3_650 * 86_400 * SECOND
 _ARCHIVE_LAG_MAX: Final = 300 * SECOND

@@ -15,8 +15,6 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 
 from raftq.archive.repository import find_archive
-from raftq.env.directory_store import DirectoryStore
-from raftq.env.s3_store import S3Store
 from raftq.errors import Busy
 from raftq.past.waits import BEGAN
 from raftq.spark.analysis import outlines, scans, shards
@@ -29,6 +27,8 @@ from raftq.spark.files.options import parse_options
 from raftq.spark.tables import EVENTS
 from raftq.spark.tasks import Tasks
 from raftq.spark.time_span import TimeSpan
+from raftq.stores.directory_store import DirectoryStore
+from raftq.stores.s3_store import S3Store
 
 _EXCERPT: Final = 0
 _OUTLINE: Final = 1

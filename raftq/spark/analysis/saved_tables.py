@@ -27,11 +27,11 @@ from typing import Final
 import pyarrow.parquet as pq
 
 from raftq.archive.format import Origin
-from raftq.env.directory_store import DirectoryStore
-from raftq.env.s3_store import S3Store
 from raftq.errors import InvalidArgument
 from raftq.spark.analysis.excerpts import Excerpt, queue_names
 from raftq.spark.archived_logs.parts import Part
+from raftq.stores.directory_store import DirectoryStore
+from raftq.stores.s3_store import S3Store
 
 VERSION: Final = 1
 """Raise it whenever `excerpts` would give other rows or columns for the same entries."""

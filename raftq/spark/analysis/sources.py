@@ -12,8 +12,6 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from raftq.archive.repository import ArchiveRepository
-from raftq.env.directory_store import DirectoryStore
-from raftq.env.s3_store import S3Store
 from raftq.errors import Corrupted
 from raftq.limits import MIB
 from raftq.past.waits import BEGAN
@@ -28,6 +26,8 @@ from raftq.spark.files.options import FileOptions
 from raftq.spark.logs.events import group_replay, steps_of
 from raftq.spark.logs.plan import Planned
 from raftq.spark.time_span import TimeSpan
+from raftq.stores.directory_store import DirectoryStore
+from raftq.stores.s3_store import S3Store
 
 Read = Callable[[Outline], Iterator[Excerpt]]
 """Runs in a task, and notes its damage and its replays in the outline."""

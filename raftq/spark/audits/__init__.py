@@ -7,8 +7,9 @@ A check that compares data from different intervals sends it through a *shuffle*
 equal keys to one task: `acknowledged`, `copied_batches` and `sequences` do that.
 
 `log_audit` measures and scans the replicas of a cluster, and `runner` audits them. `cuts` divides them into
-the intervals that `replica_intervals` checks and the spans that `replays` runs. `intervals` audits a log archive
-instead. `history` finds what compaction has removed, and `html_report` renders the result.
+the intervals that `replica_intervals` checks and the spans that `replays` runs. `archives/` audits a log archive
+instead, with the checks of `intervals`.
+`history` finds what compaction has removed, and `html_report` renders the result.
 
 A *finding* is a violation or a note. Only violations change the verdict.
 """

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 from raftq.backup.manifest import Manifest
 from raftq.backup.repository import Repository
 from raftq.backup.store import Store
-from raftq.env.stores import is_s3, open_store
 from raftq.errors import InvalidArgument
 from raftq.past.inventory import data_directories
+from raftq.stores.opening import is_s3, open_store
 
 _ID: Final = r"\d{8}T\d{6}\.\d{6}Z"
 _MANIFEST_PATH: Final = re.compile(rf"(?:(.*)/)?backups/({_ID})/?")

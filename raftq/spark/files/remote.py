@@ -25,7 +25,7 @@ from raftq.errors import (
 from raftq.limits import SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.past.inventory import NodeFiles, group_of, read_node
 from raftq.spark.connection import Connection
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 _PROBE_SECONDS: Final = 5.0

@@ -14,7 +14,6 @@ from pyspark.sql import SparkSession
 from raftq.client.partitions import PartitionClient
 from raftq.env.lookups import entries
 from raftq.env.offload import offload
-from raftq.env.stores import is_s3, open_s3
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
 from raftq.parsing import LOST_AND_FOUND
 from raftq.queue.structures.ranges import union
@@ -32,6 +31,7 @@ from raftq.spark.pipeline.recordings.recording import (
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.places import local_path
 from raftq.spark.time_span import Moment, TimeSpan
+from raftq.stores.opening import is_s3, open_s3
 
 Result = TypeVar("Result")
 

@@ -49,7 +49,7 @@ from raftq.spark.versions import (
     ReadMaxRows,
     SupportsTriggerAvailableNow,
 )
-from raftq.tasks import together
+from raftq.task_groups import together
 
 _COLUMNS: Final = {
     "queue_name": types.StringType(),

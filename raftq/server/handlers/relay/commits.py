@@ -20,7 +20,7 @@ from raftq.queue.moving.guests import guest_id
 from raftq.server.context import machine_of
 from raftq.server.handlers.relay.sending import Caller, Key, Relay, deleted
 from raftq.server.routing.request import Request
-from raftq.tasks import finish_all
+from raftq.task_groups import finish_all
 from raftq.wire import operations as ops
 from raftq.wire import transactions
 from raftq.wire.frames import FrameKind

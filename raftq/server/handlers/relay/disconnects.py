@@ -8,7 +8,7 @@ from raftq.ids import GroupId, Partition
 from raftq.queue.consuming.session_commands import CLOSED
 from raftq.server.context import machine_of
 from raftq.server.handlers.relay.sending import Key, Relay
-from raftq.tasks import finish_all
+from raftq.task_groups import finish_all
 from raftq.wire import operations as ops
 
 

@@ -37,7 +37,7 @@ from raftq.server.handlers.relay.sending import (
 )
 from raftq.server.routing.request import Request
 from raftq.server.routing.subrequest import Subrequest
-from raftq.tasks import finish_all
+from raftq.task_groups import finish_all
 from raftq.wire import operations as ops
 from raftq.wire import requests
 from raftq.wire.errors import Moved

@@ -9,7 +9,7 @@ from raftq.queue.replies import PartlySettled, Settled
 from raftq.server.context import machine_of
 from raftq.server.handlers.relay.sending import Relay, deleted
 from raftq.server.routing.request import Request
-from raftq.tasks import finish_all
+from raftq.task_groups import finish_all
 from raftq.wire import requests
 from raftq.wire.frames import FrameKind
 from raftq.wire.requests import Item, Settle

@@ -30,7 +30,7 @@ from raftq.queue_options import DEFAULTS
 from raftq.rates import parse_rate
 from raftq.spark.pipeline.consumers.figures import Tally
 from raftq.spark.pipeline.consumers.scripts import Action, Step
-from raftq.tasks import together
+from raftq.task_groups import together
 
 SLOTS_MAX: Final = MAX_RECEIVE_MESSAGES
 TRIP_US_MAX: Final = 20_000

@@ -25,7 +25,7 @@ from raftq.queue.state.partition import Partition as PartitionState
 from raftq.queue.structures.ranges import union
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.plan import Planned
-from raftq.tasks import together
+from raftq.task_groups import together
 from raftq.wire import operations as ops
 
 Ranges = list[tuple[int, int]]

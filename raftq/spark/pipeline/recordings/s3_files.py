@@ -15,10 +15,10 @@ from typing import IO, Any, Final
 from raftq.backup.locks import Lock
 from raftq.backup.store import delete_or_replace
 from raftq.env.clock import RealClock
-from raftq.env.s3_store import S3Store
 from raftq.env.threads import RealThread
 from raftq.errors import Busy, RaftqError
 from raftq.limits import MIB
+from raftq.stores.s3_store import S3Store
 
 LOCKS: Final = "_raftq_locks"
 """Parquet readers skip a name that begins with an underscore."""

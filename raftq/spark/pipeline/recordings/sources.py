@@ -7,7 +7,6 @@ from pathlib import Path
 from raftq.archive.repository import ArchiveRepository, find_archive
 from raftq.client.options import OFFSET_MAX
 from raftq.client.partitions import PartitionClient
-from raftq.env.stores import is_s3, open_s3
 from raftq.errors import InvalidArgument
 from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.connection import Connection
@@ -24,7 +23,8 @@ from raftq.spark.pipeline.recordings.recording import (
 from raftq.spark.pipeline.recordings.s3_files import S3Path
 from raftq.spark.places import is_url, local_path
 from raftq.spark.time_span import ALL_TIME, TimeSpan
-from raftq.tasks import together
+from raftq.stores.opening import is_s3, open_s3
+from raftq.task_groups import together
 
 Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
 

@@ -6,7 +6,7 @@ ids no longer have to continue without duplicates.
 
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.spark.client import PipelineClient, ProducerPosition
-from raftq.tasks import together
+from raftq.task_groups import together
 
 
 class OldProducers:

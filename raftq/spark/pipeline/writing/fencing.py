@@ -29,7 +29,7 @@ from raftq.client.compat import older_nodes
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import ProducerFenced, ProtocolError, UnsupportedVersion
 from raftq.spark.client import PipelineClient
-from raftq.tasks import together
+from raftq.task_groups import together
 
 DRIVER: Final = -1
 """The task number under which the driver publishes."""

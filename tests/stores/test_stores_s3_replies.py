@@ -8,8 +8,8 @@ from support import seaweed
 from support.seaweed import error
 
 from raftq.backup.store import delete_or_replace
-from raftq.env.stores import open_store
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument
+from raftq.stores.opening import open_store
 
 CALLS = {
     "names": ("f",),
@@ -39,8 +39,8 @@ def raw(status, body, **headers):
 @pytest.fixture
 def mock(monkeypatch):
     pytest.importorskip("botocore", reason="needs the extra s3")
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 1)
-    monkeypatch.setattr("raftq.env.s3_store.time", type("Clock", (), {"sleep": lambda _: None}))
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 1)
+    monkeypatch.setattr("raftq.stores.s3_store.time", type("Clock", (), {"sleep": lambda _: None}))
     with seaweed.proxy() as server:
         seaweed.configure(monkeypatch, server.url)
         yield server

@@ -28,8 +28,8 @@ from raftq.past.coverage import Coverage
 from raftq.past.record import utc
 from raftq.spark.archived_logs.layout import Window, begins_late, lay_out
 from raftq.spark.archived_logs.parts import Part, PartKey
-from raftq.spark.archives.expectations import Expectations
-from raftq.spark.archives.parts import Outcome
+from raftq.spark.audits.archives.expectations import Expectations
+from raftq.spark.audits.archives.parts import Outcome
 from raftq.spark.timeline import Prune, Span, Timeline, merged
 
 _QUEUES_NAMED: Final = 5

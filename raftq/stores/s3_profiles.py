@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
 
-from raftq.env.s3_endpoints import import_botocore
 from raftq.errors import AuthenticationFailed, InvalidArgument
+from raftq.stores.s3_endpoints import import_botocore
 
 _VARIABLE_BY_SETTING: Final = {
     # Where several variables mean the same, this has the one that the others override.

@@ -1,4 +1,4 @@
-"""Presents a folded partition as one that never was, for backup tools and standbys below feature level 5.
+"""Compatibility: *unfolds* a partition for backup tools and standbys below feature level 5.
 
 A group folds by itself, so without this their copies would begin to fail some time after an upgrade.
 
@@ -35,7 +35,7 @@ class _UnfoldedTraits(Traits):
         ]
 
 
-def is_possible(partition: Partition) -> bool:
+def can_unfold(partition: Partition) -> bool:
     """Whether it is folded, and needs level 5 or 6 for nothing else.
 
     Below that level, a copy has no versions of keys, and must have every message that a log retains.

@@ -12,14 +12,14 @@ from importlib import import_module
 from typing import Any, Final, Literal
 from urllib.parse import quote, urlencode, urljoin, urlsplit
 
-from raftq.env.s3_endpoints import import_botocore
-from raftq.env.s3_errors import EXPIRED, RequestError, named_region, read_error, refusal, stall
-from raftq.env.s3_pools import Pools
-from raftq.env.s3_roles import Credentials
-from raftq.env.s3_settings import S3Settings
 from raftq.errors import ConnectionFailed
 from raftq.limits import KIB
 from raftq.redaction import printable
+from raftq.stores.s3_endpoints import import_botocore
+from raftq.stores.s3_errors import EXPIRED, RequestError, named_region, read_error, refusal, stall
+from raftq.stores.s3_pools import Pools
+from raftq.stores.s3_roles import Credentials
+from raftq.stores.s3_settings import S3Settings
 
 _CHUNK_BYTES: Final = 256 * KIB
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})

@@ -8,10 +8,10 @@ from hashlib import md5
 from typing import Final
 from urllib.parse import urlsplit
 
-from raftq.env.s3_endpoints import AwsEndpoints
-from raftq.env.s3_profiles import Profile
 from raftq.env.secret_files import decode_pem, read_file
 from raftq.errors import AuthenticationFailed, InvalidArgument
+from raftq.stores.s3_endpoints import AwsEndpoints
+from raftq.stores.s3_profiles import Profile
 
 _USE_ROLE: Final = "RAFTQ_S3_USE_ROLE"
 _TIMEOUT: Final = "RAFTQ_S3_TIMEOUT"

@@ -4,11 +4,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from html import escape
 from typing import NamedTuple, TypeVar
 
-from raftq.env import s3_replies as replies
-from raftq.env.s3_errors import RequestError, unclear
-from raftq.env.s3_http import Reply, Request, S3Connections
-from raftq.env.s3_replies import Page, UnclearReplyError
-from raftq.env.s3_settings import S3Settings
+from raftq.stores import s3_replies as replies
+from raftq.stores.s3_errors import RequestError, unclear
+from raftq.stores.s3_http import Reply, Request, S3Connections
+from raftq.stores.s3_replies import Page, UnclearReplyError
+from raftq.stores.s3_settings import S3Settings
 
 Result = TypeVar("Result")
 _NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"

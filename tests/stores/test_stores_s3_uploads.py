@@ -9,11 +9,11 @@ import pytest
 from support import seaweed
 from support.seaweed import error, first
 
-from raftq.env.s3_bucket import Bucket
-from raftq.env.s3_settings import read_settings
-from raftq.env.s3_store import S3Store
-from raftq.env.stores import open_store
 from raftq.errors import AccessDenied, ConnectionFailed
+from raftq.stores.opening import open_store
+from raftq.stores.s3_bucket import Bucket
+from raftq.stores.s3_settings import read_settings
+from raftq.stores.s3_store import S3Store
 
 SMALL, LARGE = b"small", bytes(range(250)) * 10
 both_sizes = pytest.mark.parametrize("data", [SMALL, LARGE], ids=["single", "multipart"])
@@ -22,8 +22,8 @@ both_sizes = pytest.mark.parametrize("data", [SMALL, LARGE], ids=["single", "mul
 @pytest.fixture(autouse=True)
 def cheap_uploads(monkeypatch):
     """`LARGE` is a multipart upload of one part, and retries do not pause."""
-    monkeypatch.setattr("raftq.env.s3_store._SINGLE_PUT_BYTES_MAX", 1_000)
-    monkeypatch.setattr("raftq.env.s3_store.time", type("Clock", (), {"sleep": lambda _: None}))
+    monkeypatch.setattr("raftq.stores.s3_store._SINGLE_PUT_BYTES_MAX", 1_000)
+    monkeypatch.setattr("raftq.stores.s3_store.time", type("Clock", (), {"sleep": lambda _: None}))
 
 
 def trusting(url):

@@ -4,11 +4,11 @@ import logging
 import os
 from pathlib import Path
 
-from raftq.env.directory_store import DirectoryStore
-from raftq.env.s3_settings import ignored_encryption, read_settings
-from raftq.env.s3_store import S3Store
 from raftq.errors import InvalidArgument
 from raftq.parsing import parse_path
+from raftq.stores.directory_store import DirectoryStore
+from raftq.stores.s3_settings import ignored_encryption, read_settings
+from raftq.stores.s3_store import S3Store
 
 _log = logging.getLogger("raftq.client")
 

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from raftq.env.s3_settings import S3Settings
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -21,6 +20,7 @@ from raftq.errors import (
     Timeout,
 )
 from raftq.redaction import MASK, printable
+from raftq.stores.s3_settings import S3Settings
 
 _MESSAGE_CHARACTERS_MAX: Final = 500
 _BODY_BYTES_MAX: Final = 16_384

@@ -1,4 +1,4 @@
-"""Reads an archive of format 1, which has no chain of records.
+"""Compatibility: reads an archive of format 1, which has no chain of records.
 
     archive/head      each group's open interval, replaced at every commit
     archive/catalog   the groups and the queues
@@ -81,7 +81,7 @@ def _head(store: Store) -> _Head:
     return formats.decode(HEAD, read_file(store, HEAD), _Head)
 
 
-def read(store: Store, damage: list[Damage], *, holds_last_files: bool) -> Record:
+def read_version_1(store: Store, damage: list[Damage], *, holds_last_files: bool) -> Record:
     """Return the archive as one draft, and add to `damage` whatever cannot be read.
 
     With `holds_last_files`, each group's last file of entries is read into memory now. A caller that reads

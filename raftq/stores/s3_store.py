@@ -12,12 +12,12 @@ from functools import partial
 from typing import IO, Final, TypeVar
 
 from raftq.backoff import Backoff
-from raftq.env.s3_bucket import Bucket
-from raftq.env.s3_errors import UPLOAD_LOST, RequestError
-from raftq.env.s3_replies import PAGE_KEYS, Listed
-from raftq.env.s3_settings import S3Settings
 from raftq.errors import InvalidArgument
 from raftq.limits import MIB
+from raftq.stores.s3_bucket import Bucket
+from raftq.stores.s3_errors import UPLOAD_LOST, RequestError
+from raftq.stores.s3_replies import PAGE_KEYS, Listed
+from raftq.stores.s3_settings import S3Settings
 
 _BACKOFF_TIMEOUTS: Final = Backoff(first=1 / 300, limit=1 / 10, factor=3)
 """As fractions of the timeout."""

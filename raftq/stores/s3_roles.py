@@ -11,11 +11,11 @@ from typing import Any, Final
 from urllib.parse import urlencode
 from xml.etree import ElementTree as ET
 
-from raftq.env.s3_errors import RequestError, read_error
-from raftq.env.s3_pools import Pools
-from raftq.env.s3_settings import S3Settings, is_on
 from raftq.errors import AuthenticationFailed, ConnectionFailed, RaftqError, Timeout
 from raftq.redaction import printable
+from raftq.stores.s3_errors import RequestError, read_error
+from raftq.stores.s3_pools import Pools
+from raftq.stores.s3_settings import S3Settings, is_on
 
 _ASSUMED_FIELDS: Final = {
     "access_key": "AccessKeyId",

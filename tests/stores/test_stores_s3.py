@@ -19,9 +19,6 @@ import pytest
 from support import seaweed
 from support.seaweed import BUCKET, READER, SECRET
 
-from raftq.env.s3_http import Reply, S3Connections
-from raftq.env.s3_settings import read_settings
-from raftq.env.stores import open_store
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -32,6 +29,9 @@ from raftq.errors import (
     Timeout,
 )
 from raftq.limits import MIB
+from raftq.stores.opening import open_store
+from raftq.stores.s3_http import Reply, S3Connections
+from raftq.stores.s3_settings import read_settings
 
 VARIABLES = seaweed.variables("http://127.0.0.1:9000")
 NO_OBJECTS = (200, b"<ListBucketResult></ListBucketResult>")
@@ -184,7 +184,7 @@ def test_a_disabled_metadata_service_is_named(role, monkeypatch):
     ],
 )
 def test_a_refused_web_identity_is_not_quoted(web_identity, monkeypatch, status, code, error):
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 0)
     refusal = seaweed.error(status, code, "Bad identity-token")[1]
     web_identity.fault = lambda *_: (status, b"<ErrorResponse>%s</ErrorResponse>" % refusal)
     with pytest.raises(error, match=code) as caught:
@@ -323,7 +323,7 @@ def test_a_forked_process_has_its_own_connections(mock, monkeypatch):
 
 
 def test_a_directory_needs_no_http_library():
-    program = "import sys, raftq.env.stores; print('urllib.request' in sys.modules)"
+    program = "import sys, raftq.stores.opening; print('urllib.request' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"
 
 
@@ -357,7 +357,7 @@ def test_a_missing_library_is_named(mock, monkeypatch):
 )
 def test_errors_are_typed_and_have_no_secrets(mock, monkeypatch, fault, error):
     token = "session-" + "token"
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 0)
     monkeypatch.setenv("AWS_SESSION_TOKEN", token)
     mock.fault = lambda *_: (fault[0], fault[1] % f"{SECRET} {token}".encode())
     for method, *arguments in CALLS:
@@ -413,7 +413,7 @@ def test_a_refusal_keeps_its_message_and_is_retried_if_transient(
     looks = code == "InternalError"  # For the object, which the failed write may have stored.
     assert len(mock.requests) == len(CALLS) * (1 + is_retried) + looks
 
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 1)
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 1)
     mock.fault = lambda *_: refusal
     with pytest.raises(error, match=rf"answered {status} {code} \(It's refused\); \w") as caught:
         open_store("s3://b/x").write("f/a", b"1")
@@ -421,7 +421,7 @@ def test_a_refusal_keeps_its_message_and_is_retried_if_transient(
 
 
 def test_a_write_to_a_wrong_address_is_no_missing_file(mock, monkeypatch):
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 0)
     mock.fault = lambda *_: (404, b"<html><h1>No such page</h1></html>")
     with pytest.raises(ConnectionFailed, match=r"404 \(No such page\).*AWS_ENDPOINT_URL"):
         open_store("s3://b/x").write("f/a", b"1")
@@ -524,7 +524,7 @@ def tls_mock(mock, tmp_path):
 def test_a_bundle_may_hold_an_intermediate_and_applies_to_a_proxy(
     tls_mock, monkeypatch, tmp_path, variable, authority
 ):
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 0)
     monkeypatch.setenv(variable, tls_mock.url)
     monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / authority))
     assert open_store("s3://b/x").names("f") == []
@@ -537,7 +537,7 @@ def test_a_bundle_adds_to_the_authorities_of_the_system_for_sts_too(
     from raftq.env.tls import certificates
 
     certificates.create(tmp_path / "other", ["127.0.0.1"], 30)
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 0)
     monkeypatch.setenv("AWS_ENDPOINT_URL_STS", tls_mock.url)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "root.pem"))
     monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "other/ca.pem"))
@@ -546,7 +546,7 @@ def test_a_bundle_adds_to_the_authorities_of_the_system_for_sts_too(
 
 
 def test_a_redirect_cannot_drop_tls(mock, tls_mock, monkeypatch, tmp_path):
-    monkeypatch.setattr("raftq.env.s3_store._RETRIES", 0)
+    monkeypatch.setattr("raftq.stores.s3_store._RETRIES", 0)
     monkeypatch.setenv("AWS_ENDPOINT_URL", tls_mock.url)
     monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "root.pem"))
     tls_mock.fault = lambda *_: f"HTTP/1.0 302 Found\r\nLocation: {mock.url}/a\r\n\r\n".encode()

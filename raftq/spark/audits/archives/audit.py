@@ -38,11 +38,11 @@ from raftq.past.coverage import Coverage
 from raftq.plurals import counted
 from raftq.spark.archived_logs.layout import lay_out
 from raftq.spark.archived_logs.parts import Part, PartKey, parts_of
-from raftq.spark.archives.cache import ResultCache
-from raftq.spark.archives.evidence import Checked, Evidence
-from raftq.spark.archives.expectations import Expectations
-from raftq.spark.archives.results import Results
 from raftq.spark.audits.acknowledged import LogEnd
+from raftq.spark.audits.archives.cache import ResultCache
+from raftq.spark.audits.archives.evidence import Checked, Evidence
+from raftq.spark.audits.archives.expectations import Expectations
+from raftq.spark.audits.archives.results import Results
 from raftq.spark.audits.intervals import Joined, LedgerCheck, Summary, audit_intervals
 from raftq.spark.ledger import Ledgers
 from raftq.spark.report import AuditReport, AuditSummary

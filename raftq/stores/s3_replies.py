@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote_plus
 from xml.etree import ElementTree as ET
 
-from raftq.env.s3_http import Reply
+from raftq.stores.s3_http import Reply
 
 PAGE_KEYS: Final = 1_000
 """The most that one request lists or deletes."""

@@ -9,9 +9,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from support import seaweed
 
-from raftq.env.s3_settings import read_settings
-from raftq.env.stores import open_store
 from raftq.errors import AuthenticationFailed, ConnectionFailed, InvalidArgument, Timeout
+from raftq.stores.opening import open_store
+from raftq.stores.s3_settings import read_settings
 
 pytest.importorskip("botocore", reason="needs the extra s3")
 

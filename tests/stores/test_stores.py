@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from raftq.backup.repository import Repository
-from raftq.env.directory_store import DirectoryStore
 from raftq.env.lookups import entries, files_below, is_present
-from raftq.env.stores import open_store
 from raftq.errors import ConnectionFailed, Corrupted
 from raftq.sim.backups.store import MemoryStore
+from raftq.stores.directory_store import DirectoryStore
+from raftq.stores.opening import open_store
 
 
 def failing(number):

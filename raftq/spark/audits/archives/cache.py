@@ -22,7 +22,7 @@ from raftq.archive.format import Interval
 from raftq.backup.store import Store
 from raftq.errors import RaftqError
 from raftq.spark.archived_logs.parts import Part
-from raftq.spark.archives.parts import Outcome
+from raftq.spark.audits.archives.parts import Outcome
 from raftq.spark.audits.intervals import Summary
 
 _FOLDER: Final = "audits"

@@ -17,8 +17,8 @@ from typing import Final
 
 from raftq.errors import Corrupted
 from raftq.spark.archived_logs.parts import Part, PartKey
-from raftq.spark.archives.cache import ResultCache, Saved
-from raftq.spark.archives.parts import Outcome, check_part
+from raftq.spark.audits.archives.cache import ResultCache, Saved
+from raftq.spark.audits.archives.parts import Outcome, check_part
 from raftq.spark.tasks import Tasks
 
 _THREADS: Final = 16
