@@ -10,6 +10,7 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     node.py              builds the components, and emits the events that they listen for
     shutdown.py          graceful shutdown
     listener.py          client connections
+    connection/          the parts of one: its deadline, waiting requests, sessions and output
     backup/, standby/    the groups' and the metadata's part in backups and standby queues
     registry/            a federation's registry; forwarding and handovers between its shards
     access/              authentication, authorization, quotas and the audit trail

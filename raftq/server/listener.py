@@ -1,7 +1,6 @@
 """The client port: accepts connections, reads requests and writes responses.
 
-Each socket has one `ClientConnection`. The responses of one event loop iteration share one write,
-but its first delivery is written at once, ahead of other connections' responses.
+Each socket has one `ClientConnection`. Its parts are in `connection/`.
 
 A client's cost is bounded. Its handshake must be small and take at most 5 s for each step, a started
 frame must arrive at a minimum rate, and its requests and responses count against the node's budget
@@ -13,34 +12,30 @@ The response to a ping can carry the checksum of the routes, which saves an idle
 """
 
 import asyncio
-from asyncio import BufferedProtocol, TimerHandle
-from collections import deque
+from asyncio import BufferedProtocol
 from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
 
 from raftq.env import Buffer, Listener, Transport
-from raftq.env.streams import write_vectors
 from raftq.errors import Busy, ProtocolError, RaftqError
 from raftq.limits import (
-    CLIENT_BYTES_PER_SECOND_MIN,
-    CONNECTION_WRITE_BUFFER_MAX,
-    FRAME_MICROS,
-    HANDSHAKE_MICROS,
-    MAX_ANSWER_BYTES,
     MAX_CONNECTIONS,
-    SECOND,
 )
 from raftq.observability.logs import logger
 from raftq.observability.repeats import Repeats
 from raftq.pending import PendingConnections, Stage
 from raftq.server.access.guard import Guard, NeedsConfirmation, Services
-from raftq.server.access.login_throttle import LoginAttempt, LoginDelayed
-from raftq.server.buffers.requests import SMALL_REQUEST_BYTES, Upload, is_exempt
-from raftq.server.buffers.responses import Recipient
+from raftq.server.access.login_throttle import LoginDelayed
+from raftq.server.buffers.requests import Upload, is_exempt
 from raftq.server.compat import homes
 from raftq.server.compat.old_clients import ClientAge
 from raftq.server.compat.waits_for_memory import WaitsForMemory
+from raftq.server.connection.deadline import InputDeadline
+from raftq.server.connection.profile import ClientProfile
+from raftq.server.connection.sessions import AttachedSessions
+from raftq.server.connection.waiting import ControlPacer, HeldFrames
+from raftq.server.connection.writer import Flusher, ResponseWriter, peer_address
 from raftq.server.connection_limit import MAX_PENDING, connection_limit
 from raftq.server.context import NodeContext
 from raftq.server.handlers.coalesce import PublishCoalescer
@@ -59,21 +54,13 @@ from raftq.wire.reading import without_removed
 from raftq.wire.requests import Receive
 
 _log = logger("raftq.server")
-CONTROLS_PER_ITERATION: Final = 8
-CONTROLS_WAITING_MAX: Final = 10_000
 _ALERTS_PER_STEP: Final = 200
 _ALERT_STEP_SECONDS: Final = 0.01
-_HELD_BYTES_MAX: Final = 16 * 1024 * 1024
 _CLOSE_GRACE_MICROS: Final = 5_000_000
-_FRAME_BYTES_MIN: Final = CLIENT_BYTES_PER_SECOND_MIN * FRAME_MICROS // SECOND
-_CHALLENGES_MAX: Final = 3
-"""The steps of a login that each restart the handshake's deadline."""
 _REPORT_MICROS: Final = 50_000
 """The least time between two unasked PONGs; well below a client's shortest tick."""
 _UPLOAD_BYTES: Final = 16 * 1024
 """A read of this size is likely to have more behind it, even if it ends with a frame."""
-_RECONNECT_ROUND_TRIPS: Final = 10
-"""To notice the loss, connect with TLS and a login, find the leader and attach a session."""
 _SESSION_OPERATIONS = (ops.OPEN_SESSION.name, ops.ATTACH.name)
 _SHORT_OPERATION_BYTES_MAX = 512
 """Session operations and leases are short. Longer requests are decoded only once, by their handler."""
@@ -115,8 +102,7 @@ class ConnectionRegistry:
         self._refusals = Repeats()
         self.refused_requests = RefusedRequests()
         self.request_stats = RequestStats()
-        self._unflushed: list[ClientConnection] = []
-        self._has_hurried = False
+        self.flusher = Flusher(context.loop)
         self._next = 1
 
     @property
@@ -132,24 +118,6 @@ class ConnectionRegistry:
         self._next += 1
         self.connections[number] = connection
         return number
-
-    def flush_soon(self, connection: "ClientConnection") -> None:
-        """Flush the connection after this loop iteration; one callback serves all connections."""
-        if not self._unflushed:
-            self._context.loop.call_soon(self._flush)
-        self._unflushed.append(connection)
-
-    def hurry(self, connection: "ClientConnection") -> None:
-        """After `flush_soon`: flush now, for one connection in each loop iteration."""
-        if self._unflushed and not self._has_hurried:
-            self._has_hurried = True
-            connection.flush()
-
-    def _flush(self) -> None:
-        self._has_hurried = False
-        unflushed, self._unflushed = self._unflushed, []
-        for connection in unflushed:
-            connection.flush()
 
     def log_refusal(self, transport: Transport, error: RaftqError) -> None:
         """Log a refusal, rate-limited by client host and error type."""
@@ -219,7 +187,7 @@ class ClientListener:
         return {
             session: connection.client_name()
             for connection in self.connections.values()
-            for session in connection.sessions_in(group)
+            for session in connection.sessions.in_group(group)
         }
 
     def review(self) -> bool:
@@ -261,7 +229,7 @@ class ClientListener:
 
 
 class ClientConnection(BufferedProtocol):
-    """The asyncio protocol of one client socket."""
+    """The asyncio protocol of one client socket: turns frames into requests, and results into frames."""
 
     def __init__(
         self,
@@ -272,69 +240,52 @@ class ClientConnection(BufferedProtocol):
         registry: ConnectionRegistry,
         access: Services,
     ) -> None:
-        self._access = access
-        self._policy = access.policy
-        self._held: dict[int, bool] = {}
-        """Streams that wait for confirmed metadata, and whether each was cancelled meanwhile."""
-        self._held_bytes = 0
-        self._login_attempt: LoginAttempt | None = None
-        self._is_established = False
-        self._close_at: int | None = None
+        # What all connections share.
         self._context = context
+        self._monotonic = context.environment.clock.monotonic
+        self._access = access
         self._router = router
         self._coalescer = coalescer
-        self._disconnect_handler = disconnect_handler
         self._registry = registry
-        self._wire = ServerConnection()
+
         self._transport: Transport | None = None
-        self._number = 0
-        self._out: list[Buffer] = []
-        self._out_bytes = 0
-        self._request_memory = context.buffers.requests
+        """Set while the socket exists."""
+        self._wire = ServerConnection()
+        """Splits the input into frames, and knows the open streams."""
+        self._deadline = InputDeadline(context, self._wire, self._timed_out)
         self._upload = Upload(self._refuse_upload)
-        self._recipient = Recipient(
-            context.buffers.responses, self._unsent_bytes, self._abort_slow_client
-        )
-        self._flush_scheduled = False
-        self._requests: dict[int, Request] = {}
-        self._arrivals: dict[int, int] = {}
-        """By stream, when each unanswered request arrived."""
-        self._last_read_at = 0
-        self._monotonic = context.environment.clock.monotonic
-        self._controls: deque[Frame] = deque()
-        """CONTROL requests that have not started. A small one can cause much work, so each loop
-        iteration starts only `CONTROLS_PER_ITERATION` of them.
-        """
-        self._cancelled_controls: set[int] = set()
-        """The streams of those in `_controls` that a CANCEL has overtaken."""
-        self._controls_left = CONTROLS_PER_ITERATION
-        self._sessions: dict[int, dict[int, int]] = {}
-        """By group and session, the attachment."""
-        self._goodbye = False
-        self._marks_forwarded = False
-        self._marks_nothing_skipped = False
-        self._takes_removed = False
-        self._takes_alerts = False
-        self._takes_checksums = False
+        """The memory that the unfinished request occupies."""
+        self._writer = ResponseWriter(registry.flusher, context.buffers.responses)
+        self._next_report_at = 0
+        """No unasked PONG is sent before this time."""
+        self._is_established = False
+        """Whether it has logged in, and so counts against the connection limit."""
+        self._close_at: int | None = None
+        """After its login was revoked: when it closes even with requests in progress."""
+
+        self._client = ClientProfile()
         self.age = ClientAge()
+        """The changes of a queue that the client is too old to follow."""
         self._waits: WaitsForMemory | None = None
         """None if the client ends its own waits."""
-        self._process_name = ""
+        self.sessions = AttachedSessions(disconnect_handler)
         self.receiver: ConsumerActivity | None = None
-        self._timer: TimerHandle | None = None
-        self._started_at: int | None = None
-        """When the handshake's step began, or the unfinished frame last met the minimum rate."""
-        self._received_bytes = self._received_at_start = 0
-        self._challenges = 0
-        self._takes_reports = False
-        self._next_report_at = 0
-        self._round_trip_millis = 0
-        """What a client on a slow link stated in its last PING."""
+        """Its row in the list of consumers; None until it requests messages."""
+
+        self._arrivals: dict[int, int] = {}
+        """By stream, when each unanswered request arrived."""
+        self._controls = ControlPacer(context.loop, self._serve, self._cancel)
+        self._held = HeldFrames(context.buffers.requests)
+        self._requests: dict[int, Request] = {}
+        """By stream, the unanswered requests that were routed. Coalesced publishes are not."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("Transport", transport)
-        self._guard = Guard(self._access, self._peer())
+        self._writer.transport = self._transport
+        self._guard = Guard(self._access, peer_address(self._transport))
+        """Checks the login and each request's permissions."""
         self._number = self._registry.register(self)
+        """The key of this connection in the registry."""
         limit, pending = self._registry.limit, self._registry.pending
         room = min(limit - self._registry.established, MAX_PENDING)
         if room <= 0:
@@ -348,8 +299,7 @@ class ClientConnection(BufferedProtocol):
         for other in pending.evict(keep=room - 1):
             other.evict()
         pending.add(self, transport.get_extra_info("peername"))
-        self._started_at = self._context.now()
-        self._arm_deadline(HANDSHAKE_MICROS)
+        self._deadline.start()
 
     def tls_started(self) -> None:
         self._registry.pending.advance(self, Stage.TLS)
@@ -360,41 +310,11 @@ class ClientConnection(BufferedProtocol):
     def evict(self) -> None:
         self._refuse(Busy("too many connections are logging in to this node", retry_after=0.1))
 
-    def _arm_deadline(self, micros: int) -> None:
-        """Enforce the deadline of the handshake or frame with one timer, re-armed lazily."""
-        if self._timer is None:
-            self._timer = self._context.loop.call_later(micros / 1_000_000, self._check_deadline)
-
-    def _check_deadline(self) -> None:
-        self._timer = None
-        if self._started_at is None or self._transport is None:
-            return
-        allowed = FRAME_MICROS if self._wire.state == OPEN else HANDSHAKE_MICROS
-        left = self._started_at + allowed - self._context.now()
-        if left > 0:
-            self._arm_deadline(left)
-        elif (
-            self._wire.state == OPEN
-            and self._received_bytes >= self._received_at_start + _FRAME_BYTES_MIN
-        ):
-            self._start_frame_deadline()
-        elif self._guard.is_logging_in:
-            self._refuse(
-                Busy("the login was not finished in time"), "timeout"
-            )  # The client retries.
-        else:
-            self._refuse(
-                ProtocolError("the handshake or a frame was not finished in time"), "timeout"
-            )
-
-    def _start_frame_deadline(self) -> None:
-        self._started_at, self._received_at_start = self._context.now(), self._received_bytes
-        self._arm_deadline(FRAME_MICROS)
-
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+    def _timed_out(self) -> None:
+        error: RaftqError = ProtocolError("the handshake or a frame was not finished in time")
+        if self._guard.is_logging_in:
+            error = Busy("the login was not finished in time")  # The client retries.
+        self._refuse(error, "timeout")
 
     # --- Input ----------------------------------------------------------------------------------
 
@@ -402,17 +322,17 @@ class ClientConnection(BufferedProtocol):
         return self._wire.reader.get_buffer(sizehint)
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._received_bytes += nbytes
-        self._last_read_at = self._monotonic()
+        self._deadline.received_bytes += nbytes
+        read_at = self._monotonic()
         try:
             frames = self._wire.received(nbytes)
             if frames and self._upload.occupied:
-                self._request_memory.upload_ended(self._upload)
+                self._context.buffers.requests.upload_ended(self._upload)
                 self._wire.reader.shrink()
             for frame in frames:
                 if self._transport is None or self._transport.is_closing():
                     return
-                self._dispatch(frame)
+                self._dispatch(frame, read_at)
             if self._wire.reader.mid_frame and self._wire.state == OPEN:
                 self._count_upload()
         except RaftqError as error:
@@ -422,11 +342,11 @@ class ClientConnection(BufferedProtocol):
             self._registry.pending.advance(self, Stage.LOGIN if frames else Stage.REQUEST)
             return
         if not self._wire.reader.mid_frame:
-            self._started_at = None
+            self._deadline.started_at = None
             if nbytes < _UPLOAD_BYTES:
                 return
-        elif frames or self._started_at is None:
-            self._start_frame_deadline()
+        elif frames or self._deadline.started_at is None:
+            self._deadline.start()
         self._report(is_upload=True)
 
     def _count_upload(self) -> None:
@@ -434,7 +354,7 @@ class ClientConnection(BufferedProtocol):
         request = self._wire.unfinished_request()
         if request is not None and not is_exempt(request.kind, request.body_bytes):
             occupied = min(self._wire.reader.chunk_bytes, request.body_bytes)
-            self._request_memory.upload_advanced(
+            self._context.buffers.requests.upload_advanced(
                 self._upload, length=request.body_bytes, occupied=occupied
             )
 
@@ -447,49 +367,49 @@ class ClientConnection(BufferedProtocol):
         now = self._context.now()
         if now < self._next_report_at or self._wire.state != OPEN:
             return
-        slow = self._registry.slowness() if self._takes_reports else ()
-        if self._takes_reports and self._recipient.waiting:
-            slow = (self._recipient.memory.shortage, *slow)
+        slow = self._registry.slowness() if self._client.takes_reports else ()
+        if self._client.takes_reports and self._writer.recipient.waiting:
+            slow = (self._writer.recipient.memory.shortage, *slow)
         if is_upload or slow:
             self._next_report_at = now + _REPORT_MICROS
-            report = Progress(self._received_bytes, slow)
-            self._send([progress_frame(report) if self._takes_reports else PONG])
+            report = Progress(self._deadline.received_bytes, slow)
+            self._writer.send([progress_frame(report) if self._client.takes_reports else PONG])
 
-    def _dispatch(self, frame: Frame) -> None:
+    def _dispatch(self, frame: Frame, read_at: int) -> None:
         kind, stream = frame.kind, frame.stream
         if kind > FrameKind.PONG and kind != FrameKind.CANCEL:
-            self._arrivals[stream] = self._last_read_at
+            self._arrivals[stream] = read_at
             self._serve(frame)
         elif kind == FrameKind.HELLO:
             self._handle_hello(frame)
         elif kind == FrameKind.PING:
-            self._recipient.pinged()
-            self._round_trip_millis = stream if self._takes_reports else 0
-            checksum = self._registry.routes_checksum() if self._takes_checksums else 0
-            self._send(encode_frame(FrameKind.PONG, checksum))
+            self._writer.recipient.pinged()
+            self.sessions.round_trip_millis = stream if self._client.takes_reports else 0
+            checksum = self._registry.routes_checksum() if self._client.takes_checksums else 0
+            self._writer.send(encode_frame(FrameKind.PONG, checksum))
             if self._wire.streams:
                 self._report(is_upload=False)
         elif kind == FrameKind.GOODBYE:
-            self._goodbye = True
+            self.sessions.said_goodbye = True
             assert self._transport is not None
             self._transport.close()
         elif kind == FrameKind.CANCEL:
             self._cancel(stream)
         elif kind == FrameKind.CONTROL:
-            self._arrivals[stream] = self._last_read_at
-            self._control(frame)
+            self._arrivals[stream] = read_at
+            self._controls.add(frame)
 
     def _cancel(self, stream: int) -> None:
         if (waiting := self._requests.get(stream)) is not None:
             waiting.cancel()
-        elif stream in self._held:
-            self._held[stream] = True
+        elif stream in self._held.streams:
+            self._held.cancel(stream)
         elif self._wire.streams.get(stream) == FrameKind.CONTROL:
-            self._cancelled_controls.add(stream)
+            self._controls.cancel(stream)
 
     def _serve(self, frame: Frame, confirmed: bool | None = None) -> None:
         """Check a request's permissions, then coalesce or route it."""
-        if not self._policy.is_open:
+        if not self._access.policy.is_open:
             try:
                 self._guard.check(frame, confirmed)
             except NeedsConfirmation:
@@ -504,24 +424,15 @@ class ClientConnection(BufferedProtocol):
             self._request(frame)
 
     def _hold(self, frame: Frame) -> None:
-        if self._held_bytes > _HELD_BYTES_MAX:
-            self.fail(frame.stream, frame.kind, Busy("too many requests await a permission check"))
+        try:
+            self._held.hold(frame)
+        except Busy as error:
+            self.fail(frame.stream, frame.kind, error)
             return
-        if not is_exempt(frame.kind, len(frame.body)):
-            try:
-                self._request_memory.take(len(frame.body))
-            except Busy as error:
-                self.fail(frame.stream, frame.kind, error)
-                return
-        self._held[frame.stream] = False
-        self._held_bytes += len(frame.body)
         self._access.confirmation.confirm(partial(self._resume, frame))
 
     def _resume(self, frame: Frame, confirmed: bool) -> None:
-        is_cancelled = self._held.pop(frame.stream)
-        self._held_bytes -= len(frame.body)
-        if not is_exempt(frame.kind, len(frame.body)):
-            self._request_memory.free(len(frame.body))
+        is_cancelled = self._held.release(frame)
         if self._transport is None or self._transport.is_closing():
             return
         try:
@@ -539,7 +450,7 @@ class ClientConnection(BufferedProtocol):
 
     def review(self) -> None:
         """End the long polls that may no longer be allowed, and close if the login was revoked."""
-        if self._wire.state != OPEN or self._policy.is_open:
+        if self._wire.state != OPEN or self._access.policy.is_open:
             return
         now = self._context.now()
         if (
@@ -556,29 +467,8 @@ class ClientConnection(BufferedProtocol):
             if not self.is_busy or now >= self._close_at:
                 self.close()
 
-    def _control(self, frame: Frame) -> None:
-        if not self._controls_left:
-            if len(self._controls) >= CONTROLS_WAITING_MAX:
-                raise Busy(
-                    f"this connection already has {CONTROLS_WAITING_MAX} control requests in progress"
-                )
-            self._controls.append(frame)
-            return
-        if self._controls_left == CONTROLS_PER_ITERATION:
-            self._context.loop.call_soon(self._next_controls)
-        self._controls_left -= 1
-        self._serve(frame)
-        if frame.stream in self._cancelled_controls:
-            self._cancelled_controls.remove(frame.stream)
-            self._cancel(frame.stream)
-
-    def _next_controls(self) -> None:
-        self._controls_left = CONTROLS_PER_ITERATION
-        for _ in range(min(len(self._controls), CONTROLS_PER_ITERATION)):
-            self._control(self._controls.popleft())
-
     def _handle_hello(self, frame: Frame, confirmed: bool | None = None) -> None:
-        if self._wire.state == OPEN or self._held:
+        if self._wire.state == OPEN or self._held.streams:
             raise ProtocolError("unexpected second HELLO frame")
         hello = handshake.decode_hello(frame.body)
         version = handshake.choose_version(hello.versions)
@@ -589,30 +479,19 @@ class ClientConnection(BufferedProtocol):
             self._hold(frame)
             return
         except LoginDelayed as waiting:
-            self._held[frame.stream] = False
-            self._held_bytes += len(frame.body)
-            self._login_attempt = waiting.attempt
-            self._login_attempt.resume = partial(self._resume, frame, confirmed=True)
+            resume = partial(self._resume, frame, confirmed=True)
+            self._held.hold_login(frame, waiting.attempt, resume)
             return
         except RaftqError as error:
             self._refuse(error, "login")
             return
         if not is_complete:
-            self._challenges += 1
-            if self._challenges <= _CHALLENGES_MAX:
-                self._started_at = self._context.now()
+            self._deadline.challenged()
             challenge = handshake.encode_challenge(scram)
-            self._send(self._wire.reply(FrameKind.CHALLENGE, frame.stream, challenge))
+            self._writer.send(self._wire.reply(FrameKind.CHALLENGE, frame.stream, challenge))
             return
-        self._started_at = None
-        if hello.host and hello.pid is not None:
-            self._process_name = f"{hello.host} (pid {hello.pid})"
-        self._marks_forwarded = handshake.FORWARDED_REPLIES in hello.features
-        self._marks_nothing_skipped = handshake.SKIPPED in hello.features
-        self._takes_removed = handshake.REMOVED in hello.features
-        self._takes_alerts = handshake.ALERTS in hello.features
-        self._takes_checksums = handshake.ROUTES in hello.features
-        self._takes_reports = handshake.PROGRESS in hello.features
+        self._deadline.started_at = None
+        self._client = ClientProfile(hello)
         if handshake.CANCELS not in hello.features:
             self._waits = WaitsForMemory(self._context.loop)
         welcome = handshake.Welcome(
@@ -637,7 +516,7 @@ class ClientConnection(BufferedProtocol):
         self._is_established = True
         self._registry.established += 1
         self._registry.pending.discard(self)
-        self._send(reply)
+        self._writer.send(reply)
 
     def request(self, stream: int, kind: int, *parts: Buffer) -> None:
         """Route a request on a stream that is already open."""
@@ -654,9 +533,9 @@ class ClientConnection(BufferedProtocol):
         if self._guard.user_id:
             self._guard.published(frames)
         if at_once:
-            self._write(b"".join(frames.values()))
+            self._writer.write(b"".join(frames.values()))
         else:
-            self._send([b"".join(frames.values())])
+            self._writer.send([b"".join(frames.values())])
         self._registry.request_stats.published(frames, self._arrivals, self._monotonic())
 
     def _request(self, frame: Frame) -> None:
@@ -693,17 +572,21 @@ class ClientConnection(BufferedProtocol):
             if self.receiver is not None:
                 self.receiver.answered(stream)
             if session_operation is not None and kind == FrameKind.CONTROLLED:
-                self._track_session(session_operation, parts)
+                self.sessions.attached(session_operation, parts)
             if self._transport is not None and not self._transport.is_closing():
-                flags = FORWARDED_REPLY if request.is_forwarded and self._marks_forwarded else 0
-                if request.has_nothing_skipped and self._marks_nothing_skipped:
+                flags = (
+                    FORWARDED_REPLY
+                    if request.is_forwarded and self._client.takes_forwarded_flag
+                    else 0
+                )
+                if request.has_nothing_skipped and self._client.takes_skipped_flag:
                     flags |= NOTHING_SKIPPED
-                if kind == FrameKind.BATCHES and not self._takes_removed:
+                if kind == FrameKind.BATCHES and not self._client.takes_removed:
                     parts = without_removed(parts)
                 vectors = self._wire.reply(kind, stream, *parts, flags=flags)
-                self._send(vectors, is_bulk=request.may_return_bulk)
+                self._writer.send(vectors, is_bulk=request.may_return_bulk)
                 if kind == FrameKind.DELIVERED and len(parts) > 1:  # It has messages.
-                    self._registry.hurry(self)
+                    self._registry.flusher.hurry(self._writer)
                 if (
                     kind == FrameKind.ERROR
                     and self._context.host.bootstrap_state.problem is not None
@@ -712,10 +595,10 @@ class ClientConnection(BufferedProtocol):
                     self._context.loop.call_soon(self._transport.close)
 
         request = self._requests[stream] = Request(frame.kind, frame.body, answer)
-        request.flush = self.flush
-        request.knows_singles = self._takes_removed
-        request.recipient = self._recipient
-        if not self._policy.is_open:
+        request.flush = self._writer.flush
+        request.knows_singles = self._client.takes_removed
+        request.recipient = self._writer.recipient
+        if not self._access.policy.is_open:
             request.user_id, request.principal = self._guard.user_id, self._guard.user
         if fields is not None and fields.get("do") == ops.LEASE.name:
             self._track_lease(request, fields.get("queue"))
@@ -735,109 +618,23 @@ class ClientConnection(BufferedProtocol):
         self.receiver.requested(stream, receive, now, is_waiting=is_waiting)
         self.age.receives_from(receive.queue)
 
-    # --- Sessions -----------------------------------------------------------------------------
-
-    def sessions_in(self, group: int) -> list[int]:
-        return list(self._sessions.get(group, ()))
-
-    def _track_session(self, fields: dict[str, object], parts: tuple[Buffer, ...]) -> None:
-        reply = cbor.decode(memoryview(b"".join(parts)), max_bytes=MAX_ANSWER_BYTES)
-        group = fields["group"]
-        session = reply.get("session", fields.get("session"))
-        assert isinstance(group, int)
-        assert isinstance(session, int)
-        sessions = self._sessions.setdefault(group, {})
-        sessions[session] = reply["attachment"]
-        while self._disconnect_handler.has_ended(group, first := next(iter(sessions)), session):
-            del sessions[first]
-        if self._transport is None:
-            self._requeue_sessions()  # The client disconnected while its session was opening.
-
-    def _requeue_sessions(self) -> None:
-        """Requeue the unacknowledged messages of this client's sessions, unless they reattached."""
-        by_group, self._sessions = self._sessions, {}
-        for group, sessions in by_group.items():
-            for session, attachment in sessions.items():
-                self._disconnect_handler.requeue(group, session, attachment, goodbye=self._goodbye)
-
     # --- Output ---------------------------------------------------------------------------------
 
-    def _send(self, vectors: list[Buffer], *, is_bulk: bool = False) -> None:
-        """A response `is_bulk` if memory was reserved for it."""
-        size = sum(map(len, vectors))
-        self._out += vectors
-        self._out_bytes += size
-        if is_bulk and size > SMALL_REQUEST_BYTES:
-            self._recipient.add_response(size)
-        if self._out_bytes > CONNECTION_WRITE_BUFFER_MAX:
-            # One read's requests can produce more responses than fit in memory.
-            self._check_unreserved(self._out_bytes)
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._registry.flush_soon(self)
-
     def alert(self) -> None:
-        if self._takes_alerts:
-            self._send([PING])
-
-    def flush(self) -> None:
-        """Write the responses of this loop iteration."""
-        self._flush_scheduled = False
-        out, self._out = self._out, []
-        self._out_bytes = 0
-        if out:
-            self._write(*out)
-
-    def _write(self, *vectors: Buffer) -> None:
-        if self._transport is None or self._transport.is_closing():
-            return
-        try:
-            write_vectors(self._transport, vectors)
-        except Exception:  # Other connections are flushed after this one.
-            _log.exception("failed to write responses", client=self._peer())
-            self._transport.abort()
-        if self._recipient.unsent_bytes or self._transport.get_write_buffer_size():
-            self._recipient.refresh()
-            self._check_unreserved(self._recipient.unsent_bytes)
-
-    def _unsent_bytes(self) -> int:
-        if self._transport is None:
-            return 0
-        return self._out_bytes + self._transport.get_write_buffer_size()
-
-    def _check_unreserved(self, unsent_bytes: int) -> None:
-        """Responses without a reservation are small, so only a client that does not read amasses them."""
-        if unsent_bytes - self._recipient.response_bytes > CONNECTION_WRITE_BUFFER_MAX:
-            self._abort_slow_client()
+        if self._client.takes_alerts:
+            self._writer.send([PING])
 
     def resume_writing(self) -> None:
-        self._recipient.refresh()
-
-    def _abort_slow_client(self) -> None:
-        self._out = []
-        self._out_bytes = 0
-        if self._transport is None:
-            return
-        # A connection that is closing gracefully keeps its write buffer until the client reads it.
-        if not self._transport.is_closing() or self._transport.get_write_buffer_size():
-            _log.warning(
-                "client is not reading responses, closing its connection", client=self._peer()
-            )
-            self._transport.abort()
+        self._writer.recipient.refresh()
 
     def client_name(self) -> str:
         """The host and process that the client claims to be, or else its address."""
-        return self._process_name or self._peer()
-
-    def _peer(self) -> str:
-        """The client's address, for logs and status output."""
-        found = self._transport.get_extra_info("peername") if self._transport else None
-        return f"{found[0]}:{found[1]}" if isinstance(found, tuple) else str(found)
+        return self._client.process_name or peer_address(self._transport)
 
     def _refuse(self, error: RaftqError, reason: str = "invalid") -> None:
         """Send an ERROR frame, log the refusal and close the connection."""
         self._registry.refused += 1
-        self._request_memory.upload_ended(self._upload)
+        self._context.buffers.requests.upload_ended(self._upload)
         if self in self._registry.pending:
             self._registry.pending.discard(self)
             self._registry.pending.refused[reason] += 1
@@ -853,11 +650,11 @@ class ClientConnection(BufferedProtocol):
             return False  # Its responses could not be sent anyway.
         long_polls = {stream for stream, each in self._requests.items() if each.may_wait}
         others = (kind for stream, kind in self._wire.streams.items() if stream not in long_polls)
-        return bool(self._controls) or not CANCELLABLE.issuperset(others)
+        return bool(self._controls.waiting) or not CANCELLABLE.issuperset(others)
 
     def close(self) -> None:
         """Close after writing the pending responses."""
-        self.flush()
+        self._writer.flush()
         if self._transport is not None:
             self._transport.close()
 
@@ -870,24 +667,17 @@ class ClientConnection(BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio's signature.
         self._transport = None
-        self._stop_timer()
+        self._writer.transport = None
+        self._deadline.close()
         self._registry.connections.pop(self._number, None)
         self._registry.pending.discard(self)
         self._registry.established -= self._is_established
-        if self._login_attempt is not None:
-            self._login_attempt.resume = None
-        self._controls.clear()
+        self._held.close()
+        self._controls.waiting.clear()
         self._guard.close()
         waiting, self._requests = self._requests, {}
         for request in waiting.values():
             request.cancel()
-        self._request_memory.upload_ended(self._upload)
-        self._recipient.abandon_waiting()
-        if not self._sessions:
-            return
-        if self._goodbye:
-            self._requeue_sessions()
-        else:
-            reconnect = _RECONNECT_ROUND_TRIPS * min(self._round_trip_millis * 1_000, 2 * SECOND)
-            reattach = self._disconnect_handler.reattach_micros(self._sessions)
-            self._disconnect_handler.later((reattach + reconnect) / SECOND, self._requeue_sessions)
+        self._context.buffers.requests.upload_ended(self._upload)
+        self._writer.recipient.abandon_waiting()
+        self.sessions.close()

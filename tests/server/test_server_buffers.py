@@ -72,7 +72,9 @@ class Scene:
 
         def observed():
             for name, node in self.world.nodes.items():
-                unsent = sum(each._unsent_bytes() for each in node.listener.connections.values())
+                unsent = sum(
+                    each._writer._unsent_bytes() for each in node.listener.connections.values()
+                )
                 self.peaks[name] = max(self.peaks[name], unsent)
             return condition()
 

@@ -7,7 +7,7 @@ from support.server_world import World, bodies_of
 
 from raftq.errors import ConnectionFailed
 from raftq.queue.machine import QueueMachine
-from raftq.server.listener import ClientConnection
+from raftq.server.connection.writer import ResponseWriter
 from raftq.sim.faults.mutations import planted
 from raftq.wire import requests
 
@@ -51,19 +51,19 @@ class Site:
 def test_a_delivery_is_written_before_its_entry_is_applied(world, monkeypatch):
     site, events = Site(world), []
     heard = site.wait()
-    write, apply_all = ClientConnection._write, QueueMachine.apply_all
+    write, apply_all = ResponseWriter.write, QueueMachine.apply_all
 
-    def writing(connection, *vectors):
+    def writing(writer, *vectors):
         if b"job" in b"".join(vectors):
             events.append(("written", site.group.raft.commit_index - site.group.applied_index))
-        write(connection, *vectors)
+        write(writer, *vectors)
 
     def applying(machine, meta, commands):
         if machine is site.group.machine:
             events.append("applied")
         return apply_all(machine, meta, commands)
 
-    monkeypatch.setattr(ClientConnection, "_write", writing)
+    monkeypatch.setattr(ResponseWriter, "write", writing)
     monkeypatch.setattr(QueueMachine, "apply_all", applying)
     site.publish()
     assert bodies_of(site.worker.delivered(heard)) == [b"job"]

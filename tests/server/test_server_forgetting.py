@@ -20,7 +20,7 @@ def test_a_connection_forgets_expired_sessions_and_releases_the_others(monkeypat
             wire.publish(queue, [b"held"])
             assert len(bodies_of(wire.receive(session, queue))) == 1
         [connection] = world.nodes["n1"].listener.connections.values()
-        assert list(connection._sessions[group]) == [each.id for each in live]
+        assert connection.sessions.in_group(group) == [each.id for each in live]
         wire.transport.abort()
         world.run(3)
         wire = world.connect()

@@ -117,7 +117,7 @@ def test_a_delivery_is_written_before_the_other_responses_of_its_entry(world, mo
         kinds.append(HEADER.unpack_from(vectors[0])[2])
         write_vectors(transport, vectors)
 
-    monkeypatch.setattr("raftq.server.listener.write_vectors", note)
+    monkeypatch.setattr("raftq.server.connection.writer.write_vectors", note)
     sender.publish(site.queue, [b"job"], producer=7)
     assert bodies_of(worker.delivered(waiting, seconds=SOON)) == [b"job"]
     responses = [kind for kind in kinds if kind != FrameKind.PONG]

@@ -41,7 +41,7 @@ def test_no_timer_outlives_its_node(monkeypatch):
         expected = {
             "Timeout._check",
             "DelayMonitor._review",
-            "ClientConnection._check_deadline",
+            "InputDeadline._check",
             "Host._on_timer",
             "Timeouts._fire",
             "Reconciler._reconcile",

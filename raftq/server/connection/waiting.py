@@ -1,0 +1,103 @@
+"""Requests that have arrived, but may not start yet.
+
+A CANCEL can overtake such a request. It takes effect once the request has started, because a long poll
+would otherwise wait on for a client that has given up.
+"""
+
+from asyncio import AbstractEventLoop
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftq.errors import Busy
+from raftq.server.access.login_throttle import LoginAttempt
+from raftq.server.buffers.requests import RequestMemory, is_exempt
+from raftq.wire.frames import Frame
+
+CONTROLS_PER_ITERATION: Final = 8
+CONTROLS_WAITING_MAX: Final = 10_000
+_HELD_BYTES_MAX: Final = 16 * 1024 * 1024
+
+
+class ControlPacer:
+    """Starts a few of a connection's CONTROL requests in each loop iteration.
+
+    A small one can cause much work, so all those of one read could stall the node's heartbeats.
+    """
+
+    def __init__(
+        self, loop: AbstractEventLoop, serve: Callable[[Frame], None], cancel: Callable[[int], None]
+    ) -> None:
+        self._loop = loop
+        self._serve = serve
+        self._cancel = cancel
+        self.waiting: deque[Frame] = deque()
+        self._cancelled: set[int] = set()
+        """The streams of the waiting requests that a CANCEL has overtaken."""
+        self._starts_left = CONTROLS_PER_ITERATION
+
+    def add(self, frame: Frame) -> None:
+        """Serve the request now, or in its turn. Raises: Busy."""
+        if not self._starts_left:
+            if len(self.waiting) >= CONTROLS_WAITING_MAX:
+                raise Busy(
+                    f"this connection already has {CONTROLS_WAITING_MAX} control requests in progress"
+                )
+            self.waiting.append(frame)
+            return
+        if self._starts_left == CONTROLS_PER_ITERATION:
+            self._loop.call_soon(self._next_turn)
+        self._starts_left -= 1
+        self._serve(frame)
+        if frame.stream in self._cancelled:
+            self._cancelled.remove(frame.stream)
+            self._cancel(frame.stream)
+
+    def cancel(self, stream: int) -> None:
+        self._cancelled.add(stream)
+
+    def _next_turn(self) -> None:
+        self._starts_left = CONTROLS_PER_ITERATION
+        for _ in range(min(len(self.waiting), CONTROLS_PER_ITERATION)):
+            self.add(self.waiting.popleft())
+
+
+class HeldFrames:
+    """Accounts for a connection's frames that wait for confirmed metadata, or for a turn to log in."""
+
+    def __init__(self, memory: RequestMemory) -> None:
+        self._memory = memory
+        self.streams: dict[int, bool] = {}
+        """The streams that wait, and whether each was cancelled meanwhile."""
+        self._bytes = 0
+        self._login_attempt: LoginAttempt | None = None
+
+    def hold(self, frame: Frame) -> None:
+        """Count the frame until `release`. Raises: Busy."""
+        if self._bytes > _HELD_BYTES_MAX:
+            raise Busy("too many requests await a permission check")
+        if not is_exempt(frame.kind, len(frame.body)):
+            self._memory.take(len(frame.body))
+        self.streams[frame.stream] = False
+        self._bytes += len(frame.body)
+
+    def hold_login(self, hello: Frame, attempt: LoginAttempt, resume: Callable[[], None]) -> None:
+        """Have the throttle call `resume` in the attempt's turn, unless the connection closes first."""
+        self.streams[hello.stream] = False
+        self._bytes += len(hello.body)
+        self._login_attempt = attempt
+        attempt.resume = resume
+
+    def cancel(self, stream: int) -> None:
+        self.streams[stream] = True
+
+    def release(self, frame: Frame) -> bool:
+        """End the frame's wait, and return whether it was cancelled."""
+        self._bytes -= len(frame.body)
+        if not is_exempt(frame.kind, len(frame.body)):
+            self._memory.free(len(frame.body))
+        return self.streams.pop(frame.stream)
+
+    def close(self) -> None:
+        if self._login_attempt is not None:
+            self._login_attempt.resume = None
