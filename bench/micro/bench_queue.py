@@ -77,7 +77,7 @@ class QueueGroup:
         assert isinstance(reply, Delivered)
         delivery = reply.results[0].deliveries[0]
         return [
-            (QUEUE, PARTITION, "default", delivery.delivery, found.start, found.stop)
+            commands.Item(QUEUE, PARTITION, "default", delivery.delivery, found.start, found.stop)
             for found in delivery.ranges
         ]
 
@@ -166,8 +166,8 @@ def test_ack_a_thousand_ranges_out_of_order(benchmark: BenchmarkFixture) -> None
         assert isinstance(reply, Delivered)
         delivery = reply.results[0].deliveries[0]
         start = delivery.ranges[0].start
-        items: list[commands.Item] = [
-            (QUEUE, PARTITION, "default", delivery.delivery, offset, offset + 1)
+        items = [
+            commands.Item(QUEUE, PARTITION, "default", delivery.delivery, offset, offset + 1)
             for offset in range(start, start + 2 * ranges, 2)
         ]
         return (group.ack_header(items),), {}

@@ -81,7 +81,7 @@ Rules
 2.  A retried receive returns the ranges that the session still holds, or runs again if it holds none.
 3.  DELIVER takes from the ready queues, rotating over the partitions. In arrival order, requeued and formerly
     delayed messages precede new ones, lower offsets first. An empty receive does not use up its number.
-4.  Every delivery raises `delivery_count`, but only failures count against `delivery_limit` (`consuming.settle`).
+4.  Every delivery raises `delivery_count`, but only failures count against `delivery_limit` (`consuming.requeueing`).
     At the limit, or on a nack with `reject`, the message becomes a dead letter in the same command.
 5.  An ack settles what the delivery still holds, and its reply lists the rest as stale. A delivery lasts until
     a tick expires it, however late that tick is.

@@ -52,7 +52,14 @@ from raftq.queue.commands.reader import decode
 from raftq.queue.commands.removal import encode_set_erasure
 from raftq.queue.commands.retention import encode_expire, encode_release_history
 from raftq.queue.config import REJECT
-from raftq.queue.consuming import leases, receive_limit, session_commands, settle, transactions
+from raftq.queue.consuming import (
+    lease_changes,
+    leases,
+    receive_limit,
+    session_commands,
+    settle,
+    transactions,
+)
 from raftq.queue.consuming.deliver import begin_command, deliver, held_deliveries
 from raftq.queue.effects import Effect, Result
 from raftq.queue.journal import Change
@@ -77,6 +84,9 @@ def _tick(state: State, meta: Meta, _: Tick) -> Result[Ticked]:
     return (tick.tick if state.has(levels.TIMERS_IN_STEPS) else compat.tick)(state, meta)
 
 
+_STAMP_FLAGS = slice(2, 4)
+"""Where the header of a PUBLISH has `Stamp.flags`."""
+
 _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.TICK: _tick,
     layout.SET_LEAD: tick.set_lead,
@@ -93,7 +103,7 @@ _PLAIN: Final[dict[int, Callable[[State, Meta, Any], Result[object]]]] = {
     layout.OPEN_GUEST: guests.open_guest,
     layout.DELIVER: deliver,
     layout.LEASE: leases.take,
-    layout.SETTLE_LEASES: leases.settle,
+    layout.SETTLE_LEASES: lease_changes.settle,
     layout.EXPIRE: retention.expire,
     layout.COMMIT: transactions.commit,
     layout.FORWARD: operations.forward,
@@ -157,7 +167,7 @@ class QueueMachine:
         kind = header[0] if header else 0
         try:
             if kind == PUBLISH:
-                if int.from_bytes(header[2:4], "little") & IMPORTED:
+                if int.from_bytes(header[_STAMP_FLAGS], "little") & IMPORTED:
                     return target.add_batch(self._state, header)
                 return publish(self._state, meta, header, body)
             command = decode(header)
@@ -192,10 +202,10 @@ class QueueMachine:
                     replies += published
                     effects += available
                     continue
-                if int.from_bytes(header[2:4], "little") & IMPORTED:
+                if int.from_bytes(header[_STAMP_FLAGS], "little") & IMPORTED:
                     replies += [None] * target.add_batches(self._state, commands, position)
                     continue
-            applied = self.apply(Meta(*meta[:3], position), header, body)
+            applied = self.apply(Meta(meta.index, meta.term, meta.log_time, position), header, body)
             replies.append(applied.reply)
             effects += applied.effects
         return replies, effects

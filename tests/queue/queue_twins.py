@@ -22,7 +22,7 @@ from raftq.queue.commands.forward import Shipment, encode_forward
 from raftq.queue.commands.holds import SetHold, encode_set_hold
 from raftq.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.queue.config import QueueConfig
-from raftq.queue.consuming import eviction, session_commands, settle
+from raftq.queue.consuming import eviction, requeueing, session_commands
 from raftq.queue.ordering import per_key, turns
 from raftq.queue.replies import Published, Swept
 from raftq.queue.state import deliveries, sweeps
@@ -61,7 +61,7 @@ def use_small_steps(monkeypatch):
 def use_same_draws(monkeypatch):
     """The log index decides whose timers go first, and the queue's id the jitter of a backoff."""
     monkeypatch.setattr(tick, "xxh3_64_intdigest", lambda _: 0)
-    monkeypatch.setattr(settle, "xxh3_64_intdigest", lambda data: xxh3_64_intdigest(data[4:]))
+    monkeypatch.setattr(requeueing, "xxh3_64_intdigest", lambda data: xxh3_64_intdigest(data[4:]))
 
 
 def _plain(reply):

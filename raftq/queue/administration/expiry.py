@@ -4,7 +4,12 @@ from itertools import islice
 from typing import Final
 
 from raftq.machine import Meta
-from raftq.queue.consuming.settle import DELIVERY_WORK, NOT_FAILED, expire, requeue
+from raftq.queue.consuming.held import Held
+from raftq.queue.consuming.requeueing import (
+    DELIVERY_WORK,
+    expire,
+    requeue_rest,
+)
 from raftq.queue.effects import Effect
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition
@@ -91,10 +96,7 @@ def _end_leases(
     ended = 0
     for subscription in partition.subscriptions.values():
         for _, delivery in list(subscription.in_flight.leases_in(*part)):
-            flight = subscription.in_flight[delivery]
-            taken, flight.held = flight.held, []
-            effects += requeue(
-                state, meta, partition, subscription, flight, delivery, taken, NOT_FAILED
-            )
+            held = Held(partition, subscription, delivery, subscription.in_flight[delivery])
+            effects += requeue_rest(state, meta, held)
             ended += 1
     return ended

@@ -50,8 +50,9 @@ from raftq.queue.commands.offsets import SetCursor
 from raftq.queue.commands.restart import RestartPartition
 from raftq.queue.commands.sweep import Sweep
 from raftq.queue.consuming.fairness import apply_limits
+from raftq.queue.consuming.held import Held
 from raftq.queue.consuming.receive_limit import return_dead_letters
-from raftq.queue.consuming.settle import NOT_FAILED, dead_letter, requeue
+from raftq.queue.consuming.requeueing import dead_letter, requeue_rest
 from raftq.queue.effects import Effect, Ended, Result
 from raftq.queue.ordering.per_key import PerKeyQueue
 from raftq.queue.replies import (
@@ -236,11 +237,8 @@ def _dead_letter_all(state: State, meta: Meta, partition: Partition) -> list[Eff
     effects: list[Effect] = []
     for subscription in partition.subscriptions.values():
         for delivery in _deliveries_to_end(state, subscription):
-            flight = subscription.in_flight[delivery]
-            taken, flight.held = flight.held, []
-            effects += requeue(
-                state, meta, partition, subscription, flight, delivery, taken, NOT_FAILED
-            )
+            held = Held(partition, subscription, delivery, subscription.in_flight[delivery])
+            effects += requeue_rest(state, meta, held)
         for span in state.withdraw(partition, subscription, 0, partition.next_offset):
             effects.append(
                 dead_letter(partition, subscription, span, QUEUE_DELETED, "", meta.log_time)

@@ -7,8 +7,8 @@ from raftq.machine import Applied, Meta
 from raftq.queue.administration.operations import open_producer
 from raftq.queue.commands.claim import Claim
 from raftq.queue.commands.core import OpenProducer, OpenSession
+from raftq.queue.consuming.held import find_held
 from raftq.queue.consuming.session_commands import open_session
-from raftq.queue.consuming.settle import find_held
 from raftq.queue.effects import Result
 from raftq.queue.replies import ProducerOpened, SessionOpened
 from raftq.queue.state.group import State

@@ -39,7 +39,7 @@ from raftq.queue.commands.sweep import (
     Sweep,
 )
 from raftq.queue.consuming import eviction, receive_limit
-from raftq.queue.consuming.settle import dead_letter
+from raftq.queue.consuming.requeueing import dead_letter
 from raftq.queue.effects import Effect, Ended, Result
 from raftq.queue.journal import WAITING
 from raftq.queue.replies import SweepStep, Swept

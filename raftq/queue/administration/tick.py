@@ -24,12 +24,9 @@ from raftq.queue.administration.expiry import end_lifetimes
 from raftq.queue.administration.operations import has_other_subscription, remove_subscription
 from raftq.queue.administration.sweeps import continue_sweep
 from raftq.queue.commands.lead import SetLead
+from raftq.queue.consuming.held import Held
+from raftq.queue.consuming.requeueing import DELIVERY_WORK, time_out
 from raftq.queue.consuming.session_commands import continue_requeue
-from raftq.queue.consuming.settle import (
-    DELIVERY_WORK,
-    Held,
-    time_out,
-)
 from raftq.queue.effects import Effect, Expired, Result
 from raftq.queue.ordering.by_time import ByTime
 from raftq.queue.ordering.fair import FairQueue
@@ -172,7 +169,7 @@ def expire_delivery(state: State, meta: Meta, due: Deadline, most: int) -> tuple
         is_keyed = partition.traits.keys is not None
         with in_flight.first_spans(due.number, most, by_message=is_keyed):
             work += partition.traits.requeue_work(flight.held)
-            effects += time_out(state, meta, Held(partition, subscription, flight), due.number)
+            effects += time_out(state, meta, Held(partition, subscription, due.number, flight))
         if not (flight.held or flight.stored):
             return work, effects
         in_flight.extend(due.number, deadline=0, visibility=flight.visibility)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from raftq.batch import STAMP_BYTES, Stamp
 from raftq.queue.commands import layout
-from raftq.queue.commands.core import Item, encode_ack
+from raftq.queue.commands.core import Item, ItemFields, encode_ack
 from raftq.queue.commands.origin import By
 
 
@@ -23,7 +23,7 @@ class Commit(NamedTuple):
     stamps: tuple[Stamp, ...]
 
 
-def encode_commit(by: By, items: Iterable[Item], stamps: Iterable[bytes]) -> bytes:
+def encode_commit(by: By, items: Iterable[ItemFields], stamps: Iterable[bytes]) -> bytes:
     """The header of a proposal. Its stamps are placeholders until admission assigns offsets."""
     acks = encode_ack(by, items)
     return b"".join((bytes((layout.COMMIT,)), acks[1:], *stamps))

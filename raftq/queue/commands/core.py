@@ -5,6 +5,7 @@ for a value that does not fit its field; `reader` does all other validation.
 """
 
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -22,8 +23,24 @@ from raftq.queue_options import SubscriptionSpec
 EARLIEST: Final = "earliest"
 LATEST: Final = "latest"
 
-Item = tuple[int, int, str, int, int, int]
-"""(queue, partition, subscription, delivery, start, stop)"""
+
+class Item(NamedTuple):
+    """The offsets [start, stop) of one delivery, as an ack, nack, extend or start names them."""
+
+    queue: int
+    partition: int
+    subscription: str
+    delivery: int
+    start: int
+    stop: int
+
+
+ItemFields = tuple[int, int, str, int, int, int]
+"""An item as a plain tuple, which is cheaper to create. Encoders accept either."""
+DeliveryKey = tuple[int, int, str, int]
+"""An item without its offsets. The id alone is ambiguous: a move brings in another group's ids."""
+DELIVERY_OF: Final = itemgetter(slice(Item._fields.index("start")))
+"""The `DeliveryKey` of an item."""
 
 
 class Tick(NamedTuple):
@@ -305,24 +322,26 @@ def encode_deliver(takers: Iterable[Taker]) -> bytes:
     return b"".join((head, *rows, *partitions, names.encoded()))
 
 
-def _ranges(kind: int, by: By, extra: bytes, items: Iterable[Item], reason: bytes = b"") -> bytes:
+def _ranges(
+    kind: int, by: By, extra: bytes, items: Iterable[ItemFields], reason: bytes = b""
+) -> bytes:
     names = Names()
     rows = packed_items(layout.ITEM_STRUCT, names, items)
     head = session_prefix(kind, by, len(names), len(rows))
     return b"".join((head, extra, *rows, names.encoded(), reason))
 
 
-def encode_ack(by: By, items: Iterable[Item]) -> bytes:
+def encode_ack(by: By, items: Iterable[ItemFields]) -> bytes:
     return _ranges(layout.ACK, by, b"", items)
 
 
-def encode_start(by: By, items: Iterable[Item]) -> bytes:
+def encode_start(by: By, items: Iterable[ItemFields]) -> bytes:
     return _ranges(layout.START, by, b"", items)
 
 
 def encode_nack(
     by: By,
-    items: Iterable[Item],
+    items: Iterable[ItemFields],
     *,
     delay_us: int = 0,
     reason: str = "",
@@ -335,7 +354,7 @@ def encode_nack(
     return _ranges(layout.NACK, by, extra, items, text)
 
 
-def encode_extend(by: By, items: Iterable[Item], *, visibility_us: int) -> bytes:
+def encode_extend(by: By, items: Iterable[ItemFields], *, visibility_us: int) -> bytes:
     extra = packed(layout.EXTEND_STRUCT, visibility_us)
     return _ranges(layout.EXTEND, by, extra, items)
 

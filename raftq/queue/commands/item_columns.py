@@ -6,7 +6,7 @@ from itertools import repeat
 from operator import lt
 from typing import Final
 
-from raftq.queue.commands.core import Item
+from raftq.queue.commands.core import DeliveryKey, Item
 from raftq.queue.commands.layout import ITEM_STRUCT
 from raftq.queue.commands.packing import OFFSET_MAX
 from raftq.queue.structures.lazy_tuple import LazyTuple
@@ -24,12 +24,9 @@ class ItemColumns(LazyTuple[Item]):
 
     __slots__ = ("delivery", "starts", "stops")
 
-    def __init__(
-        self, delivery: tuple[int, int, str, int], starts: list[int], stops: list[int]
-    ) -> None:
+    def __init__(self, delivery: DeliveryKey, starts: list[int], stops: list[int]) -> None:
         super().__init__()
         self.delivery = delivery
-        """Its queue, partition, subscription and number."""
         self.starts = starts
         self.stops = stops
 
@@ -39,7 +36,7 @@ class ItemColumns(LazyTuple[Item]):
     def _create(self) -> Iterator[Item]:
         queue, partition, name, number = self.delivery
         same = repeat(queue), repeat(partition), repeat(name), repeat(number)
-        return zip(*same, self.starts, self.stops, strict=False)
+        return map(tuple.__new__, repeat(Item), zip(*same, self.starts, self.stops, strict=False))
 
 
 def read_columns(encoded: bytes, names: list[str]) -> ItemColumns | None:

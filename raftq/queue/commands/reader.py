@@ -131,7 +131,7 @@ def _items(header: bytes, extra: int, least: int = 1) -> tuple[By, Sequence[Item
                 f"a range of queue {queue}, partition {partition} is empty, too high or unnamed: "
                 f"{start} to {stop}"
             )
-        items.append((queue, partition, names[name], delivery, start, stop))
+        items.append(tuple.__new__(Item, (queue, partition, names[name], delivery, start, stop)))
     return by, items, after
 
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftq.endings import OVERFLOW
 from raftq.queue.config import DEAD_LETTER, REJECT
-from raftq.queue.consuming.settle import dead_letter
+from raftq.queue.consuming.requeueing import dead_letter
 from raftq.queue.effects import Effect
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition

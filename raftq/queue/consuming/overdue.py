@@ -16,7 +16,7 @@ from raftq.errors import Busy
 from raftq.limits import MAX_IN_FLIGHT_MESSAGES, SECOND
 from raftq.queue.commands.sweep import REDRIVE
 from raftq.queue.consuming.receive_limit import receivable
-from raftq.queue.consuming.settle import expire
+from raftq.queue.consuming.requeueing import expire
 from raftq.queue.effects import Effect
 from raftq.queue.ordering.ready_queue import SpanSource
 from raftq.queue.state.group import State

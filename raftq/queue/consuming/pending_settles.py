@@ -113,7 +113,7 @@ class PendingSettles:
                 self.settles(command.items, index)
             elif isinstance(command, Nack):
                 # With per-key ordering, a nack also requeues later messages of its delivery.
-                self.settles([(*item[:5], OFFSET_MAX) for item in command.items], index)
+                self.settles([item._replace(stop=OFFSET_MAX) for item in command.items], index)
             elif isinstance(command, SettleLeases):
                 self.settles(items_of(command), index)
                 self._found((layout.SETTLE_LEASES, command.queue), index)

@@ -13,7 +13,7 @@ from typing import Final
 from raftq.endings import DELIVERY_LIMIT, RETENTION
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.forward import SetMissingTarget
-from raftq.queue.consuming.settle import dead_letter, expire
+from raftq.queue.consuming.requeueing import dead_letter, expire
 from raftq.queue.effects import Effect, Result
 from raftq.queue.ordering.ready_queue import SpanSource
 from raftq.queue.replies import Configured, no_partition

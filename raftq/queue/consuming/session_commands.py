@@ -1,4 +1,12 @@
-"""Applies OPEN_SESSION, ATTACH after a reconnect, and RELEASE after a disconnect."""
+"""Applies OPEN_SESSION, ATTACH after a reconnect, and RELEASE after a disconnect.
+
+Rules:
+1. ATTACH repeats the deliveries after the last one that the client saw. Their responses were lost,
+   and their messages would otherwise be hidden until they time out.
+2. A RELEASE of an older attachment does nothing: the client has reconnected, and is still working.
+3. A RELEASE ends all the session's deliveries at once, but requeues them in steps, so that a large
+   session does not stall the group. Deliveries made after it are not affected.
+"""
 
 from itertools import islice, takewhile
 from typing import Final
@@ -10,13 +18,14 @@ from raftq.limits import MAX_SESSIONS
 from raftq.machine import Applied, Meta
 from raftq.queue.commands.core import Attach, OpenSession, Release
 from raftq.queue.consuming.deliver import held_deliveries
-from raftq.queue.consuming.settle import (
+from raftq.queue.consuming.held import Held
+from raftq.queue.consuming.requeueing import (
     DELIVERY_WORK,
     RELEASED,
     Ending,
-    Held,
     interrupt,
     requeue,
+    requeue_rest,
     time_out,
 )
 from raftq.queue.effects import Effect, Result
@@ -41,14 +50,17 @@ _UNSEEN_MAX: Final = 4_096
 CLOSED: Final = 1 << 32
 """Above every attachment, so that a session refuses commands while it is being closed."""
 _ALL: Final = 1 << 62
+"""Above every delivery id and every amount of work."""
 
 _EVICTION_TRIES = 256
 """The most sessions examined for one open; a retry continues with the next ones."""
 
 
 def open_session(state: State, meta: Meta, command: OpenSession) -> Result[SessionOpened]:
+    """Create a session, within its user's share and the group's limit."""
     tenant = command.tenant
-    if tenant and (refusal := make_room_for_session(state, tenant, MAX_SESSIONS, meta.log_time)):
+    refusal = make_room_for_session(state, tenant, MAX_SESSIONS, meta.log_time) if tenant else None
+    if refusal:
         return Applied(refusal)
     is_full = len(state.sessions) >= MAX_SESSIONS
     if is_full and not (state.has(levels.EVICTION) and evict_session(state, meta)):
@@ -70,12 +82,12 @@ def evict_session(state: State, meta: Meta) -> bool:
         if not session.holds_any:
             state.close_session(session)
             return True
-        session.used = meta.log_time
+        session.used = meta.log_time  # This moves it to the end of `session_order`.
     return False
 
 
 def attach(state: State, meta: Meta, command: Attach) -> Result[Attached]:
-    """The reply repeats the deliveries after the last one that the client saw, since their responses were lost."""
+    """Move a session to a new connection, and fence the old one."""
     session = state.sessions.get(command.session)
     if session is None:
         return Applied(unknown_session(command.session))
@@ -84,7 +96,8 @@ def attach(state: State, meta: Meta, command: Attach) -> Result[Attached]:
     state.touch(session)
     session.attachment = command.attachment
     session.used = meta.log_time
-    first = min(max(command.last_delivery + 1, state.requeueing.get(session.id, 0)), _ALL)
+    requeued_below = state.requeueing.get(session.id, 0)
+    first = min(max(command.last_delivery + 1, requeued_below), _ALL)
     most = _UNSEEN_MAX if state.has(levels.RELEASES_IN_STEPS) else None
     unseen = islice(state.held_from(session, first), most)
     held = held_deliveries(state, session, tuple(unseen))
@@ -114,20 +127,22 @@ def continue_requeue(
     assert session.requeueing is not None, "a RELEASE has begun"
     state.touch(session)
     before, goodbye, _ = session.requeueing
-    held = takewhile(before.__gt__, state.held_from(session, 0))
+    deliveries = takewhile(lambda delivery: delivery < before, state.held_from(session, 0))
     messages = work = 0
-    for delivery in list(islice(held, most // DELIVERY_WORK + 1)):
+    for delivery in list(islice(deliveries, most // DELIVERY_WORK + 1)):
         if work >= most:
             break
         found = state.held(session, delivery)
         assert found is not None, "requeued once"
         partition, subscription = found
         state.touch(partition)
-        in_flight, is_keyed = subscription.in_flight, partition.traits.keys is not None
+        in_flight = subscription.in_flight
+        is_keyed = partition.traits.keys is not None
         with in_flight.first_spans(delivery, most - work, by_message=is_keyed) as flight:
             work += DELIVERY_WORK + partition.traits.requeue_work(flight.held)
             messages += flight.messages - flight.stored
-            effects += _requeue_delivery(state, meta, session, Held(*found, flight), delivery)
+            held = Held(partition, subscription, delivery, flight)
+            effects += _requeue_delivery(state, meta, session, held)
     if next(state.held_from(session, 0), before) >= before:
         session.requeueing = None
         if goodbye:
@@ -136,24 +151,25 @@ def continue_requeue(
     return messages, max(work, 1)
 
 
-def _requeue_delivery(
-    state: State, meta: Meta, session: Session, held: Held, delivery: int
-) -> list[Effect]:
-    flight, requeueing = held.flight, session.requeueing
+def _requeue_delivery(state: State, meta: Meta, session: Session, held: Held) -> list[Effect]:
+    """Requeue one step's spans of a delivery. Without a goodbye, its consumer may have crashed."""
+    flight = held.flight
+    requeueing = session.requeueing
     assert requeueing is not None, "a RELEASE has begun"
-    if not flight.deadline:
-        return time_out(state, meta, held, delivery)
+    if not flight.deadline:  # It had timed out before, and all its messages must end alike.
+        return time_out(state, meta, held)
     effects: list[Effect] = []
     if not requeueing.goodbye:
         failure = Ending(RELEASED, VANISHED, counts=True)
         if flight.started is not None:
-            return interrupt(state, meta, held, delivery, failure)
-        if requeueing.blamed < delivery:
-            # Only the oldest unsettled message can have crashed its consumer.
-            session.requeueing = requeueing._replace(blamed=delivery)
-            oldest = cut(flight.held, flight.held[0].start, flight.held[0].start + 1)
-            effects += requeue(state, meta, *held, delivery, oldest, failure)
-    rest, flight.held = flight.held, []
-    if rest:
-        effects += requeue(state, meta, *held, delivery, rest, Ending(RELEASED, "", counts=False))
+            return interrupt(state, meta, held, failure)
+        if requeueing.blamed < held.delivery:
+            # Only the oldest unsettled message can have crashed its consumer. `blamed` keeps the
+            # next step from blaming another.
+            session.requeueing = requeueing._replace(blamed=held.delivery)
+            oldest = flight.held[0].start
+            blamed = cut(flight.held, oldest, oldest + 1)
+            effects += requeue(state, meta, held, blamed, failure)
+    if flight.held:
+        effects += requeue_rest(state, meta, held)
     return effects

@@ -22,8 +22,9 @@ from raftq.machine import Applied, DuplicateOf, Later, Meta, Verdict
 from raftq.queue.commands import Ack, By, Item
 from raftq.queue.commands.commit import Commit
 from raftq.queue.commands.layout import COMMIT
+from raftq.queue.consuming.held import find_held
 from raftq.queue.consuming.pending_settles import PendingSettles
-from raftq.queue.consuming.settle import ack, find_held
+from raftq.queue.consuming.settle import ack
 from raftq.queue.effects import Effect, Result
 from raftq.queue.replies import Committed, Settled
 from raftq.queue.state.group import State

@@ -11,7 +11,8 @@ from raftq.endings import LOST
 from raftq.machine import Applied, Meta
 from raftq.queue.administration.operations import discard_dead
 from raftq.queue.commands.losses import DiscardLost
-from raftq.queue.consuming.settle import RELEASED, Ending, Held, requeue, time_out
+from raftq.queue.consuming.held import Held
+from raftq.queue.consuming.requeueing import requeue_rest, time_out
 from raftq.queue.effects import Effect, Result
 from raftq.queue.moving import loading
 from raftq.queue.state.group import State
@@ -74,12 +75,12 @@ def discard(state: State, meta: Meta, partition: Partition, lost: RangeSet) -> N
 
 def requeue_all(state: State, meta: Meta, partition: Partition, subscription: Subscription) -> None:
     """As when their consumers close: no failure is counted, unless the delivery had timed out."""
-    in_flight, ending = subscription.in_flight, Ending(RELEASED, "", counts=False)
+    in_flight = subscription.in_flight
     state.touch(partition)
     for delivery in sorted([number for number, _ in in_flight.heads()]):
         with in_flight.first_spans(delivery, _ALL) as flight:
+            held = Held(partition, subscription, delivery, flight)
             if flight.deadline:
-                spans, flight.held = flight.held, []
-                requeue(state, meta, partition, subscription, flight, delivery, spans, ending)
+                requeue_rest(state, meta, held)
             else:
-                time_out(state, meta, Held(partition, subscription, flight), delivery)
+                time_out(state, meta, held)

@@ -25,7 +25,7 @@ from raftq.errors import InvalidArgument
 from raftq.limits import DELAY_MICROS_MAX
 from raftq.machine import NO_LEAD, Lead
 from raftq.queue.config import BY_TIME, QueueConfig
-from raftq.queue.consuming.settle import dead_letter, expire
+from raftq.queue.consuming.requeueing import dead_letter, expire
 from raftq.queue.effects import Effect
 from raftq.queue.state.group import State
 from raftq.queue.state.partition import Partition

@@ -13,7 +13,7 @@ from typing import Final
 from raftq.endings import FAILURES
 from raftq.failures import UNKNOWN_TASK
 from raftq.limits import SECOND
-from raftq.queue.consuming.settle import NACKED
+from raftq.queue.consuming.requeueing import NACKED
 from raftq.queue.state.dead_letters import DeadLetters
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.subscription import Subscription

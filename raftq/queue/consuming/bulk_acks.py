@@ -1,0 +1,152 @@
+"""Acknowledges many ranges of a delivery in one pass.
+
+Priorities and delays scatter a delivery over about one span per message, and cutting those out one
+by one is slow. This is only a shortcut: what it cannot settle, it leaves to `settle.ack`.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import filterfalse
+from operator import le
+
+from raftq.queue.commands.core import Item
+from raftq.queue.consuming.held import (
+    BULK_ITEMS,
+    SCANNED_PER_ITEM,
+    as_columns,
+    by_delivery,
+    end_delivery,
+    find_for_update,
+    prepare_many,
+)
+from raftq.queue.ordering.fair import FairQueue
+from raftq.queue.state.deliveries import InFlight
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.scattered import ScatteredFlight
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.structures.spans import (
+    BOUNDS,
+    START,
+    Span,
+    SpanFields,
+    as_spans,
+)
+
+_Bounds = tuple[int, int]
+"""A start and a stop."""
+
+
+def ack_in_bulk(
+    state: State, items: Sequence[Item], changed: dict[Subscription, Partition]
+) -> Iterator[Item]:
+    """Settle the items that name a whole delivery or lie within a span, and yield the others.
+
+    Settle each of those before asking for the next, so that deliveries change in the command's order.
+    """
+    prepare_many(state, items)
+    for run in by_delivery(items):
+        yield from run if len(run) < BULK_ITEMS else _ack_run(state, run, changed)
+
+
+def _ack_run(
+    state: State, run: Sequence[Item], changed: dict[Subscription, Partition]
+) -> Sequence[Item]:
+    """Settle items of one delivery, and return those that are left."""
+    columns = as_columns(run)
+    starts = columns.starts
+    stops = columns.stops
+    held = find_for_update(state, (*columns.delivery, starts[0], stops[0]))
+    # A journal needs the delivery count of each span, which this does not read.
+    if held is None or held.partition.journal is not None or held.partition.config.is_sqs_fifo:
+        return run
+    partition = held.partition
+    subscription = held.subscription
+    flight = held.flight
+    changed[subscription] = partition
+    if 0 < flight.stored <= SCANNED_PER_ITEM * len(run):
+        subscription.in_flight.get(held.delivery)  # This brings back all its stored spans.
+    others: list[_Bounds] = []
+    is_keyed = partition.traits.keys is not None and not partition.is_fair
+    if not is_keyed and _is_whole_delivery(flight, starts, stops):
+        flight.held = []
+    elif len(flight.held) <= SCANNED_PER_ITEM * len(run) and _are_disjoint(starts, stops):
+        taken, others = _cut_within_spans(flight, zip(starts, stops, strict=True))
+        starts = [start for start, _ in taken]
+        stops = [stop for _, stop in taken]
+    else:
+        return run
+    messages = partition.finish_all(subscription, starts, stops)
+    subscription.settled += messages
+    subscription.in_flight_messages -= messages
+    if isinstance(subscription.ready_queue, FairQueue):
+        subscription.ready_queue.end_all(starts, stops)
+    elif partition.traits.keys is not None:
+        for start, stop in zip(starts, stops, strict=True):
+            subscription.ready_queue.end(start, stop)
+    if not (flight.held or flight.stored):
+        end_delivery(state, held)
+    return [Item(*columns.delivery, start, stop) for start, stop in others]
+
+
+def _is_whole_delivery(flight: InFlight, starts: list[int], stops: list[int]) -> bool:
+    """Whether the ranges name each message of the delivery once, however they are split and ordered."""
+    if isinstance(flight, ScatteredFlight) and flight.whole is not None:
+        own_starts = flight.whole.starts
+        own_stops = flight.whole.stops
+    elif len(flight.held) <= 2 * len(starts):
+        own_starts = [span.start for span in flight.held]
+        own_stops = [span.stop for span in flight.held]
+    else:
+        return False
+    if starts == own_starts and stops == own_stops:
+        return True
+    # The ranges that contain an offset are those that start up to it, less those that stop up to it.
+    # That number is the same on both sides for every offset exactly if these edges are equal.
+    return sorted(starts + own_stops) == sorted(own_starts + stops)
+
+
+def _are_disjoint(starts: list[int], stops: list[int]) -> bool:
+    """Whether no ranges overlap. Otherwise their order decides which one is stale."""
+    next_starts = sorted(starts)[1:]
+    return all(map(le, sorted(stops), next_starts))
+
+
+def _cut_within_spans(
+    flight: InFlight, ranges: Iterable[_Bounds]
+) -> tuple[list[_Bounds], list[_Bounds]]:
+    """Remove the disjoint ranges that lie within one span; return those, and the others."""
+    spans = dict(zip(map(BOUNDS, flight.held), flight.held, strict=True))
+    taken, others = [], []
+    for bounds in ranges:
+        if spans.pop(bounds, None):
+            taken.append(bounds)
+        else:
+            others.append(bounds)
+    flight.held = list(spans.values())
+    if len(others) >= BULK_ITEMS:
+        flight.held, inside = _split(flight.held, sorted(others, key=START))
+        taken += inside
+        others = list(filterfalse(set(inside).__contains__, others))
+    return taken, others
+
+
+def _split(spans: list[Span], ranges: list[_Bounds]) -> tuple[list[Span], list[_Bounds]]:
+    """What is left of the spans without the ascending ranges that lie within one, and those ranges."""
+    left: list[SpanFields] = []
+    inside = []
+    at = 0
+    for span_start, span_stop, count, failures, history in spans:
+        kept_from = span_start
+        while at < len(ranges):
+            start, stop = ranges[at]
+            if start >= span_stop:
+                break
+            if kept_from <= start < stop <= span_stop:
+                if kept_from < start:
+                    left.append((kept_from, start, count, failures, history))
+                kept_from = stop
+                inside.append(ranges[at])
+            at += 1
+        if kept_from < span_stop:
+            left.append((kept_from, span_stop, count, failures, history))
+    return as_spans(left), inside

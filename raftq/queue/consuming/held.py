@@ -1,0 +1,148 @@
+"""Finds the deliveries that a command names, moves their deadlines, and removes them when empty.
+
+A delivery is a packed row, an object, or stored in chunks (`state.deliveries`), and snapshots show
+which. `find_for_update` makes it an object, so only apply may call it: if a leader did so alone,
+its digest would differ from its followers'. Everything else uses `find_held`.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+from raftq.queue.commands.core import DELIVERY_OF, Item, ItemFields
+from raftq.queue.commands.item_columns import ItemColumns
+from raftq.queue.state import deliveries
+from raftq.queue.state.deliveries import InFlight
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.structures.spans import Span, not_taken
+
+BULK_ITEMS: Final = 8
+"""From this many items on, a command tries to handle them together."""
+SCANNED_PER_ITEM: Final = 16
+"""One pass over a delivery replaces a search for each item if it visits at most this much per item."""
+
+Stale = tuple[int, int, int, int, int]
+"""The queue, partition, delivery, start and stop of a range that its delivery no longer holds."""
+
+
+@dataclass(slots=True)
+class Held:
+    """A delivery in flight, and where it belongs."""
+
+    partition: Partition
+    subscription: Subscription
+    delivery: int
+    """The id of `flight`."""
+    flight: InFlight
+
+
+def find_held(state: State, item: ItemFields) -> Held | None:
+    """The delivery that an item names, read-only; None if it has ended or is being requeued.
+
+    It may lack the spans that are outside the item's range. An empty range fetches no stored spans.
+    """
+    queue, number, name, delivery, start, stop = item
+    partition = state.partitions.get((queue, number))
+    subscription = partition.subscriptions.get(name) if partition else None
+    if partition is None or subscription is None:
+        return None
+    flight = subscription.in_flight.peek(delivery, start, stop)
+    if flight is None or state.is_ending(delivery, flight):
+        return None
+    return Held(partition, subscription, delivery, flight)
+
+
+def find_for_update(state: State, item: ItemFields) -> Held | None:
+    """Like `find_held`, but for modification. It touches the partition."""
+    queue, number, name, delivery, start, stop = item
+    partition = state.partitions.get((queue, number))
+    subscription = partition.subscriptions.get(name) if partition else None
+    if partition is None or subscription is None:
+        return None
+    state.touch(partition)
+    flight = subscription.in_flight.get(delivery, start, stop)
+    if subscription.in_flight_messages > deliveries.CROWDED:
+        state.crowded[subscription] = None
+    if flight is None or not flight.deadline:
+        return None
+    if state.requeueing and state.is_ending(delivery, flight):
+        return None
+    return Held(partition, subscription, delivery, flight)
+
+
+def each_held(state: State, items: Sequence[Item]) -> Iterator[tuple[Item, Held | None]]:
+    """`find_for_update` for each item in turn. Stored spans that lie close together are fetched at once."""
+    prepare_many(state, items)
+    for run in by_delivery(items):
+        without_range = None
+        if len(run) >= BULK_ITEMS:
+            columns = as_columns(run)
+            start = min(columns.starts)
+            stop = max(columns.stops)
+            if stop - start <= SCANNED_PER_ITEM * len(run):
+                find_for_update(state, Item(*columns.delivery, start, stop))
+                without_range = Item(*columns.delivery, start=0, stop=0)
+        for item in run:
+            # An earlier item may have ended the delivery, so look it up again.
+            yield item, find_for_update(state, without_range or item)
+
+
+def prepare_many(state: State, items: Sequence[Item]) -> None:
+    """Bring back together the stored deliveries that a command is about to change."""
+    if len(items) < BULK_ITEMS or isinstance(items, ItemColumns):
+        return
+    for (queue, number, name), run in groupby(
+        items, attrgetter("queue", "partition", "subscription")
+    ):
+        partition = state.partitions.get((queue, number))
+        subscription = partition.subscriptions.get(name) if partition else None
+        if partition and subscription and subscription.in_flight.stored:
+            state.touch(partition)
+            subscription.in_flight.prepare(sorted({item.delivery for item in run}))
+            state.crowded[subscription] = None
+
+
+def by_delivery(items: Sequence[Item]) -> list[Sequence[Item]]:
+    """The runs of adjacent items that name the same delivery."""
+    if len(items) == 1 or isinstance(items, ItemColumns):
+        return [items]
+    return [list(run) for _, run in groupby(items, DELIVERY_OF)]
+
+
+def as_columns(run: Sequence[Item]) -> ItemColumns:
+    """The delivery, starts and stops of one such run."""
+    if isinstance(run, ItemColumns):
+        return run
+    starts = [item.start for item in run]
+    stops = [item.stop for item in run]
+    return ItemColumns(DELIVERY_OF(run[0]), starts, stops)
+
+
+def stale_parts(item: Item, found: list[Span]) -> list[Stale]:
+    """The parts of an item outside the ascending spans that were `found` in its delivery."""
+    gaps = not_taken(found, item.start, item.stop)
+    return [(item.queue, item.partition, item.delivery, start, stop) for start, stop in gaps]
+
+
+def set_timeout(state: State, held: Held, now: int, visibility: int) -> None:
+    """Move the deadline to `visibility` from now. A `held` from `find_held` may keep the old one."""
+    state.touch(held.partition)
+    in_flight = held.subscription.in_flight
+    in_flight.extend(held.delivery, deadline=now + visibility, visibility=visibility)
+    state.watch_deliveries(held.partition, held.subscription)
+    state.crowded[held.subscription] = None
+
+
+def end_delivery(state: State, held: Held) -> None:
+    """Remove a delivery that holds no more messages."""
+    subscription = held.subscription
+    state.drop_held(subscription, held.flight.session, held.delivery)
+    earliest = subscription.in_flight.first_expiry()
+    subscription.in_flight.remove(held.delivery)
+    if earliest is not None and earliest.delivery == held.delivery:
+        # Only a subscription's earliest deadline has a timer, so the next one needs it now.
+        state.watch_deliveries(held.partition, subscription)

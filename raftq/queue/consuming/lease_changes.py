@@ -1,0 +1,171 @@
+"""Applies SETTLE_LEASES: acknowledges or purges leased messages, or changes their timeouts.
+
+Rules:
+1. An ack after its lease has timed out still removes a message that is not in flight, so that
+   finished work is not repeated. With per-key ordering it does not, which could break a key's order.
+2. In a standard queue with semantics="sqs", a handle names its message for as long as that exists.
+   After its own lease has ended, it acts on the message's current lease, or on the waiting message.
+"""
+
+from raftq.endings import ACKED_LATE, PURGED
+from raftq.machine import Applied, Meta
+from raftq.queue.commands import NO_SESSION, SESSIONLESS, Ack, Item
+from raftq.queue.commands.leases import ACK, PURGE, LeaseChange, SettleLeases
+from raftq.queue.config import BY_KEY
+from raftq.queue.consuming.held import Held, end_delivery, find_held, prepare_many, set_timeout
+from raftq.queue.consuming.leases import (
+    GONE,
+    OK,
+    LeasesSettled,
+    begin_lease,
+    items_of,
+    time_out_now,
+)
+from raftq.queue.consuming.limited import may_lease_again
+from raftq.queue.consuming.requeueing import RELEASED
+from raftq.queue.consuming.settle import ack
+from raftq.queue.effects import Effect, Result
+from raftq.queue.ordering.fair import FairQueue
+from raftq.queue.state.group import State
+from raftq.queue.state.partition import Partition
+from raftq.queue.state.subscription import Subscription
+from raftq.queue.state.suspects import EXPIRED
+from raftq.queue.structures.spans import HISTORY_ATTEMPTS, Span
+
+
+def settle(state: State, meta: Meta, command: SettleLeases) -> Result[LeasesSettled]:
+    """Apply the changes in order, except that the acks are applied together at the end."""
+    results = []
+    effects: list[Effect] = []
+    acks: list[Item] = []
+    acked: set[Item] = set()
+    items = items_of(command)
+    prepare_many(state, items)
+    for change, named in zip(command.changes, items, strict=True):
+        item = named
+        held = find_held(state, item)
+        # The id must name a lease of this very message, and never a session's delivery.
+        if held is None or held.flight.session or held.flight.held[0].start != change.offset:
+            held = None if change.action == PURGE else _later_lease(state, item)
+            if held is None:
+                results.append(_settle_late(state, meta, command, change, effects))
+                continue
+            item = item._replace(delivery=held.delivery)
+        if change.action == ACK and held.partition.config.is_sqs and item in acked:
+            results.append(GONE)  # Two handles of one message must not count as two acks.
+            continue
+        results.append(OK)
+        if change.action == ACK:
+            acks.append(item)
+            acked.add(item)
+        elif change.action == PURGE:
+            effects += _purge(state, held)
+        elif change.action:
+            set_timeout(state, held, meta.log_time, visibility=change.action)
+        else:
+            effects += time_out_now(state, meta, held)
+    effects += ack(state, meta, Ack(SESSIONLESS, acks)).effects
+    return Applied(LeasesSettled(tuple(results)), tuple(dict.fromkeys(effects)))
+
+
+def _later_lease(state: State, item: Item) -> Held | None:
+    """In a standard SQS queue, the lease that now holds the message of an ended one."""
+    partition = state.partitions.get((item.queue, item.partition))
+    if partition is None or not partition.config.is_sqs or partition.config.ordering == BY_KEY:
+        return None
+    subscription = partition.subscriptions.get(item.subscription)
+    for _, current in (
+        subscription.in_flight.leases_in(item.start, item.stop) if subscription else ()
+    ):
+        held = find_held(state, item._replace(delivery=current))
+        if held is not None and _was_in(held.flight.held[0], item.delivery):
+            return held
+    return None
+
+
+def _was_in(span: Span, delivery: int) -> bool:
+    """Whether the delivery held this message. A forced recovery can give its offset to another."""
+    if len(span.history) >= HISTORY_ATTEMPTS:
+        _first, oldest_recent, *_ = span.history
+        if delivery < oldest_recent.delivery:
+            return True  # A full history has forgotten the attempts between these two.
+    return any(attempt.delivery == delivery for attempt in span.history)
+
+
+def _settle_late(
+    state: State, meta: Meta, command: SettleLeases, change: LeaseChange, effects: list[Effect]
+) -> str:
+    """Apply a change whose lease has ended, and return its result."""
+    partition = state.partitions.get((command.queue, change.partition))
+    subscription = partition.subscriptions.get(command.subscription) if partition else None
+    offset = change.offset
+    if partition is None or subscription is None or subscription.is_done(offset, offset + 1):
+        return GONE
+    if (
+        change.action == PURGE
+        or partition.config.ordering == BY_KEY
+        or offset >= partition.next_offset
+    ):
+        return EXPIRED
+    if partition.config.is_sqs:
+        effects += subscription.available
+        return _change_waiting(state, meta, partition, subscription, change)
+    if change.action != ACK:
+        return EXPIRED
+    state.touch(partition)
+    waiting = state.withdraw(partition, subscription, offset, offset + 1)
+    partition.discard_all(subscription, waiting, ACKED_LATE)
+    partition.trim()
+    return ACKED_LATE if waiting else EXPIRED
+
+
+def _change_waiting(
+    state: State, meta: Meta, partition: Partition, subscription: Subscription, change: LeaseChange
+) -> str:
+    """In a standard SQS queue, delete a waiting message, or hide it again without counting a receive."""
+    start = change.offset
+    stop = change.offset + 1
+    if partition.scheduled.waiting.overlaps(start, stop):
+        return EXPIRED
+    if change.action > 0 and not may_lease_again(subscription, start):
+        return EXPIRED
+    state.touch(partition)
+    waiting = state.withdraw(partition, subscription, start, stop)
+    if not waiting:
+        return EXPIRED
+    (span,) = waiting
+    is_its_message = _was_in(span, change.delivery)
+    if not (is_its_message and change.action):
+        subscription.ready_queue.revive(span)
+        return OK if is_its_message else EXPIRED
+    if change.action == ACK:
+        partition.discard(subscription, start, stop, ACKED_LATE)
+        partition.trim()
+        return ACKED_LATE
+    state.touch(state.shared)
+    delivery = state.shared.next_delivery
+    state.shared.next_delivery += 1
+    # The new lease continues the one that timed out, and will count its failure again.
+    span = span._replace(failures=max(span.failures - 1, 0))
+    begin_lease(partition, subscription, delivery, span, meta.log_time, change.action)
+    if isinstance(subscription.ready_queue, FairQueue):
+        subscription.ready_queue.count_outstanding(start, stop)
+    state.crowded[subscription] = None
+    state.watch_deliveries(partition, subscription)
+    return OK
+
+
+def _purge(state: State, held: Held) -> tuple[Effect, ...]:
+    """Discard a leased message, and end its lease."""
+    partition = held.partition
+    subscription = held.subscription
+    state.touch(partition)
+    held.flight = subscription.in_flight[held.delivery]
+    start, stop, count, _, _ = held.flight.held.pop()
+    partition.record(RELEASED, subscription, start, stop, "", (held.delivery, NO_SESSION, count))
+    partition.discard(subscription, start, stop, PURGED)
+    subscription.ready_queue.end(start, stop)
+    subscription.in_flight_messages -= 1
+    end_delivery(state, held)
+    partition.trim()
+    return partition.freed_in(subscription)
