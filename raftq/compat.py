@@ -36,6 +36,7 @@ MOVED: Final = {
     "raftq.client.producer": "raftq.client.producing.producer",
     "raftq.client.queue_info": "raftq.client.transport.queue_info",
     "raftq.client.reader": "raftq.client.consuming.reader",
+    "raftq.client.reading.skipped": "raftq.client.reading.absent",
     "raftq.client.receipts": "raftq.client.producing.receipts",
     "raftq.client.receive": "raftq.client.consuming.receive",
     "raftq.client.reconnect": "raftq.client.consuming.reconnect",

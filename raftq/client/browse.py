@@ -17,8 +17,8 @@ from raftq.client.encryption import Open
 from raftq.client.message import BaseMessage, Source, Target, messages_of
 from raftq.client.options import OFFSET_MAX
 from raftq.client.ports import SECOND_US
-from raftq.client.reading.requests import QueueReads, removed_in
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.absent import NO_OFFSETS, Absent
+from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, SessionId
@@ -217,23 +217,23 @@ class Browser:
     ) -> AsyncGenerator[tuple[Position, Peeked | None]]:
         pending, reads = deque(ranges), QueueReads(self._router, info, self._seconds)
         if any(each.state == FINISHED for each in pending):
-            pending = deque(_without(await reads.skipped(partition), pending))
+            pending = deque(_without(Absent(await reads.skipped(partition)), pending))
         while pending:
             offset = Offset(pending[0].start)
             yield Position(partition, offset), None
             reply = await reads.read(partition, offset)
             if not reply.batches:
                 return
-            removed = removed_in(reply).offsets
+            absent = Absent.of_reply(reply, NO_OFFSETS)  # `pending` has no skipped offsets.
             for stored in reply.batches:
                 parts = _take(pending, stored.base_offset + read_header(stored.data).count)
-                parts = list(_without(removed, parts))
+                parts = list(_without(absent, parts))
                 for count, peeked in enumerate(self._unpack(info, stored, parts), 1):
                     yield Position(partition, peeked.message.offset), peeked
                     if count % _SLICE_MESSAGES == 0:
                         await asyncio.sleep(0)
             if pending:
-                _take(pending, removed.first_from(pending[0].start))
+                _take(pending, absent.offsets().first_from(pending[0].start))
             # Counted last, so that every read makes progress.
             self._bytes += sum(len(stored.data) for stored in reply.batches)
             await asyncio.sleep(0)
@@ -278,9 +278,9 @@ class Browser:
         return ""
 
 
-def _without(skipped: Skipped, ranges: Iterable[_Range]) -> Iterator[_Range]:
+def _without(absent: Absent, ranges: Iterable[_Range]) -> Iterator[_Range]:
     for each in ranges:
-        for part in skipped.around(range(each.start, each.stop)):
+        for part in absent.around(range(each.start, each.stop)):
             yield each._replace(start=part.start, stop=part.stop)
 
 

@@ -17,8 +17,9 @@ from raftq.client.message import BaseMessage, Source, messages_of
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.outgoing import SentBatch, stored_batch
 from raftq.client.producing.receipts import Receipt, receipt_at
+from raftq.client.reading.absent import NO_OFFSETS, Absent
 from raftq.client.reading.partition import reader_target
-from raftq.client.reading.requests import QueueReads, removed_in
+from raftq.client.reading.requests import QueueReads
 from raftq.client.results import DEFAULT_SUBSCRIPTION, Attempt
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound, UnsupportedVersion
@@ -121,7 +122,7 @@ class HeldMessages:
             reply = await self._reads.read(
                 Partition(partition), Offset(first.start), max_bytes=max_bytes
             )
-            removed = removed_in(reply).offsets
+            absent = Absent.of_reply(reply, NO_OFFSETS)  # No subscription holds a skipped one.
             found: list[Held | None] = []
             stop = max(first.start, reply.first_offset)
             for stored in reply.batches:
@@ -130,10 +131,10 @@ class HeldMessages:
                     row._replace(start=part.start, stop=part.stop)
                     for row in _take(pending, stop)
                     if row.stop > stored.base_offset
-                    for part in removed.around(range(max(row.start, stored.base_offset), row.stop))
+                    for part in absent.around(range(max(row.start, stored.base_offset), row.stop))
                 ]
                 found += self._unpack(stored, parts, decrypt)
-            stop = removed.first_from(stop)
+            stop = absent.offsets().first_from(stop)
             if stop <= first.start:  # The log has nothing of this row.
                 stop = first.stop
             _take(pending, stop)

@@ -3,11 +3,11 @@
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftq.batch import EncodedHeaders, encode, read_header
 from raftq.client.client import AsyncClient
@@ -17,9 +17,9 @@ from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import Identity
 from raftq.client.producing.outbox import Outbox
 from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.reading.absent import NO_OFFSETS, Absent, OffsetSet
 from raftq.client.reading.catch_up import CatchUp
-from raftq.client.reading.requests import QueueReads, Stretch, removed_in
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.requests import QueueReads, Stretch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
@@ -114,13 +114,17 @@ class PartitionClient(AsyncClient):
         """The readable offsets of one partition."""
         return await self.reads(queue).held(Partition(partition))
 
-    async def skipped(self, queue: QueueInfo, partition: int) -> Skipped:
+    async def absent(self, queue: QueueInfo, partition: int, offsets: range) -> Absent:
+        """What is absent from `offsets` for any reason, and perhaps from others."""
+        return await self.reads(queue).absent(Partition(partition), offsets)
+
+    async def skipped(self, queue: QueueInfo, partition: int) -> OffsetSet:
         """The offsets that promotions have skipped. No batch is returned for them, and none is missing."""
         return await self.reads(queue).skipped(Partition(partition))
 
-    async def removed(self, queue: QueueInfo, partition: int, offsets: range) -> Skipped:
+    async def removed(self, queue: QueueInfo, partition: int, offsets: range) -> OffsetSet:
         """The whole ranges that `keep_last` or `delete_key` has removed, if they have any of `offsets`."""
-        return (await self.reads(queue).removed(Partition(partition), offsets)).offsets
+        return (await self.reads(queue).removed(Partition(partition), offsets)).removed
 
     def reads(self, queue: QueueInfo) -> QueueReads:
         """The requests of a reader of this queue."""
@@ -134,32 +138,29 @@ class PartitionClient(AsyncClient):
         rows = await self.reads(queue).offsets_at(time_us)
         return [(offset, is_complete) for _, offset, is_complete in rows]
 
-    async def batches(
+    async def raw_batches(
         self, queue: QueueInfo, partition: int, offsets: range
     ) -> AsyncGenerator[list[StoredBatch], None]:
-        """The retained batches that overlap `offsets`, one response at a time, with one request ahead.
+        """The batches of `stretches`, and also the removed messages that are still stored.
 
-        The caller verifies checksums and detects missing offsets, which excludes the `skipped` ones.
-        The batches include removed messages that are still stored; `stretches` tells which those are.
+        This is for checking what was written. Whoever shows or copies these would bring deleted keys back.
         """
-        async with aclosing(self.responses(queue, partition, offsets)) as responses:
-            async for response in responses:
-                yield list(response)
-
-    async def responses(
-        self, queue: QueueInfo, partition: int, offsets: range
-    ) -> AsyncGenerator[Sequence[StoredBatch], None]:
-        """As `batches`, without making a list of each response."""
         stretches = self._stretches(queue, partition, offsets, skips_removed=False)
         async with aclosing(stretches):
             async for stretch in stretches:
                 if stretch.batches:
-                    yield stretch.batches
+                    yield list(stretch.batches)
+
+    if not TYPE_CHECKING:  # Released programs may use these names, but new code must not.
+        batches = responses = raw_batches
 
     def stretches(
         self, queue: QueueInfo, partition: int, offsets: range, *, narrow: Narrow | None = None
     ) -> AsyncGenerator[Stretch, None]:
-        """As `responses`, without most removed messages. The stretches add up to `offsets`."""
+        """Read `offsets` without what is absent, one response at a time, with one request ahead.
+
+        The stretches add up to `offsets`. The caller verifies checksums and detects gaps.
+        """
         return self._stretches(queue, partition, offsets, skips_removed=True, narrow=narrow)
 
     async def stretches_of_pass(
@@ -253,17 +254,12 @@ class PartitionClient(AsyncClient):
         stop = offsets.stop
         if batches and wanted == len(reply.batches):
             stop = batches[-1].base_offset + read_header(batches[-1].data).count
-        if batches and (skipped := await self.skipped(queue, partition)):
-            stop = skipped.first_from(stop)
-            batches = [one for one in batches if not skipped.has_batch(one.base_offset, one.data)]
-        removed = removed_in(reply).offsets
-        if removed and skips_removed:
-            stop = removed.first_from(stop)
-            batches = [
-                one for one in batches if not removed.covers_batch(one.base_offset, one.data)
-            ]
+        skipped = await self.skipped(queue, partition) if batches else NO_OFFSETS
+        absent = Absent.of_reply(reply, skipped) if skips_removed else Absent(skipped)
+        stop = absent.removed.first_from(skipped.first_from(stop))
         spanned = range(offsets.start, min(stop, offsets.stop))
-        return Stretch(spanned, batches, removed.overlapping(spanned), reply.end_offset)
+        removed = absent.removed.overlapping(spanned)
+        return Stretch(spanned, absent.present_batches(batches), removed, reply.end_offset)
 
     async def writer(
         self, queue: QueueInfo, partition: int, name: str | None, *, min_sequence: int = 0

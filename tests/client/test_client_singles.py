@@ -17,7 +17,7 @@ from raftq.client.consuming.settle import runs_of
 from raftq.client.consuming.unacked import UnackedMessages
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.reading import partition
-from raftq.client.reading.skipped import NOTHING_SKIPPED
+from raftq.client.reading.absent import NO_OFFSETS
 from raftq.embedded import Cluster
 from raftq.errors import ProtocolError, RaftqError
 from raftq.queue.moving import pieces
@@ -122,7 +122,7 @@ def replayed(seed):
         "opener": decrypt,
         "read": reading.Batches(0, end, tuple(rows)),
         "held": range(end),
-        "skipped": NOTHING_SKIPPED,
+        "skipped": NO_OFFSETS,
     }
     calls = {name: partial(returning, value) for name, value in results.items()}
     info = SimpleNamespace(name="orders", id=7, groups=[1], config={})

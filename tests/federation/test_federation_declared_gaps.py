@@ -42,7 +42,7 @@ async def scatter(world, client):
 
 async def sequences(client, name):
     queue = await client.current_queue(name)
-    responses = client.batches(queue, 0, await client.held(queue, 0))
+    responses = client.raw_batches(queue, 0, await client.held(queue, 0))
     return [read_header(stored.data).sequence async for batches in responses for stored in batches]
 
 

@@ -16,7 +16,7 @@ import pyarrow as pa
 from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, overwrite
 
 from raftq.client.reading import requests
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.absent import OffsetSet
 from raftq.errors import OffsetOutOfRange
 from raftq.federation.mirrors.comparison import Comparison, CopiedRun
 from raftq.federation.mirrors.mirror import Mirror, producer_name
@@ -361,7 +361,7 @@ def test_a_recording_keeps_its_end_if_nothing_is_removed_meanwhile(world):
 
 def coverage(source, target, runs, holes):
     """Each side is its end, and the ranges that are removed there."""
-    sides = [mirror_audit._Side(range(end), Skipped(ranges)) for end, ranges in (source, target)]
+    sides = [mirror_audit._Side(range(end), OffsetSet(ranges)) for end, ranges in (source, target)]
     return mirror_audit.check_partition(*sides, runs, holes=holes, complete_from=0)
 
 

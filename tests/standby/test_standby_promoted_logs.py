@@ -26,8 +26,8 @@ from support.waiting import until_async
 from raftq.backup.create import create
 from raftq.backup.restore import restore
 from raftq.client.browse import FINISHED, Browser, Position
+from raftq.client.reading.absent import OffsetSet
 from raftq.client.reading.requests import QueueReads
-from raftq.client.reading.skipped import Skipped
 from raftq.client.transport.routing import Router
 from raftq.errors import (
     Conflict,
@@ -154,7 +154,7 @@ def test_the_check_notices_messages_beyond_the_cut(sites):
     async def scenario(east, west):
         committed = await promote_beyond_cut(east, west, **INDEXED)
         history = await checked(west, committed, ends=[CUT])
-        answer = AsyncMock(return_value=Skipped([(CUT, 7)]))
+        answer = AsyncMock(return_value=OffsetSet([(CUT, 7)]))
         for source in "a reader", "read_key":
             with (
                 patch("raftq.server.standby.skipped.skipped", lambda _: ()),

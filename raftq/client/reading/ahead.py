@@ -10,7 +10,8 @@ from functools import partial
 from typing import Final
 
 from raftq.batch import read_header
-from raftq.client.reading.requests import QueueReads, removed_in
+from raftq.client.reading.absent import NO_OFFSETS, Absent
+from raftq.client.reading.requests import QueueReads
 from raftq.errors import RaftqError
 from raftq.ids import Offset, Partition
 from raftq.wire.reading import Batches
@@ -52,7 +53,8 @@ class ReadAhead:
             with suppress(RaftqError):  # A damaged batch is reported when the reader unpacks it.
                 last = reply.batches[-1]
                 last_end = last.base_offset + read_header(last.data).count
-                next_offset = Offset(removed_in(reply).offsets.first_from(last_end))
+                removed = Absent.of_reply(reply, NO_OFFSETS).removed
+                next_offset = Offset(removed.first_from(last_end))
                 if next_offset < min(end, reply.end_offset):
                     self._early_request = self._reads.in_background(self._read_early(next_offset))
                     for _ in range(_STEPS_TO_SEND):

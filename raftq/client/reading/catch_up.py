@@ -19,8 +19,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
+from raftq.client.reading.absent import OffsetSet
 from raftq.client.reading.requests import Stretch
-from raftq.client.reading.skipped import Skipped
 from raftq.env.spool import Spool
 from raftq.ids import Offset
 from raftq.wire.reading import decode_batches, encode_batches, fields_of
@@ -72,7 +72,9 @@ class CatchUp(Generic[Note]):
         reply = decode_batches(memoryview(self._spool.take()))
         offsets, note = self._spooled.popleft()
         self.position = offsets.stop
-        return Stretch(offsets, reply.batches, Skipped(reply.removed or ()), reply.end_offset), note
+        return Stretch(
+            offsets, reply.batches, OffsetSet(reply.removed or ()), reply.end_offset
+        ), note
 
     def _put(self, stretch: Stretch, note: Note) -> None:
         offsets, batches, removed, log_end = stretch

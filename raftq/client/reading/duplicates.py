@@ -24,8 +24,9 @@ from typing import Final
 
 from raftq.batch import DUE, EXPIRE, Header
 from raftq.client.compat import older_nodes
+from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.client.reading.duplicate_records import DuplicateRecords, ListedOffsets, Unexplained
-from raftq.client.reading.requests import NOTHING_REMOVED, QueueReads
+from raftq.client.reading.requests import QueueReads
 from raftq.errors import ProtocolError, UnsupportedVersion
 from raftq.ids import Partition
 from raftq.wire.reading import LATEST
@@ -42,7 +43,7 @@ class Duplicates:
         """A batch with dedup ids that ends after this offset needs a call of `learn` first."""
         self.folded = ListedOffsets()
         """The offsets of the folded messages. The reader reports them as a gap (rule 1)."""
-        self.removed = NOTHING_REMOVED
+        self.absent = NOTHING_ABSENT
         """The offsets that were removed by key when the records were collected (rule 4)."""
         self._records = DuplicateRecords()
         self._are_skipped = are_skipped
@@ -68,16 +69,16 @@ class Duplicates:
         # This request must follow the pages. It then covers whatever retention has removed meanwhile,
         # and fails if the pages came from a new queue of the same name.
         bounds = await self._reads.read(self._partition, LATEST)
-        removed = NOTHING_REMOVED
+        absent = NOTHING_ABSENT
         if bounds.removed is not None:  # See rule 4.
             recorded = range(start, max([stop, *records.folded.stops]))
-            removed = await self._reads.removed(self._partition, recorded)
+            absent = await self._reads.removed(self._partition, recorded)
             # Offsets that retention has taken during that request are no longer listed as removed.
             bounds = await self._reads.read(self._partition, LATEST)
         # Nothing is assigned before the last await, so a failed or cancelled call changes nothing.
         self._records = records
         self.folded = records.folded
-        self.removed = removed
+        self.absent = absent
         self.known_until = records.known_until
         return bounds.first_offset
 

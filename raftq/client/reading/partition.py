@@ -4,7 +4,7 @@
                                          ^    ^
                                   position    _next
 
-A *gap* is a range of offsets that are no longer retained. *Skipped* offsets (`skipped.py`) were left out
+A *gap* is a range of offsets that are no longer retained. *Skipped* offsets (`absent.py`) were left out
 when a standby was promoted, and *removed* ones by `keep_last` or `delete_key`. Neither are a gap.
 A *single* is a batch of one message, and a *run* is a sequence of singles with consecutive offsets, which is
 decoded in one step. A message is *folded* if its partition no longer records whether it was a duplicate
@@ -35,11 +35,11 @@ from raftq.batch import DEDUP, FLAGS_AT, Batch, Singles, read_header, read_singl
 from raftq.client.encryption import Open
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, Settler, SinglesSource, Source, Target, messages_of
+from raftq.client.reading.absent import NOTHING_ABSENT, Absent, OffsetSet
 from raftq.client.reading.ahead import ReadAhead
 from raftq.client.reading.catch_up import CatchUp
 from raftq.client.reading.duplicates import Duplicates
-from raftq.client.reading.requests import NOTHING_REMOVED, QueueReads, Removed, Stretch, removed_in
-from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
+from raftq.client.reading.requests import QueueReads, Stretch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange, ProtocolError, RaftqError
 from raftq.ids import Offset, Partition, SessionId
@@ -68,13 +68,14 @@ class Beginning(NamedTuple):
 
 
 class _Records(NamedTuple):
-    """Where a stretch's retained messages begin, and which of them are duplicates.
+    """Where a stretch's retained messages begin, and which of them are duplicates or skipped.
 
-    Both are collected when the stretch is fetched, because a node forgets them once the messages are removed.
+    These are collected when the stretch is fetched, because a node forgets them once the messages are removed.
     """
 
     retained_from: int
     duplicates: Duplicates
+    skipped: OffsetSet
 
 
 class _ReadSource(Source):
@@ -117,9 +118,8 @@ class PartitionReader(Generic[AnyMessage]):
         self._name = f"{reads.info.name!r}/{number}"
         self._target = reader_target(reads.info, number)
         self._duplicates = Duplicates(reads, number, are_skipped=unpacking.skips_duplicates)
-        self._skipped = NOTHING_SKIPPED
-        self._removed = NOTHING_REMOVED
-        """The removed offsets up to the end of `_batches`."""
+        self._absent = NOTHING_ABSENT
+        """The absent offsets up to the end of `_batches`."""
         self._decrypt: Open | None = None
         self._next = 0 if beginning.offset is None else beginning.offset
         """The first offset that has not been unpacked."""
@@ -239,13 +239,11 @@ class PartitionReader(Generic[AnyMessage]):
         stop = _end_offset(batches[-1]) if batches else reply.end_offset
 
         # This follows the READ, whose reply usually says that nothing is skipped and so saves a request.
+        skipped = self._absent.skipped
         if start < reply.end_offset:
-            self._skipped = await self._reads.skipped(self.number)
-        if self._skipped:
-            batches = [stored for stored in batches if not _is_skipped(stored, self._skipped)]
-        removed = removed_in(reply)
-        if removed.offsets:
-            batches = [stored for stored in batches if not _is_removed(stored, removed.offsets)]
+            skipped = await self._reads.skipped(self.number)
+        absent = Absent.of_reply(reply, skipped)
+        batches = absent.present_batches(batches)
 
         dedup_end = _end_of_dedup_ids(fields_of(batches))
         if dedup_end > duplicates.known_until:
@@ -254,23 +252,23 @@ class PartitionReader(Generic[AnyMessage]):
             # become a gap, because a duplicate among them would pass for a new message.
             records_from = await duplicates.learn(start, dedup_end)
             retained_from = duplicates.folded.first_outside(max(retained_from, records_from))
-            if duplicates.removed.offsets:
+            if duplicates.absent:
                 # An early reply is older than the records, and may not list a removal that has ended one.
                 self._ahead = ReadAhead(self._reads, self.number)
-        removed = removed.union(duplicates.removed)
+        absent |= duplicates.absent
         stretch = Stretch(
-            offsets=range(start, removed.offsets.first_from(stop)),
+            offsets=range(start, absent.removed.first_from(stop)),
             batches=batches,
-            removed=removed.offsets,
-            log_end=max(reply.end_offset, removed.end),
+            removed=absent.removed,
+            log_end=max(reply.end_offset, absent.log_end),
         )
-        return stretch, _Records(retained_from, duplicates)
+        return stretch, _Records(retained_from, duplicates, skipped)
 
     def _keep(self, stretch: Stretch, records: _Records) -> None:
         """Hand a stretch to `unpack`. It has no await, so no batch is unpacked without its records."""
         self._note_retained(records.retained_from)
         self._duplicates = records.duplicates
-        self._removed = Removed(offsets=stretch.removed, end=stretch.log_end)
+        self._absent = Absent(records.skipped, stretch.removed, stretch.log_end)
         self._batches.extend(fields_of(stretch.batches))
 
     def _check_exists(self, offset: int, end: int) -> None:
@@ -300,14 +298,15 @@ class PartitionReader(Generic[AnyMessage]):
                 f"and some may be newer than the start time; resume from {self._next}"
             )
         batches = self._batches
-        removed = self._removed.offsets
+        skipped = self._absent.skipped
+        removed = self._absent.removed
         while not self.ready:
-            if self._skipped:
-                self._next = self._skipped.first_from(self._next)
+            if skipped:
+                self._next = skipped.first_from(self._next)
             if self._next >= self.end:
                 return False
             if removed and self._next in removed:
-                self.end = max(self.end, self._removed.end)  # See rule 5.
+                self.end = max(self.end, self._absent.log_end)  # See rule 5.
                 self._next = removed.first_from(self._next)
                 continue
             next_fetched = _base_offset(batches[0]) if batches else 0
@@ -330,7 +329,7 @@ class PartitionReader(Generic[AnyMessage]):
                 batches.clear()
                 raise
             del batches[:used_up]
-            if removed and not self._skipped:
+            if removed and not skipped:
                 with suppress(RaftqError):  # It recurs once the earlier messages are taken.
                     self._take_scattered_singles(batches)
         return True
@@ -342,14 +341,14 @@ class PartitionReader(Generic[AnyMessage]):
         """
         while batches and len(self.ready) < _SCATTERED_MESSAGES_MAX:
             partition, offset, _, _ = batches[0]
-            follows_removed = self._next < offset == self._removed.offsets.first_from(self._next)
+            follows_removed = self._next < offset == self._absent.removed.first_from(self._next)
             is_readable = offset >= self._retained_from and offset not in self._duplicates.folded
             if not (follows_removed and is_readable and partition == self.number):
                 return
             decoded = read_singles(batches, 0, self._target.queue_id)
             if decoded is None or offset >= self.end:
                 return
-            self.end = max(self.end, self._removed.end)  # See rule 5.
+            self.end = max(self.end, self._absent.log_end)  # See rule 5.
             self._next = offset
             used_up = self._take_singles(batches, *decoded)
             del batches[:used_up]
@@ -374,8 +373,8 @@ class PartitionReader(Generic[AnyMessage]):
         run_end = min(start + len(bodies), self.end)
         # Unpacking stops before folded messages, which `unpack` then reports as a gap.
         stop = Offset(self._duplicates.folded.next_start(start, run_end))
-        if self._removed.offsets:
-            stop = Offset(self._removed.offsets.next_start(start, stop))
+        if self._absent.removed:
+            stop = Offset(self._absent.removed.next_start(start, stop))
         # The two zeros are the delivery and the delivery count, which a read does not have.
         source = SinglesSource(self._target, unpacking.settler, run, batches[0], 0, 0, start, stop)
         unpacking.times.saw(*run.times)
@@ -429,7 +428,7 @@ class PartitionReader(Generic[AnyMessage]):
         source.duplicates = duplicates
         unpacking.times.saw(source.latest_us)
         messages = messages_of(source, unpacking.kind)
-        if self._removed.offsets:
+        if self._absent.removed:
             messages = self._without_removed(messages, range(start, stop))
         if duplicates and unpacking.skips_duplicates:
             messages = [message for message in messages if message.offset not in duplicates]
@@ -442,10 +441,10 @@ class PartitionReader(Generic[AnyMessage]):
 
     def _without_removed(self, messages: list[AnyMessage], offsets: range) -> list[AnyMessage]:
         retained: list[AnyMessage] = []
-        for part in self._removed.offsets.around(offsets):
+        for part in self._absent.removed.around(offsets):
             retained += messages[part.start - offsets.start : part.stop - offsets.start]
         if len(retained) < len(messages):
-            self.end = max(self.end, self._removed.end)  # See rule 5.
+            self.end = max(self.end, self._absent.log_end)  # See rule 5.
         return retained
 
 
@@ -460,16 +459,6 @@ def _end_offset(stored: BatchFields) -> int:
         return base_offset + read_header(data).count
     except RaftqError:  # A damaged batch is reported when the reader unpacks it.
         return base_offset + 1
-
-
-def _is_skipped(stored: BatchFields, skipped: Skipped) -> bool:
-    _, base_offset, _, data = stored
-    return skipped.has_batch(base_offset, data)
-
-
-def _is_removed(stored: BatchFields, removed: Skipped) -> bool:
-    _, base_offset, _, data = stored
-    return removed.covers_batch(base_offset, data)
 
 
 def _end_of_dedup_ids(batches: Sequence[BatchFields]) -> int:

@@ -9,7 +9,7 @@ Rules:
    in a new queue, or commit that offset there. The few methods that go by name alone say so.
 2. QueueNotFound is believed only once the metadata confirms it, because a node also reports a new partition
    as missing until it has opened it. A reader would otherwise fail whenever partitions are added.
-3. Only a node's real answer about skipped offsets (`skipped.py`) is cached. If an older node's silence
+3. Only a node's real answer about skipped offsets (`absent.py`) is cached. If an older node's silence
    were cached as "none", the client would go on yielding skipped messages after the node's upgrade.
 """
 
@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftq.client.compat import older_nodes
 from raftq.client.encryption import Open
 from raftq.client.options import OFFSET_MAX
-from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped, united
+from raftq.client.reading.absent import NO_OFFSETS, NOTHING_ABSENT, Absent, OffsetSet, united
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
@@ -51,26 +51,6 @@ class Cursor(NamedTuple):
     """Whether a reader of all partitions committed it. Such a cursor also covers partitions added later."""
 
 
-class Removed(NamedTuple):
-    """Offsets that `keep_last` or `delete_key` has removed."""
-
-    offsets: Skipped
-    end: int
-    """The log's end when they were listed. Each message that has superseded one of them is below it."""
-
-    def union(self, other: "Removed") -> "Removed":
-        return Removed(offsets=self.offsets | other.offsets, end=max(self.end, other.end))
-
-
-NOTHING_REMOVED: Final = Removed(offsets=NOTHING_SKIPPED, end=0)
-
-
-def removed_in(reply: Batches) -> Removed:
-    if not reply.removed:
-        return NOTHING_REMOVED
-    return Removed(offsets=Skipped(reply.removed), end=reply.end_offset)
-
-
 class Stretch(NamedTuple):
     """What one response says about a range of offsets.
 
@@ -80,7 +60,7 @@ class Stretch(NamedTuple):
 
     offsets: range
     batches: Sequence[StoredBatch]
-    removed: Skipped
+    removed: OffsetSet
     """These messages must be left out even if one of the batches has them. Otherwise they are not missing."""
     log_end: int
     """Where the log ended. Each message that has superseded a removed one is below it."""
@@ -122,7 +102,7 @@ class QueueReads:
     ) -> Batches:
         """Send one READ to the partition's leader. `share` is the number of reads that run at once.
 
-        `omits_removed` saves bytes. The reply may still have removed messages, which the caller must leave out.
+        The reply has absent messages, which the caller must leave out. `omits_removed` only saves bytes.
         """
         router = self._router
         info = self.info
@@ -188,13 +168,19 @@ class QueueReads:
         reply = await self._pinned(ops.OFFSETS_AT(name=self.info.name, time=time_us))
         return reply["offsets"]
 
-    async def removed(self, partition: Partition, offsets: range) -> Removed:
+    # --- Absent offsets ----------------------------------------------------------------------
+
+    async def absent(self, partition: Partition, offsets: range) -> Absent:
+        """Return what is absent from `offsets` for any reason, and perhaps from others."""
+        return Absent(await self.skipped(partition)) | await self.removed(partition, offsets)
+
+    async def removed(self, partition: Partition, offsets: range) -> Absent:
         """Return the whole removed ranges that have any of `offsets`. A READ lists those that it spans.
 
         They include every removal that was done before this call. An older node has none.
         """
         if not offsets or not self.info.config.get("index_keys"):
-            return NOTHING_REMOVED
+            return NOTHING_ABSENT
         ranges: list[tuple[int, int]] = []
         start = offsets.start
         while True:
@@ -210,16 +196,14 @@ class QueueReads:
             except ProtocolError as error:
                 if not older_nodes.lacks_operation(error):
                     raise
-                return NOTHING_REMOVED
+                return NOTHING_ABSENT
             ranges += reading.decode_ranges(page["ranges"])
             if page["next"] is None:
                 # A removal between two pages can make their ranges overlap.
-                return Removed(offsets=united(sorted(ranges)), end=page["end"])
+                return Absent(removed=united(sorted(ranges)), log_end=page["end"])
             start = page["next"]
 
-    # --- Skipped offsets ---------------------------------------------------------------------
-
-    async def skipped(self, partition: Partition) -> Skipped:
+    async def skipped(self, partition: Partition) -> OffsetSet:
         """Return the offsets that promotions have skipped. An older node reports none.
 
         Call this after each READ, since that node may be upgraded (rule 3). It is cheap: a client asks
@@ -228,7 +212,7 @@ class QueueReads:
         ranges = self._cached_skipped().get(partition)
         if ranges is None:
             ranges = await self._ask_skipped(partition)
-        return Skipped(ranges) if ranges else NOTHING_SKIPPED
+        return OffsetSet(ranges) if ranges else NO_OFFSETS
 
     async def _ask_skipped(self, partition: Partition) -> list[tuple[int, int]]:
         if self.has_older_leader(partition):

@@ -147,13 +147,12 @@ def _end_of_events(client: Client, log: QueueDescription) -> int:
         if info.id != log.id:
             info = await router.recent_queue(log.name, client.timeout)
         reads = QueueReads(router, info, client.timeout)
-        skipped = await reads.skipped(Partition(0))
         end = log.partitions[0].next_offset
         if not log.partitions[0].removed:  # Most logs have none, and this saves a request.
-            return skipped.end_before(end)
+            return (await reads.skipped(Partition(0))).end_before(end)
         while end:
-            removed = await reads.removed(Partition(0), range(end - 1, end))
-            earlier_end = (skipped | removed.offsets).end_before(end)
+            absent = await reads.absent(Partition(0), range(end - 1, end))
+            earlier_end = absent.offsets().end_before(end)
             if earlier_end == end:
                 break
             end = earlier_end

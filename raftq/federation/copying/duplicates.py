@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from raftq.batch import ALWAYS_REPEATED, DEDUP, NO_DEDUP, Batch, read_header
 from raftq.client.partitions import PartitionClient, StoredBatch
+from raftq.client.reading.absent import NO_OFFSETS, OffsetSet
 from raftq.client.reading.duplicate_records import DuplicateRecords, Unexplained
-from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.copying import compat
 from raftq.federation.copying.publish_options import OptionHistory
@@ -52,7 +52,7 @@ class DuplicateFinder:
         batches: Sequence[StoredBatch],
         offsets: range,
         history: OptionHistory,
-        removed: Skipped = NOTHING_SKIPPED,
+        removed: OffsetSet = NO_OFFSETS,
     ) -> set[int]:
         """Return those of `offsets` in these batches that are duplicates, and not `removed`."""
         with_ids = list(_dedup_ids(batches, offsets, removed))
@@ -106,7 +106,7 @@ class DuplicateFinder:
 
 
 def _dedup_ids(
-    batches: Sequence[StoredBatch], offsets: range, removed: Skipped
+    batches: Sequence[StoredBatch], offsets: range, removed: OffsetSet
 ) -> Iterator[_BatchIds]:
     """Yield the ids of each batch that has any among `offsets`."""
     for stored in batches:

@@ -31,7 +31,7 @@ from raftq.batch import (
 )
 from raftq.client.partitions import Columns, PartitionWriter, StoredBatch, Stretch
 from raftq.client.producing.outgoing import full_at
-from raftq.client.reading.skipped import NOTHING_SKIPPED
+from raftq.client.reading.absent import NO_OFFSETS, Absent
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import Busy, OffsetOutOfRange, UnsupportedVersion
 from raftq.federation.copying.cancellations import Cancellations
@@ -82,7 +82,7 @@ class RepublishingCopy:
         self._spooled: AsyncGenerator[Stretch, None] | None = None
         self._fetched_duplicates: deque[set[int]] = deque()
         """The duplicates of each stretch that is fetched and not yet copied."""
-        self._removed = NOTHING_SKIPPED
+        self._removed = NO_OFFSETS
         """The source's removed offsets from `position` on, as far as they have been read."""
         self._target_takes_gaps: bool | None = None
         """Whether a batch may declare a gap; None until the first removed offsets."""
@@ -180,7 +180,7 @@ class RepublishingCopy:
         )  # `on_gap` must not see a copy whose earlier batches may still fail.
         passed = range(self.position, offset)
         skipped = await self._source.skipped(self._from, self.partition)
-        for gap in (skipped | self._removed.overlapping(passed)).around(passed):
+        for gap in Absent(skipped, self._removed).around(passed):
             await self.on_gap(gap)
         self.position = await self._writer.skip_to(offset)
         self.on_skipped(self.position)
@@ -245,7 +245,7 @@ class RepublishingCopy:
     async def _first_copies(self, span: range) -> Sequence[tuple[int, range]]:
         """The first few copied batches in `span`, each as its offset and its source offsets."""
         async with aclosing(
-            self._target.batches(self.target_queue, self.partition, span)
+            self._target.raw_batches(self.target_queue, self.partition, span)
         ) as responses:
             async for response in responses:
                 if copies := [

@@ -124,7 +124,7 @@ async def undelivered(
     """The offsets that no consumer gets. The target does not report them, so derive them from what is stored."""
     history = OptionHistory.read(page, queue.config)
     duplicates, found = DuplicateFinder(target, queue, partition), set[int]()
-    async for response in target.batches(queue, partition, offsets):
+    async for response in target.raw_batches(queue, partition, offsets):
         found |= await duplicates.among(response, offsets, history)
     cancellations = Cancellations(target, queue.name, partition)
     await cancellations.find(offsets.start, offsets.stop)

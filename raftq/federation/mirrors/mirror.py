@@ -376,7 +376,7 @@ class Mirror:
 
     async def _recover(self, copy: RepublishingCopy, queue: QueueInfo, end: int) -> int:
         """The position according to the target's last batch, if it has forgotten the producer."""
-        responses = self._target.batches(queue, copy.partition, range(end - 1, end))
+        responses = self._target.raw_batches(queue, copy.partition, range(end - 1, end))
         async with aclosing(responses):
             async for response in responses:
                 header = read_header(response[-1].data)

@@ -181,7 +181,9 @@ class _PartitionCheck:
         """Each part of a batch that lies in `ranges`."""
         at, position = 0, None
         whole = range(ranges[0].start, ranges[-1].stop) if ranges else range(0)
-        async with aclosing(self._source.batches(self._queue, self._partition, whole)) as responses:
+        async with aclosing(
+            self._source.raw_batches(self._queue, self._partition, whole)
+        ) as responses:
             async for response in responses:
                 for stored in response:
                     batch, base = Batch(bytes(stored.data)), stored.base_offset

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.archive.format import OffsetRange
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Corrupted, RaftqError
 from raftq.limits import SECOND
 from raftq.past.moves import steps_in
@@ -113,7 +113,7 @@ def find_archived_copies(
 
 
 def _united(ranges: _RangesByPartition) -> SkippedInLogs:
-    return {key: Skipped(list(union(pairs))) for key, pairs in ranges.items() if pairs}
+    return {key: OffsetSet(list(union(pairs))) for key, pairs in ranges.items() if pairs}
 
 
 class _LastPublish(NamedTuple):

@@ -10,7 +10,7 @@ import pyarrow as pa
 from raftq import batch
 from raftq.backup.manifest import Piece
 from raftq.backup.repository import Repository
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Offset, Partition, QueueId
 from raftq.queue.administration.skipped import may_lack_record
@@ -71,17 +71,17 @@ class BackupScan:
                 elif self.all_copies:
                     yield row._replace(chosen=False)
 
-    def _skipped(self, repository: Repository, place: BackupPartition) -> Skipped:
+    def _skipped(self, repository: Repository, place: BackupPartition) -> OffsetSet:
         """Unless the read fails on damage, a damaged state or piece leaves all batches chosen."""
         try:
             state = shares.read_state(repository, place, self.states[place])
             # A task has only its own pieces. The manifest lists the others, and is large.
             pieces = self._all_pieces(repository, place) if may_lack_record(state) else []
-            return Skipped(shares.skipped_offsets(repository, place, state, pieces))
+            return OffsetSet(shares.skipped_offsets(repository, place, state, pieces))
         except Corrupted as error:
             if self.fails:
                 raise shares.damaged(str(self.location.name), place, error) from error
-            return Skipped()
+            return OffsetSet()
 
     def _all_pieces(self, repository: Repository, place: BackupPartition) -> Sequence[Piece]:
         saved = dict(shares.partitions_of(repository.manifest(self.location.name).queues))

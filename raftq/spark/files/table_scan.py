@@ -8,7 +8,7 @@ from typing import Final
 import pyarrow as pa
 
 from raftq.batch import Stamp
-from raftq.client.reading.skipped import NOTHING_SKIPPED
+from raftq.client.reading.absent import NO_OFFSETS
 from raftq.errors import Corrupted
 from raftq.spark.files.columns import batch_columns, entry_columns
 from raftq.spark.files.messages import message_columns
@@ -88,7 +88,7 @@ class TableScan:
         return batch.log_time is None or self.span.includes(batch.log_time)
 
     def _is_chosen(self, group: int, stamp: Stamp) -> bool:
-        skipped = self.skipped.get((stamp.queue, stamp.partition), NOTHING_SKIPPED)
+        skipped = self.skipped.get((stamp.queue, stamp.partition), NO_OFFSETS)
         is_skipped = stamp.base_offset + stamp.count - 1 in skipped
         return self.choice.includes(group, stamp) and not is_skipped
 

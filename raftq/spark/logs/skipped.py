@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Busy, Corrupted, RaftqError
 from raftq.ids import Partition, QueueId
 from raftq.past.moves import skip_markers_in
@@ -21,7 +21,7 @@ from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.plan import Planned, by_group, portions
 from raftq.spark.logs.rows import entry_rows
 
-SkippedInLogs = dict[tuple[int, int], Skipped]
+SkippedInLogs = dict[tuple[int, int], OffsetSet]
 """By queue id and partition. One that has skipped nothing is left out."""
 
 _Key = tuple[QueueId, Partition]
@@ -57,7 +57,7 @@ def find_skipped(planned: Sequence[Planned], choice: Choice) -> SkippedInLogs:
     by_partition: dict[_Key, list[tuple[int, int]]] = {}
     for key, offsets in found:
         by_partition.setdefault(key, []).append(offsets)
-    return {key: Skipped(list(union(ranges))) for key, ranges in sorted(by_partition.items())}
+    return {key: OffsetSet(list(union(ranges))) for key, ranges in sorted(by_partition.items())}
 
 
 def last_state(replicas: Sequence[Planned]) -> QueueMachine | None:

@@ -29,7 +29,7 @@ from raftq.client.partitions import (
     partition_for,
 )
 from raftq.client.producing.outgoing import full_at
-from raftq.client.reading.skipped import united
+from raftq.client.reading.absent import united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import MessageTooLarge, OffsetOutOfRange
 from raftq.limits import MIB

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator
 
 from raftq.batch import DEDUP, NO_DEDUP, Batch, read_header
+from raftq.client.reading.absent import united
 from raftq.client.reading.duplicates import Duplicates
 from raftq.client.reading.requests import QueueReads, Stretch
-from raftq.client.reading.skipped import united
 from raftq.ids import Partition
 
 
@@ -29,8 +29,8 @@ class DuplicateFilter:
         offsets = stretch.offsets
         if offsets.stop > duplicates.known_until:
             self._recorded_from = await duplicates.learn(offsets.start, offsets.stop)
-        if removed_since := duplicates.removed.offsets.overlapping(offsets):
-            log_end = max(stretch.log_end, duplicates.removed.end)
+        if removed_since := duplicates.absent.removed.overlapping(offsets):
+            log_end = max(stretch.log_end, duplicates.absent.log_end)
             stretch = stretch._replace(removed=stretch.removed | removed_since, log_end=log_end)
         if unknown := list(self._without_records(stretch)):
             self._on_gap(range(unknown[0], unknown[-1] + 1))

@@ -18,7 +18,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
 
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.queue.structures.ranges import union
 from raftq.spark.pipeline import blocks
@@ -37,9 +37,9 @@ from raftq.spark.tasks import Tasks
 
 class _Task(NamedTuple):
     shard: Shard
-    excluded: Mapping[QueuePartition, Skipped]
+    excluded: Mapping[QueuePartition, OffsetSet]
     """The offsets that are not to be written."""
-    removed: Mapping[QueuePartition, Skipped]
+    removed: Mapping[QueuePartition, OffsetSet]
     """Those of them that were removed by key, across which a file continues."""
 
     def is_removed(self, key: QueuePartition, offsets: range) -> bool:
@@ -54,7 +54,7 @@ def export_intervals(
     failures: Failures,
 ) -> int:
     """Write the files, and update `manifest`, which the caller stores. Returns how many offsets were missing."""
-    excluded: dict[QueuePartition, Skipped] = {}
+    excluded: dict[QueuePartition, OffsetSet] = {}
     for name in recording.queues:
         excluded |= _begin(root, name, manifest.queues[name])
     export_files.write_manifest(root, manifest)
@@ -63,7 +63,7 @@ def export_intervals(
         keys = [key for key in shard.offsets if key in excluded]
         if any(_may_have_new(shard.offsets[key], excluded[key]) for key in keys):
             removed = {
-                (name, number): Skipped(manifest.queues[name].removed.get(number, ()))
+                (name, number): OffsetSet(manifest.queues[name].removed.get(number, ()))
                 for name, number in keys
             }
             tasks.append(_Task(shard, {key: excluded[key] for key in keys}, removed))
@@ -117,7 +117,7 @@ async def _queues_with_older(starts: Mapping[QueuePartition, int], shard: Shard)
     return names
 
 
-def _begin(root: Location, name: str, queue: ExportedQueue) -> dict[QueuePartition, Skipped]:
+def _begin(root: Location, name: str, queue: ExportedQueue) -> dict[QueuePartition, OffsetSet]:
     """Mark the queue, and return the offsets of each partition that are not to be written."""
     ranges = {number: list(queue.left_out_of(number).ranges) for number in range(queue.partitions)}
     for exported in export_files.exported_partitions(root, name, queue):
@@ -130,10 +130,10 @@ def _begin(root: Location, name: str, queue: ExportedQueue) -> dict[QueuePartiti
         if end > 0:
             ranges[number].append((0, end))
     queue.is_unfinished = True
-    return {(name, number): Skipped(list(union(pairs))) for number, pairs in ranges.items()}
+    return {(name, number): OffsetSet(list(union(pairs))) for number, pairs in ranges.items()}
 
 
-def _may_have_new(offsets: range | None, excluded: Skipped) -> bool:
+def _may_have_new(offsets: range | None, excluded: OffsetSet) -> bool:
     return offsets is None or any(excluded.around(offsets))
 
 

@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple
 
 from pyspark.sql import SparkSession
 
-from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
+from raftq.client.reading.absent import NO_OFFSETS, OffsetSet
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.mirrors.comparison import Comparison, CopiedRun, dropped_copies
 from raftq.federation.mirrors.first_pass import COMPLETE_FROM
@@ -107,7 +107,7 @@ def audit_mirror(
     for partition, offsets in held.items():
         found += check_partition(
             _Side(offsets, left_out[partition]),
-            _Side(copied.get(partition, range(0)), removed_copies.get(partition, NOTHING_SKIPPED)),
+            _Side(copied.get(partition, range(0)), removed_copies.get(partition, NO_OFFSETS)),
             runs.get(partition, []),
             holes=holes[partition],
             complete_from=starts.get(partition, 0),
@@ -119,24 +119,23 @@ def audit_mirror(
 
 async def _removed(
     queue: QueueInfo, held: dict[int, range], client: PipelineClient
-) -> dict[int, Skipped]:
+) -> dict[int, OffsetSet]:
     removed = await together(client.removed(queue, *partition) for partition in held.items())
     return dict(zip(held, removed, strict=True))
 
 
 async def _left_out(
     queue: QueueInfo, held: dict[int, range], client: PipelineClient
-) -> dict[int, Skipped]:
+) -> dict[int, OffsetSet]:
     """The source offsets that a mirror need not copy, by partition."""
-    removed = await _removed(queue, held, client)
-    skipped = await together(client.skipped(queue, partition) for partition in held)
-    return {partition: skipped[partition] | removed[partition] for partition in held}
+    absent = await together(client.absent(queue, *partition) for partition in held.items())
+    return {partition: each.offsets() for partition, each in zip(held, absent, strict=True)}
 
 
 class _Side:
     """The offsets of one partition that the audit has read, and those that it leaves out."""
 
-    def __init__(self, held: range, left_out: Skipped) -> None:
+    def __init__(self, held: range, left_out: OffsetSet) -> None:
         self.held = held
         self._ranges = left_out.ranges
         self._starts = [start for start, _ in self._ranges]

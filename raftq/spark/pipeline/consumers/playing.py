@@ -262,7 +262,7 @@ class Consumers:
         }
         info = self._target.queues[queue]
         end = (await self._client.held(info, message.partition)).stop
-        reading = self._client.batches(info, message.partition, range(message.offset, end))
+        reading = self._client.raw_batches(info, message.partition, range(message.offset, end))
         async with aclosing(reading) as responses:
             response = await anext(responses, None)
         for batch in response or ():

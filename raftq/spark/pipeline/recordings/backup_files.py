@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from raftq.backup.manifest import Piece
 from raftq.client.partitions import PartitionClient, StoredBatch
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Corrupted
 from raftq.ids import Micros, Partition
 from raftq.spark.backups import shares
@@ -86,10 +86,10 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
                 raise shares.damaged(manifest.name, place, error) from error
             repeats[place.partition] = duplicate_records.read_partition(state)
             if skipped:
-                beyond_cut[place.partition] = Skipped(skipped)
+                beyond_cut[place.partition] = OffsetSet(skipped)
             removals = Removals.of(state)
             if removals.offsets:
-                removed[place.partition] = Skipped(list(removals.offsets))
+                removed[place.partition] = OffsetSet(list(removals.offsets))
             shards.append(_SavedShard(location, place, saved.pieces, start=removals.known_from))
         queues[name] = RecordedQueue(
             f"{manifest.cluster}/{queue.id}",

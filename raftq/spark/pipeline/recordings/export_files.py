@@ -29,7 +29,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raftq.client.partitions import PartitionClient
-from raftq.client.reading.skipped import Skipped, united
+from raftq.client.reading.absent import OffsetSet, united
 from raftq.env.lookups import entries, is_present
 from raftq.errors import Corrupted, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.limits import MAX_PARTITIONS, MIB, SECOND
@@ -94,8 +94,10 @@ class ExportedQueue(msgspec.Struct):
             earlier = self.removed.get(partition, [])
             self.removed[partition] = list(united(sorted(earlier + unexported)).ranges)
 
-    def left_out_of(self, partition: int) -> Skipped:
-        return Skipped(self.skipped.get(partition, ())) | Skipped(self.removed.get(partition, ()))
+    def left_out_of(self, partition: int) -> OffsetSet:
+        return OffsetSet(self.skipped.get(partition, ())) | OffsetSet(
+            self.removed.get(partition, ())
+        )
 
 
 class ExportManifest(msgspec.Struct):
@@ -292,8 +294,8 @@ def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> R
             queue.discarded,
             queue.repeats,
             queue.has_one_window,
-            {partition: Skipped(ranges) for partition, ranges in queue.skipped.items()},
-            {partition: Skipped(ranges) for partition, ranges in queue.removed.items()},
+            {partition: OffsetSet(ranges) for partition, ranges in queue.skipped.items()},
+            {partition: OffsetSet(ranges) for partition, ranges in queue.removed.items()},
         )
         shards += exported_partitions(root, name, queue)
     recording = Recording(str(root), queues, shards, has_deliveries=False)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from raftq.client.partitions import PartitionClient, Stretch
-from raftq.client.reading.skipped import Skipped, united
+from raftq.client.reading.absent import OffsetSet, united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.duplicate_filter import DuplicateFilter
@@ -23,7 +23,7 @@ class LivePartition(NamedTuple):
     queue: QueueInfo
     partition: int
     held: range
-    removed: Skipped
+    removed: OffsetSet
 
     @property
     def key(self) -> tuple[str, int]:
@@ -76,7 +76,7 @@ class LivePartition(NamedTuple):
                 yield stretch
 
 
-def _add_removed(ranges: list[tuple[int, int]], stretch: Stretch, *, but_not: Skipped) -> None:
+def _add_removed(ranges: list[tuple[int, int]], stretch: Stretch, *, but_not: OffsetSet) -> None:
     """Append the removed offsets of a stretch to ranges that ascend and do not touch."""
     added = [
         (max(start, part.start), min(stop, part.stop))

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from raftq.batch import unpacked_bytes
 from raftq.client.partitions import PartitionClient, StoredBatch
-from raftq.client.reading.skipped import Skipped
+from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Micros, Offset
 from raftq.limits import MIB
@@ -298,7 +298,7 @@ def open_nodes(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) ->
             repeats,
             has_one_window,
             {number: each for (queue, number), each in skipped.items() if queue == info.queue},
-            removed={number: Skipped(list(own.offsets)) for number, own in removals.items()},
+            removed={number: OffsetSet(list(own.offsets)) for number, own in removals.items()},
         )
     whole = [
         with_copies(shard._replace(starts=starts), group, copies, chunks)

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import pyarrow as pa
 
 from raftq.client.partitions import PartitionClient
-from raftq.client.reading.skipped import NOTHING_SKIPPED, Skipped
+from raftq.client.reading.absent import NO_OFFSETS, OffsetSet
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.connection import Connection
@@ -55,8 +55,8 @@ class RecordedQueue(NamedTuple):
     discarded: Mapping[int, tuple[int, int]] = {}
     repeats: Mapping[int, DuplicateRecord] = {}
     has_one_window: bool = False
-    skipped: Mapping[int, Skipped] = {}
-    removed: Mapping[int, Skipped] = {}
+    skipped: Mapping[int, OffsetSet] = {}
+    removed: Mapping[int, OffsetSet] = {}
 
 
 class Shard(Protocol):
@@ -103,17 +103,17 @@ class Recording:
                 messages += len(offsets) - self.left_out_of(key).count_in(offsets)
         return messages
 
-    def skipped_in(self, key: QueuePartition) -> Skipped:
+    def skipped_in(self, key: QueuePartition) -> OffsetSet:
         name, partition = key
         queue = self.queues.get(name)
-        return queue.skipped.get(partition, NOTHING_SKIPPED) if queue else NOTHING_SKIPPED
+        return queue.skipped.get(partition, NO_OFFSETS) if queue else NO_OFFSETS
 
-    def removed_in(self, key: QueuePartition) -> Skipped:
+    def removed_in(self, key: QueuePartition) -> OffsetSet:
         name, partition = key
         queue = self.queues.get(name)
-        return queue.removed.get(partition, NOTHING_SKIPPED) if queue else NOTHING_SKIPPED
+        return queue.removed.get(partition, NO_OFFSETS) if queue else NO_OFFSETS
 
-    def left_out_of(self, key: QueuePartition) -> Skipped:
+    def left_out_of(self, key: QueuePartition) -> OffsetSet:
         """The offsets that are skipped or removed."""
         return self.skipped_in(key) | self.removed_in(key)
 
@@ -215,13 +215,13 @@ class Cursor:
             return shard.read(self._client, resume, self.removed_since.setdefault(shard.key, []))
         return shard.read(self._client, resume)
 
-    def _removed_since(self, key: QueuePartition, offsets: range) -> Skipped:
-        return Skipped(self.removed_since.get(key, ())).overlapping(offsets)
+    def _removed_since(self, key: QueuePartition, offsets: range) -> OffsetSet:
+        return OffsetSet(self.removed_since.get(key, ())).overlapping(offsets)
 
-    def _known_at_opening(self, key: QueuePartition, offsets: range) -> Skipped:
+    def _known_at_opening(self, key: QueuePartition, offsets: range) -> OffsetSet:
         return self._skipped_in(key) | self._recording.removed_in(key).overlapping(offsets)
 
-    def _left_out(self, key: QueuePartition, offsets: range) -> Skipped:
+    def _left_out(self, key: QueuePartition, offsets: range) -> OffsetSet:
         """The skipped and removed ones among `offsets`, and perhaps others."""
         return self._known_at_opening(key, offsets) | self._removed_since(key, offsets)
 

@@ -376,7 +376,7 @@ async def verify(connection: Connection, checks: list[Check]) -> list[str]:
 async def _compare(client: PipelineClient, check: Check) -> str | None:
     hashers = {producer: _Hasher() for producer in check.expected}
     replayed: list[range] = []
-    async for response in client.batches(check.queue, check.partition, check.offsets):
+    async for response in client.raw_batches(check.queue, check.partition, check.offsets):
         by_producer: dict[int, list[StoredBatch]] = {}
         for stored in response:
             header, start = read_header(stored.data), int(stored.base_offset)

@@ -205,7 +205,7 @@ async def _stored_blocks(
     client: PipelineClient, queue: QueueInfo, partition: int, offsets: range
 ) -> AsyncGenerator[pa.RecordBatch, None]:
     """They include the removed messages that are still stored, because rows are matched with those too."""
-    async with aclosing(client.batches(queue, partition, offsets)) as responses:
+    async with aclosing(client.raw_batches(queue, partition, offsets)) as responses:
         async for response in responses:
             for block in blocks.decode(response):
                 yield block

@@ -23,7 +23,7 @@ import pyarrow as pa
 from xxhash import xxh3_128_hexdigest
 
 from raftq.batch import read_header
-from raftq.client.reading.skipped import united
+from raftq.client.reading.absent import united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, UnsupportedVersion
 from raftq.limits import MAX_PRODUCERS
@@ -283,7 +283,9 @@ class WriteHistory:
         while stop > first:
             offsets, is_passed = range(max(stop - step, first), stop), False
             stored: list[tuple[int, int]] = []
-            async with aclosing(self._client.batches(self._queue, partition, offsets)) as responses:
+            async with aclosing(
+                self._client.raw_batches(self._queue, partition, offsets)
+            ) as responses:
                 async for response in responses:
                     ours = []
                     for each in response:

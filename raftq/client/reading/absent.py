@@ -1,0 +1,170 @@
+"""The offsets that readers leave out without reporting a gap, although a node may still store their batches.
+
+Each ending in `raftq.endings` that hides a message in this way makes it either *skipped* or *removed*.
+Readers know only those two reasons, so a new ending changes none of them.
+
+A standby may have copied batches beyond the last state of the queue that it has copied. When it is
+promoted, it continues from that state, and gives new messages offsets after those batches:
+
+    offsets   0 ........ 90 ........ 100 ........
+              the queue  | skipped   | the queue, after the promotion
+
+Nodes may still store batches at skipped offsets. A READ returns them, because the readers of older releases
+would report a gap as a loss. They are no part of the queue, and no subscription delivers them. So whatever
+reads batches must leave them out, or it would see another history than consumers do. It reports no gap.
+
+Readers treat the offsets that `keep_last` and `delete_key` have *removed* in the same way, with two
+differences. More can be removed at any time, and a batch can have both removed and retained messages.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from heapq import merge
+from operator import itemgetter
+from typing import Final
+
+from raftq.batch import read_header
+from raftq.wire.reading import Batches, StoredBatch
+
+_START: Final = itemgetter(0)
+_STOP: Final = itemgetter(1)
+
+
+@dataclass(frozen=True, slots=True)
+class OffsetSet:
+    """An immutable set of offsets."""
+
+    ranges: Sequence[tuple[int, int]] = ()
+    """Half-open (start, stop) pairs that ascend and do not touch."""
+
+    def __bool__(self) -> bool:
+        return bool(self.ranges)
+
+    def __contains__(self, offset: int) -> bool:
+        return self.first_from(offset) > offset
+
+    def __or__(self, other: "OffsetSet") -> "OffsetSet":
+        if not other:
+            return self
+        if not self:
+            return other
+        return united(merge(self.ranges, other.ranges))
+
+    def first_from(self, offset: int) -> int:
+        """Return the lowest offset from `offset` on that is not in the set."""
+        begun = bisect_right(self.ranges, offset, key=_START)
+        return max(offset, _STOP(self.ranges[begun - 1])) if begun else offset
+
+    def next_start(self, offset: int, limit: int) -> int:
+        """Return the start of the first range that begins after `offset`, or `limit` if that is lower."""
+        begun = bisect_right(self.ranges, offset, key=_START)
+        return min(limit, _START(self.ranges[begun])) if begun < len(self.ranges) else limit
+
+    def overlapping(self, offsets: range) -> "OffsetSet":
+        """Return the whole ranges that have any of `offsets`."""
+        if not offsets:
+            return NO_OFFSETS
+        ended = bisect_right(self.ranges, offsets.start, key=_STOP)
+        begun = bisect_left(self.ranges, offsets.stop, key=_START)
+        return OffsetSet(self.ranges[ended:begun])
+
+    def end_before(self, end: int) -> int:
+        """Return `end`, or the start of the range that holds the offset just before it."""
+        for start, _ in self.overlapping(range(end - 1, end)).ranges:
+            return start
+        return end
+
+    def count_in(self, offsets: range) -> int:
+        """Return how many of `offsets` are in the set."""
+        return len(offsets) - sum(map(len, self.around(offsets)))
+
+    def around(self, offsets: range) -> Iterator[range]:
+        """Yield the parts of `offsets` that are not in the set."""
+        position = offsets.start
+        for start, stop in self.overlapping(offsets).ranges:
+            before = range(position, min(start, offsets.stop))
+            if before:
+                yield before
+            position = max(position, stop)
+        if position < offsets.stop:
+            yield range(position, offsets.stop)
+
+
+NO_OFFSETS: Final = OffsetSet()
+
+
+def united(ascending: Iterable[tuple[int, int]]) -> OffsetSet:
+    """Return the union of (start, stop) pairs that are sorted, but may touch or overlap."""
+    ranges: list[tuple[int, int]] = []
+    for start, stop in ascending:
+        if ranges and start <= _STOP(ranges[-1]):
+            earlier_start, earlier_stop = ranges.pop()
+            ranges.append((earlier_start, max(earlier_stop, stop)))
+        else:
+            ranges.append((start, stop))
+    return OffsetSet(ranges)
+
+
+@dataclass(frozen=True, slots=True)
+class Absent:
+    """The absent offsets of one partition, by reason.
+
+    It comes from a node through `of_reply` or `QueueReads.absent`, and from a state through `spark.logs.absent`.
+    """
+
+    skipped: OffsetSet = NO_OFFSETS
+    """These are fixed before their queue serves clients."""
+    removed: OffsetSet = NO_OFFSETS
+    log_end: int = 0
+    """The log's end when a node listed `removed`. Each message that has superseded one of them is below it."""
+    known_from: int = 0
+    """A state retains nothing below this offset, and cannot tell what was deleted there."""
+
+    @staticmethod
+    def of_reply(reply: Batches, skipped: OffsetSet) -> "Absent":
+        """Return what is absent from the offsets that a READ spans. Its reply does not list the `skipped` ones."""
+        if not reply.removed and not skipped:
+            return NOTHING_ABSENT
+        return Absent(skipped, OffsetSet(reply.removed or ()), reply.end_offset)
+
+    def __bool__(self) -> bool:
+        return bool(self.skipped or self.removed)
+
+    def __or__(self, other: "Absent") -> "Absent":
+        if other is NOTHING_ABSENT:
+            return self
+        return Absent(
+            skipped=self.skipped | other.skipped,
+            removed=self.removed | other.removed,
+            log_end=max(self.log_end, other.log_end),
+            known_from=max(self.known_from, other.known_from),
+        )
+
+    def offsets(self) -> OffsetSet:
+        """Return all of them, whatever the reason."""
+        return self.skipped | self.removed
+
+    def around(self, offsets: range) -> Iterator[range]:
+        """Yield the parts of `offsets` that are not absent. If no batch has such a part, it is a gap."""
+        for part in self.skipped.around(offsets):
+            yield from self.removed.around(part)
+
+    def present_batches(self, batches: Sequence[StoredBatch]) -> Sequence[StoredBatch]:
+        """Return the batches that have a message which is not absent."""
+        if not self:
+            return batches
+        return [stored for stored in batches if not self._covers(stored)]
+
+    def _covers(self, stored: StoredBatch) -> bool:
+        _, base_offset, _, data = stored
+        removed_until = self.removed.first_from(base_offset)
+        if removed_until == base_offset and not self.skipped.ranges:
+            return False  # This saves decoding the header.
+        stop = base_offset + read_header(data).count
+        # No batch crosses the edge of a skipped range. Its last message decides, because retention may
+        # have cut off the start of the range.
+        return removed_until >= stop or stop - 1 in self.skipped
+
+
+NOTHING_ABSENT: Final = Absent()
