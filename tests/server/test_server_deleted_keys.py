@@ -15,7 +15,7 @@ from raftq.queue.administration import leftovers
 from raftq.server import deleted_data
 from raftq.server.dead_letters import forwarder
 from raftq.server.keys import delete
-from raftq.spark.logs.removed import Removals
+from raftq.spark.logs.absent import absent_from
 
 SUBSCRIPTIONS = ("default", "billing")
 
@@ -261,7 +261,7 @@ def test_a_trimmed_value_does_not_return_when_its_log_becomes_a_queue(world):
         assert await read_keys(client) == "b"
         assert await client.cursors("log") == {}
         _, partition = world.leading("log")
-        assert Removals.of(partition).known_from == 1  # An export of files begins there.
+        assert absent_from(partition).known_from == 1  # An export of files begins there.
 
     world.play(scenario)
 

@@ -9,25 +9,23 @@ the offsets that a partition has published so far, which their index of offsets 
 read: those around a move, those of an open import, and the first one of each partition.
 """
 
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.archive.format import OffsetRange
-from raftq.client.reading.absent import OffsetSet
+from raftq.client.reading.absent import NOTHING_ABSENT, Absent, OffsetSet
 from raftq.errors import Corrupted, RaftqError
 from raftq.limits import SECOND
 from raftq.past.moves import steps_in
-from raftq.queue.administration.skipped import skipped
 from raftq.queue.commands.move import ABORT, ACTIVATE, FOLLOW
 from raftq.queue.state.partition import Partition
-from raftq.queue.structures.ranges import union
 from raftq.spark.archived_logs.parts import Part, with_indexed_offsets
 from raftq.spark.archived_logs.selection import ArchivedLogs
+from raftq.spark.logs.absent import absent_from
 from raftq.spark.logs.copies import Choice, GroupCopies, Series, choose, note
 from raftq.spark.logs.rows import entry_publishes
-from raftq.spark.logs.skipped import SkippedInLogs
+from raftq.spark.logs.skipped import AbsentInLogs
 from raftq.spark.time_span import TimeSpan
 
 _CLOCK_SKEW_MICROS: Final = 60 * SECOND
@@ -35,7 +33,6 @@ _CLOCK_SKEW_MICROS: Final = 60 * SECOND
 
 _PartitionId = tuple[int, int]
 """A queue's id and a partition's number, as `logs.copies` has them."""
-_RangesByPartition = dict[_PartitionId, list[tuple[int, int]]]
 
 
 class ArchivedCopies(NamedTuple):
@@ -43,10 +40,8 @@ class ArchivedCopies(NamedTuple):
 
     groups: list[GroupCopies]
     choice: Choice
-    skipped: SkippedInLogs
-    """The offsets that promotions have skipped. Only imported batches can be stored there."""
-    removed: SkippedInLogs
-    """The removed offsets that an import has left out, and of which the archive has no other copy."""
+    absent: AbsentInLogs
+    """What was absent when a partition arrived, except the removed messages that the archive has."""
 
     def parts_to_read(self, parts: Sequence[Part], selected: Sequence[Part]) -> list[Part]:
         """Those of a group's parts that are selected, or have imported batches that may be chosen.
@@ -101,19 +96,11 @@ def find_archived_copies(
     # An index gives only the ends of a range. Such an estimate must never displace an original.
     of_imports = {key: offsets for key, offsets in choice.passed_over.items() if key.is_imported}
     choice = choice._replace(passed_over=of_imports)
-    skipped_ranges: _RangesByPartition = defaultdict(list)
-    removed_ranges: _RangesByPartition = defaultdict(list)
+    absent: AbsentInLogs = {}
     for partition in _arrivals(logs, found, choice):
         key = partition.queue, partition.number
-        skipped_ranges[key] += skipped(partition)
-        removed_ranges[key] += _removed_and_not_archived(partition, choice)
-    return ArchivedCopies(
-        found, choice, skipped=_united(skipped_ranges), removed=_united(removed_ranges)
-    )
-
-
-def _united(ranges: _RangesByPartition) -> SkippedInLogs:
-    return {key: OffsetSet(list(union(pairs))) for key, pairs in ranges.items() if pairs}
+        absent[key] = _absent_on_arrival(partition, choice) | absent.get(key, NOTHING_ABSENT)
+    return ArchivedCopies(found, choice, absent)
 
 
 class _LastPublish(NamedTuple):
@@ -232,9 +219,10 @@ def _arrivals_in(part: Part) -> Iterator[Partition]:
                 yield partition
 
 
-def _removed_and_not_archived(partition: Partition, choice: Choice) -> list[tuple[int, int]]:
-    absent = list(partition.line.removed)
+def _absent_on_arrival(partition: Partition, choice: Choice) -> Absent:
+    absent = absent_from(partition)
+    unarchived = absent.removed.ranges
     for series, offsets in choice.offsets.items():
         if series.queue == partition.queue and series.partition == partition.number:
-            absent = [part for start, stop in absent for part in offsets.missing(start, stop)]
-    return absent
+            unarchived = [part for each in unarchived for part in offsets.missing(*each)]
+    return Absent(absent.skipped, OffsetSet(unarchived))

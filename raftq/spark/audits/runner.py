@@ -37,10 +37,10 @@ from raftq.spark.audits.scanned_logs import Logs
 from raftq.spark.audits.stored import StoredSummary
 from raftq.spark.audits.tally import Tally, skipped, violation
 from raftq.spark.ledger import Ledgers
+from raftq.spark.logs.absent import find_removed
 from raftq.spark.logs.copies import Choice, GroupCopies, choose, find_copies
 from raftq.spark.logs.offset_buckets import send_ledgers
 from raftq.spark.logs.plan import Planned, by_group, portions
-from raftq.spark.logs.removed import find_removed
 from raftq.spark.report import AuditSummary
 from raftq.spark.shuffle import Output, Shuffle
 from raftq.spark.tasks import Tasks, task_errors
@@ -275,7 +275,7 @@ class AuditRunner:
         planned = [member for member in self._logs.planned if member.group not in failed]
         queues = ledgers.survey.queues
         removed = find_removed(planned, self._logs.evidence.catalog, queues, self._tasks)
-        return {partition: removals.offsets for partition, removals in removed.items()}
+        return {partition: union(absent.removed.ranges) for partition, absent in removed.items()}
 
     def _check_moves(self) -> None:
         for group, replayed in self._replayed.items():

@@ -8,14 +8,15 @@ from typing import Final, NamedTuple
 from raftq.backup.manifest import Manifest, Piece, SavedPartition, SavedQueue
 from raftq.backup.repository import Repository
 from raftq.batch import Header
+from raftq.client.reading.absent import Absent, OffsetSet
 from raftq.errors import Corrupted, QueueNotFound
 from raftq.ids import Partition
 from raftq.limits import MIB
 from raftq.machine import finish
-from raftq.queue.administration.skipped import revealed_by_batches, skipped
+from raftq.queue.administration.skipped import revealed_by_batches
 from raftq.queue.moving import pieces, state_stream
 from raftq.queue.state.partition import Partition as PartitionState
-from raftq.queue.structures.ranges import union
+from raftq.spark.logs.absent import absent_from
 
 TASK_BYTES: Final = 64 * MIB
 _FILE_BYTES: Final = MIB // 8
@@ -130,10 +131,10 @@ def read_state(
     return partition
 
 
-def skipped_offsets(
+def absent_offsets(
     repository: Repository, place: BackupPartition, state: PartitionState, saved: Sequence[Piece]
-) -> list[tuple[int, int]]:
-    """What promotions have skipped, also if an older node had lost the record before the backup.
+) -> Absent:
+    """What readers leave out, also if an older node had lost a record of skipped offsets before the backup.
 
     `saved` are all pieces of the partition. Raises: Corrupted, UnsupportedVersion, OSError.
     """
@@ -151,7 +152,7 @@ def skipped_offsets(
                 return batch.base_offset, header
         return None
 
-    return list(union((*skipped(state), *revealed_by_batches(state, batch_at))))
+    return absent_from(state) | Absent(skipped=OffsetSet(revealed_by_batches(state, batch_at)))
 
 
 def damaged(backup: str, place: BackupPartition, error: Exception) -> Corrupted:

@@ -111,7 +111,7 @@ def _batch_tasks(
         partitions=options.partitions,
         names=names_for_tasks(logs.repository, logs.catalog.names, queues),
         all_copies=options.all_copies,
-        skipped=copies.skipped,
+        absent=copies.absent,
         span=options.span,
     )
     for group, selected in selection.parts.items():

@@ -77,7 +77,7 @@ class BackupScan:
             state = shares.read_state(repository, place, self.states[place])
             # A task has only its own pieces. The manifest lists the others, and is large.
             pieces = self._all_pieces(repository, place) if may_lack_record(state) else []
-            return OffsetSet(shares.skipped_offsets(repository, place, state, pieces))
+            return shares.absent_offsets(repository, place, state, pieces).skipped
         except Corrupted as error:
             if self.fails:
                 raise shares.damaged(str(self.location.name), place, error) from error

@@ -8,14 +8,14 @@ from typing import Final
 import pyarrow as pa
 
 from raftq.batch import Stamp
-from raftq.client.reading.absent import NO_OFFSETS
+from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.errors import Corrupted
 from raftq.spark.files.columns import batch_columns, entry_columns
 from raftq.spark.files.messages import message_columns
 from raftq.spark.logs import plan
 from raftq.spark.logs.copies import Choice, choose
 from raftq.spark.logs.rows import BatchRow, EntryRow, batch_rows, entry_rows, with_runs
-from raftq.spark.logs.skipped import SkippedInLogs
+from raftq.spark.logs.skipped import AbsentInLogs
 from raftq.spark.tables import (
     ENTRIES,
     MESSAGES,
@@ -40,7 +40,7 @@ class TableScan:
     names: Mapping[int, str] = field(default_factory=dict)
     choice: Choice = field(default_factory=partial(choose, ()))
     all_copies: bool = False
-    skipped: SkippedInLogs = field(default_factory=dict)
+    absent: AbsentInLogs = field(default_factory=dict)
     span: TimeSpan = ALL_TIME
 
     def read(self, portion: plan.LogPortion) -> Iterator[pa.RecordBatch]:
@@ -88,8 +88,8 @@ class TableScan:
         return batch.log_time is None or self.span.includes(batch.log_time)
 
     def _is_chosen(self, group: int, stamp: Stamp) -> bool:
-        skipped = self.skipped.get((stamp.queue, stamp.partition), NO_OFFSETS)
-        is_skipped = stamp.base_offset + stamp.count - 1 in skipped
+        absent = self.absent.get((stamp.queue, stamp.partition), NOTHING_ABSENT)
+        is_skipped = stamp.base_offset + stamp.count - 1 in absent.skipped
         return self.choice.includes(group, stamp) and not is_skipped
 
     def _checked(self, row: EntryRow) -> EntryRow:

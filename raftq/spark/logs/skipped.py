@@ -9,20 +9,19 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from raftq.client.reading.absent import OffsetSet
+from raftq.client.reading.absent import Absent, united
 from raftq.errors import Busy, Corrupted, RaftqError
 from raftq.ids import Partition, QueueId
 from raftq.past.moves import skip_markers_in
 from raftq.queue.administration.skipped import may_lack_record, skipped
 from raftq.queue.machine import QueueMachine
-from raftq.queue.structures.ranges import union
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.plan import Planned, by_group, portions
 from raftq.spark.logs.rows import entry_rows
 
-SkippedInLogs = dict[tuple[int, int], OffsetSet]
-"""By queue id and partition. One that has skipped nothing is left out."""
+AbsentInLogs = dict[tuple[int, int], Absent]
+"""By queue id and partition. One from which nothing is absent may be left out."""
 
 _Key = tuple[QueueId, Partition]
 _Found = set[tuple[_Key, tuple[int, int]]]
@@ -30,7 +29,7 @@ _Found = set[tuple[_Key, tuple[int, int]]]
 _Result = TypeVar("_Result")
 
 
-def find_skipped(planned: Sequence[Planned], choice: Choice) -> SkippedInLogs:
+def find_skipped(planned: Sequence[Planned], choice: Choice) -> AbsentInLogs:
     """Only the groups into which a partition was imported are replayed. Raises: Busy."""
     imported: dict[int, set[_Key]] = {}
     for series in choice.offsets:
@@ -57,7 +56,7 @@ def find_skipped(planned: Sequence[Planned], choice: Choice) -> SkippedInLogs:
     by_partition: dict[_Key, list[tuple[int, int]]] = {}
     for key, offsets in found:
         by_partition.setdefault(key, []).append(offsets)
-    return {key: OffsetSet(list(union(ranges))) for key, ranges in sorted(by_partition.items())}
+    return {key: Absent(skipped=united(sorted(ranges))) for key, ranges in by_partition.items()}
 
 
 def last_state(replicas: Sequence[Planned]) -> QueueMachine | None:

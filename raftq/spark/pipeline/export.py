@@ -16,7 +16,6 @@ from raftq.env.lookups import entries
 from raftq.env.offload import offload
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
 from raftq.parsing import LOST_AND_FOUND
-from raftq.queue.structures.ranges import union
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.interval_export import export_intervals, older_messages
 from raftq.spark.pipeline.recordings import export_files, s3_files
@@ -267,11 +266,8 @@ def _prepare(
         known.has_one_window = queue.has_one_window
         for partition, record in queue.repeats.items():
             known.repeats[partition] = record.merged(known.repeats.get(partition, record))
-        for partition, skipped in queue.skipped.items():
-            earlier = known.skipped.get(partition, ())
-            known.skipped[partition] = list(union((*earlier, *skipped.ranges)))
-        for partition, removed in queue.removed.items():
-            known.note_removed(partition, removed.ranges)
+        for partition, absent in queue.absent.items():
+            known.note_absent(partition, absent)
     export_files.write_manifest(root, manifest)
     return manifest
 
@@ -377,7 +373,7 @@ async def _forgotten(
     """
     name, partition = exported.key
     _, position = queue.offsets.get(partition, (0, 0))
-    known = queue.left_out_of(partition)
+    known = queue.absent_in(partition)
     holes: list[range] = []
     for part in exported.parts:
         if part.stop <= position:
@@ -408,7 +404,7 @@ def _summary(
     for exported in partitions:
         queue_name, number = exported.key
         if queue_name == name:
-            left_out = manifest.queues[name].left_out_of(number)
+            left_out = manifest.queues[name].absent_in(number).offsets()
             for part in exported.parts:
                 counts[part] = len(part.offsets) - left_out.count_in(part.offsets)
     added = [part for part in counts if part not in before]

@@ -63,7 +63,7 @@ def export_intervals(
         keys = [key for key in shard.offsets if key in excluded]
         if any(_may_have_new(shard.offsets[key], excluded[key]) for key in keys):
             removed = {
-                (name, number): OffsetSet(manifest.queues[name].removed.get(number, ()))
+                (name, number): manifest.queues[name].absent_in(number).removed
                 for name, number in keys
             }
             tasks.append(_Task(shard, {key: excluded[key] for key in keys}, removed))
@@ -119,7 +119,9 @@ async def _queues_with_older(starts: Mapping[QueuePartition, int], shard: Shard)
 
 def _begin(root: Location, name: str, queue: ExportedQueue) -> dict[QueuePartition, OffsetSet]:
     """Mark the queue, and return the offsets of each partition that are not to be written."""
-    ranges = {number: list(queue.left_out_of(number).ranges) for number in range(queue.partitions)}
+    ranges = {
+        number: list(queue.absent_in(number).offsets().ranges) for number in range(queue.partitions)
+    }
     for exported in export_files.exported_partitions(root, name, queue):
         _, number = exported.key
         if not queue.is_unfinished:
@@ -171,7 +173,7 @@ def _finish(root: Location, name: str, queue: ExportedQueue, *, allow_gaps: bool
     offsets = {}
     for exported in export_files.exported_partitions(root, name, queue):
         _, number = exported.key
-        left_out = queue.left_out_of(number)
+        left_out = queue.absent_in(number).offsets()
         has_begun = number in queue.offsets
         _, position = queue.offsets.get(number, (0, 0))
         for file in exported.parts:

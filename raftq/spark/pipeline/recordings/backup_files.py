@@ -6,12 +6,10 @@ from typing import NamedTuple
 
 from raftq.backup.manifest import Piece
 from raftq.client.partitions import PartitionClient, StoredBatch
-from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Corrupted
 from raftq.ids import Micros, Partition
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
-from raftq.spark.logs.removed import Removals
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import duplicate_records
 from raftq.spark.pipeline.recordings.recording import (
@@ -28,7 +26,7 @@ class _SavedShard(NamedTuple):
     place: shares.BackupPartition
     pieces: Sequence[Piece]
     start: int
-    """No message below this offset is read, even if it is saved; see `Removals.known_from`."""
+    """No message below this offset is read, even if it is saved; see `Absent.known_from`."""
 
     @property
     def key(self) -> QueuePartition:
@@ -76,28 +74,22 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
     by_name = {each.name: each for each in manifest.queues}
     queues, shards = {}, []
     for name in select(by_name, wanted, where):
-        queue, repeats, beyond_cut = by_name[name], {}, {}
-        removed = {}
+        queue, repeats, absent = by_name[name], {}, {}
         for place, saved in shares.partitions_of([queue]):
             try:
                 state = shares.read_state(repository, place, saved.state)
-                skipped = shares.skipped_offsets(repository, place, state, saved.pieces)
+                own = shares.absent_offsets(repository, place, state, saved.pieces)
             except Corrupted as error:
                 raise shares.damaged(manifest.name, place, error) from error
             repeats[place.partition] = duplicate_records.read_partition(state)
-            if skipped:
-                beyond_cut[place.partition] = OffsetSet(skipped)
-            removals = Removals.of(state)
-            if removals.offsets:
-                removed[place.partition] = OffsetSet(list(removals.offsets))
-            shards.append(_SavedShard(location, place, saved.pieces, start=removals.known_from))
+            absent[place.partition] = own
+            shards.append(_SavedShard(location, place, saved.pieces, start=own.known_from))
         queues[name] = RecordedQueue(
             f"{manifest.cluster}/{queue.id}",
             len(queue.partitions),
             queue.config,
             {},
             repeats,
-            skipped=beyond_cut,
-            removed=removed,
+            absent=absent,
         )
     return Recording(where, queues, shards, has_deliveries=False)

@@ -29,7 +29,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raftq.client.partitions import PartitionClient
-from raftq.client.reading.absent import OffsetSet, united
+from raftq.client.reading.absent import Absent, OffsetSet, united
 from raftq.env.lookups import entries, is_present
 from raftq.errors import Corrupted, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.limits import MAX_PARTITIONS, MIB, SECOND
@@ -94,9 +94,16 @@ class ExportedQueue(msgspec.Struct):
             earlier = self.removed.get(partition, [])
             self.removed[partition] = list(united(sorted(earlier + unexported)).ranges)
 
-    def left_out_of(self, partition: int) -> OffsetSet:
-        return OffsetSet(self.skipped.get(partition, ())) | OffsetSet(
-            self.removed.get(partition, ())
+    def note_absent(self, partition: int, absent: Absent) -> None:
+        if absent.skipped:
+            skipped = self.absent_in(partition).skipped | absent.skipped
+            self.skipped[partition] = list(skipped.ranges)
+        self.note_removed(partition, absent.removed.ranges)
+
+    def absent_in(self, partition: int) -> Absent:
+        return Absent(
+            skipped=OffsetSet(self.skipped.get(partition, ())),
+            removed=OffsetSet(self.removed.get(partition, ())),
         )
 
 
@@ -294,16 +301,15 @@ def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> R
             queue.discarded,
             queue.repeats,
             queue.has_one_window,
-            {partition: OffsetSet(ranges) for partition, ranges in queue.skipped.items()},
-            {partition: OffsetSet(ranges) for partition, ranges in queue.removed.items()},
+            {number: queue.absent_in(number) for number in (*queue.skipped, *queue.removed)},
         )
         shards += exported_partitions(root, name, queue)
     recording = Recording(str(root), queues, shards, has_deliveries=False)
     for shard in () if allow_gaps else shards:
         position = shard.held.start
-        left_out = recording.left_out_of(shard.key)
+        absent = recording.absent_in(shard.key)
         for start, stop, _ in [*shard.parts, (shard.held.stop, shard.held.stop, None)]:
-            for gap in left_out.around(range(position, start)):
+            for gap in absent.around(range(position, start)):
                 raise blocks.missing(*shard.key, gap, GAP_ADVICE)
             position = max(position, stop)
     return recording

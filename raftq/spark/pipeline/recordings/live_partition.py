@@ -11,19 +11,19 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from raftq.client.partitions import PartitionClient, Stretch
-from raftq.client.reading.absent import OffsetSet, united
+from raftq.client.reading.absent import Absent, OffsetSet, united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.duplicate_filter import DuplicateFilter
 
 
 class LivePartition(NamedTuple):
-    """A partition, with the offsets that it `held` and had `removed` when the recording was opened."""
+    """A partition, with the offsets that it `held` and those `absent` when the recording was opened."""
 
     queue: QueueInfo
     partition: int
     held: range
-    removed: OffsetSet
+    absent: Absent
 
     @property
     def key(self) -> tuple[str, int]:
@@ -58,7 +58,7 @@ class LivePartition(NamedTuple):
         planned = client.stretches(self.queue, self.partition, range(start, self.held.stop))
         async with aclosing(planned):
             async for stretch in planned:
-                _add_removed(removed_since, stretch, but_not=self.removed)
+                _add_removed(removed_since, stretch, but_not=self.absent.removed)
                 yield stretch
         # With `keep_last`, the superseded offsets may have expired, or a failed task may have passed them.
         if not (removed_since or self.queue.config.get("keep_last")):

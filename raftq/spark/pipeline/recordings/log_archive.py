@@ -22,6 +22,7 @@ from raftq.spark.archived_logs.selection import (
     chunk_of,
     with_batches_of,
 )
+from raftq.spark.logs.absent import of_queue
 from raftq.spark.logs.plan import ArchivedChunk
 from raftq.spark.pipeline.recordings.archived_duplicates import read_duplicate_records
 from raftq.spark.pipeline.recordings.log_files import GroupShard, ShardPart, with_copies
@@ -80,16 +81,7 @@ def open_log_archive(
             config=queue.config,
             repeats={n: records[queue_id, n] for n in partitions if (queue_id, n) in records},
             has_one_window=queue.version == 1,
-            skipped={
-                n: copies.skipped[queue_id, n]
-                for n in partitions
-                if (queue_id, n) in copies.skipped
-            },
-            removed={
-                n: copies.removed[queue_id, n]
-                for n in partitions
-                if (queue_id, n) in copies.removed
-            },
+            absent=of_queue(copies.absent, queue_id),
         )
     make_shards = _interval_shards if by_interval else _group_shards
     shards = [shard._replace(span=span) for shard in make_shards(logs, parts, names, copies)]

@@ -11,12 +11,12 @@ import pyarrow as pa
 
 from raftq.batch import unpacked_bytes
 from raftq.client.partitions import PartitionClient, StoredBatch
-from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.ids import Micros, Offset
 from raftq.limits import MIB
 from raftq.past.inventory import NodeFiles, data_directories, local_nodes
 from raftq.queue.structures.ranges import RangeSet
+from raftq.spark.logs.absent import find_absent, of_queue
 from raftq.spark.logs.copies import Choice, GroupCopies, Series, choose, find_copies
 from raftq.spark.logs.plan import (
     ArchivedChunk,
@@ -30,9 +30,7 @@ from raftq.spark.logs.plan import (
     most_recent,
     plan_nodes,
 )
-from raftq.spark.logs.removed import find_removed
 from raftq.spark.logs.rows import batch_rows, entry_rows
-from raftq.spark.logs.skipped import find_skipped
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import duplicate_records
 from raftq.spark.pipeline.recordings.recording import (
@@ -74,7 +72,7 @@ class GroupShard(NamedTuple):
     choice: Choice
     span: TimeSpan = ALL_TIME
     starts: Mapping[QueuePartition, int] = {}
-    """No message below these offsets is read, even if it is stored; see `Removals.known_from`."""
+    """No message below these offsets is read, even if it is stored; see `Absent.known_from`."""
 
     @property
     def weight(self) -> int:
@@ -275,13 +273,12 @@ def open_nodes(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) ->
     planned = [one for group in sorted(groups) for one in replicas(group)]
     copies, kept = find_copies(planned, catalog), list(distinct_kept(planned))
     choice = choose(copies)
-    skipped = find_skipped(planned, choice)
-    removed = find_removed(planned, catalog, [catalog.queue_id(name) for name in names])
+    found = find_absent(planned, choice, catalog, [catalog.queue_id(name) for name in names])
     starts: dict[QueuePartition, int] = {}
     for name in names:
         info = catalog.queues[catalog.queue_id(name)]
-        removals = {number: own for (queue, number), own in removed.items() if queue == info.queue}
-        starts |= {(name, number): own.known_from for number, own in removals.items()}
+        absent = of_queue(found, info.queue)
+        starts |= {(name, number): own.known_from for number, own in absent.items()}
         has_one_window, repeats = info.version == 1, {}
         for partition, group in enumerate(info.groups):
             if group not in shards:
@@ -297,8 +294,7 @@ def open_nodes(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) ->
             {},
             repeats,
             has_one_window,
-            {number: each for (queue, number), each in skipped.items() if queue == info.queue},
-            removed={number: OffsetSet(list(own.offsets)) for number, own in removals.items()},
+            absent,
         )
     whole = [
         with_copies(shard._replace(starts=starts), group, copies, chunks)

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import pyarrow as pa
 
 from raftq.client.partitions import PartitionClient
-from raftq.client.reading.absent import NO_OFFSETS, OffsetSet
+from raftq.client.reading.absent import NOTHING_ABSENT, Absent, OffsetSet
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.security.permissions import SYSTEM_QUEUES
 from raftq.spark.connection import Connection
@@ -44,8 +44,7 @@ class RecordedQueue(NamedTuple):
     `discarded` has, by partition, an offset and the most messages from there on that the queue has
     discarded, for any reason. It is known only for some sources, and so are the `repeats` of each
     partition. `has_one_window` means that the queue's `dedup_window` has never changed.
-    `skipped` has, by partition, the offsets that promotions have skipped, even if a shard has messages there.
-    `removed` has those that `keep_last` or `delete_key` had removed. They are not missing if a shard lacks them,
+    `absent` has, by partition, the offsets that readers leave out. They are not missing if a shard lacks them,
     and not read if it has them: an old value may be stored for longer than a newer one of its key.
     """
 
@@ -55,8 +54,7 @@ class RecordedQueue(NamedTuple):
     discarded: Mapping[int, tuple[int, int]] = {}
     repeats: Mapping[int, DuplicateRecord] = {}
     has_one_window: bool = False
-    skipped: Mapping[int, OffsetSet] = {}
-    removed: Mapping[int, OffsetSet] = {}
+    absent: Mapping[int, Absent] = {}
 
 
 class Shard(Protocol):
@@ -100,22 +98,13 @@ class Recording:
             for key, offsets in shard.offsets.items():
                 if offsets is None:
                     return None
-                messages += len(offsets) - self.left_out_of(key).count_in(offsets)
+                messages += sum(map(len, self.absent_in(key).around(offsets)))
         return messages
 
-    def skipped_in(self, key: QueuePartition) -> OffsetSet:
+    def absent_in(self, key: QueuePartition) -> Absent:
         name, partition = key
         queue = self.queues.get(name)
-        return queue.skipped.get(partition, NO_OFFSETS) if queue else NO_OFFSETS
-
-    def removed_in(self, key: QueuePartition) -> OffsetSet:
-        name, partition = key
-        queue = self.queues.get(name)
-        return queue.removed.get(partition, NO_OFFSETS) if queue else NO_OFFSETS
-
-    def left_out_of(self, key: QueuePartition) -> OffsetSet:
-        """The offsets that are skipped or removed."""
-        return self.skipped_in(key) | self.removed_in(key)
+        return queue.absent.get(partition, NOTHING_ABSENT) if queue else NOTHING_ABSENT
 
     def split(self, tasks: int) -> "list[Recording]":
         """At most `tasks` parts of similar weight."""
@@ -163,10 +152,9 @@ class Cursor:
         """Partitions of a live cluster that lost messages after the recording was opened."""
         self.removed_since: dict[QueuePartition, list[tuple[int, int]]] = {}
         """The ranges that were left out because they were removed after the recording was opened."""
-        self._recording = recording
         self._opened: dict[QueuePartition, range] = {}
         self._allow_gaps = recording.allow_gaps
-        self._skipped_in = recording.skipped_in
+        self._absent_in = recording.absent_in
         self._is_live = recording.connection is not None
         self._client = client
 
@@ -215,25 +203,22 @@ class Cursor:
             return shard.read(self._client, resume, self.removed_since.setdefault(shard.key, []))
         return shard.read(self._client, resume)
 
-    def _removed_since(self, key: QueuePartition, offsets: range) -> OffsetSet:
-        return OffsetSet(self.removed_since.get(key, ())).overlapping(offsets)
+    def _removed_since(self, key: QueuePartition) -> OffsetSet:
+        return OffsetSet(self.removed_since.get(key, ()))
 
-    def _known_at_opening(self, key: QueuePartition, offsets: range) -> OffsetSet:
-        return self._skipped_in(key) | self._recording.removed_in(key).overlapping(offsets)
-
-    def _left_out(self, key: QueuePartition, offsets: range) -> OffsetSet:
-        """The skipped and removed ones among `offsets`, and perhaps others."""
-        return self._known_at_opening(key, offsets) | self._removed_since(key, offsets)
+    def _missing(self, key: QueuePartition, passed: range) -> list[range]:
+        """The parts of offsets without messages that were neither absent at the opening nor removed since."""
+        expected = self._absent_in(key).around(passed)
+        return [gap for part in expected for gap in self._removed_since(key).around(part)]
 
     def count_skipped(self, key: QueuePartition, passed: range) -> None:
         """Count the missing ones among offsets that a failed attempt has passed over."""
-        self.skipped += sum(map(len, self._left_out(key, passed).around(passed)))
+        self.skipped += sum(map(len, self._missing(key, passed)))
 
     def is_removed(self, key: QueuePartition, offsets: range) -> bool:
         """Whether these offsets, which precede the last window's, were left out because of a removal."""
-        left_out = self._left_out(key, offsets)
-        is_only_skipped = not any(self._skipped_in(key).around(offsets))
-        return not is_only_skipped and not any(left_out.around(offsets))
+        is_only_skipped = not any(self._absent_in(key).skipped.around(offsets))
+        return not is_only_skipped and not self._missing(key, offsets)
 
     async def _skip(self, key: QueuePartition, gaps: blocks.OldGaps, offsets: range) -> None:
         passed = range(self.positions.get(key, offsets.start), offsets.start)
@@ -252,14 +237,13 @@ class Cursor:
             self._advance(key, offsets.start)
             if not self._has_failed(key[0]) and offsets.stop > self.positions[key]:
                 unread = range(self.positions[key], offsets.stop)
-                for part in self._known_at_opening(key, unread).around(unread):
+                for part in self._absent_in(key).around(unread):
                     yield block[part.start - offsets.start : part.stop - offsets.start]
                 self.positions[key] = offsets.stop
 
     def _gaps(self, key: QueuePartition, offset: int) -> list[range]:
         """What is missing if the next message has this offset."""
-        passed = range(self.positions.get(key, 0), offset)
-        return list(self._left_out(key, passed).around(passed))
+        return self._missing(key, range(self.positions.get(key, 0), offset))
 
     def _advance(self, key: QueuePartition, offset: int) -> None:
         gaps = self._gaps(key, offset)
@@ -270,7 +254,7 @@ class Cursor:
             return
         if gaps and self._is_live and gaps[-1].stop > self._opened[key].start:
             self.overtaken.add(key)
-        if key not in self.overtaken and self._removed_since(key, range(offset)):
+        if key not in self.overtaken and self._removed_since(key).overlapping(range(offset)):
             self.overtaken.add(key)
         self.skipped += sum(map(len, gaps))
         self.positions[key] = max(self.positions.get(key, 0), offset)

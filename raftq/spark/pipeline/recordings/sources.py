@@ -104,24 +104,20 @@ async def _open_cluster(
         with isolated(name, failures):
             info = await client.queue_info(name)
             partitions = range(len(info.groups))
-            removed = await together(
-                client.removed(info, at, range(OFFSET_MAX)) for at in partitions
-            )
+            absent = await together(client.absent(info, at, range(OFFSET_MAX)) for at in partitions)
             # The bounds come later, so they include whatever has superseded the removed messages.
             bounds = await client.bounds(info)
             discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
             repeats = await duplicate_records.read_cluster(client, name, len(info.groups))
-            skipped = await together(client.skipped(info, at) for at in partitions)
             queues[name] = RecordedQueue(
                 f"{cluster}/{info.id}",
                 len(info.groups),
                 dict(info.config),
                 discarded,
                 repeats,
-                skipped={partition: each for partition, each in enumerate(skipped) if each},
-                removed={partition: each for partition, each in enumerate(removed) if each},
+                absent={partition: each for partition, each in enumerate(absent) if each},
             )
-            shards += [LivePartition(info, at, bounds[at], removed[at]) for at in partitions]
+            shards += [LivePartition(info, at, bounds[at], absent[at]) for at in partitions]
     return Recording(str(connection), queues, shards, connection)
 
 

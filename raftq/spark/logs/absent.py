@@ -1,4 +1,4 @@
-"""Finds the offsets that `keep_last` and `delete_key` have removed, by replaying logs. It does not import Spark.
+"""Finds the offsets that readers leave out, in a state or by replaying logs. It does not import Spark.
 
 The files cannot show whether an absent message was removed or lost. The last state of its group can: a log
 remembers each removal until its retention has passed that offset. Only queues with `index_keys` have removals.
@@ -9,42 +9,49 @@ removed ones among them as a gap, or bring back those that are still stored.
 
 from collections.abc import Collection, Sequence
 from functools import partial
-from typing import NamedTuple
 
+from raftq.client.reading.absent import NOTHING_ABSENT, Absent, OffsetSet
 from raftq.ids import Partition, QueueId
 from raftq.past.catalog import Catalog
 from raftq.past.moves import state_of
+from raftq.queue.administration.skipped import skipped
 from raftq.queue.administration.withholding import skip_withheld
 from raftq.queue.state.partition import Partition as PartitionState
-from raftq.queue.structures.ranges import RangeSet
+from raftq.spark.logs.copies import Choice
 from raftq.spark.logs.plan import Planned, by_group
-from raftq.spark.logs.skipped import last_state
+from raftq.spark.logs.skipped import AbsentInLogs, find_skipped, last_state
 from raftq.spark.tasks import IN_PROCESS, Tasks
 
 
-class Removals(NamedTuple):
-    """What the state of a partition says about its removed messages."""
-
-    offsets: RangeSet
-    known_from: int
-    """Nothing below this offset is retained, and the state cannot tell what was deleted there."""
-
-    @classmethod
-    def of(cls, partition: PartitionState) -> "Removals":
-        if not partition.is_opted_in or not partition.config.index_keys:
-            return cls(offsets=partition.line.removed, known_from=0)
-        beyond_audit_retention = min(partition.line.floor, partition.line.audit_from)
-        known_from = skip_withheld(partition, max(partition.line.released, beyond_audit_retention))
-        return cls(offsets=partition.line.removed, known_from=known_from)
+def absent_from(partition: PartitionState) -> Absent:
+    """What a partition's state has on record as absent."""
+    line = partition.line
+    may_remove = partition.is_opted_in and partition.config.index_keys
+    return Absent(
+        skipped=OffsetSet(list(skipped(partition))),
+        removed=OffsetSet(list(line.removed)),
+        known_from=skip_withheld(partition, line.removals_known_from) if may_remove else 0,
+    )
 
 
-RemovedInLogs = dict[tuple[int, int], Removals]
-"""By queue id and partition. One that cannot have removed a message is left out."""
+def of_queue(found: AbsentInLogs, queue_id: int) -> dict[int, Absent]:
+    """One queue's share, by partition."""
+    return {number: absent for (queue, number), absent in found.items() if queue == queue_id}
+
+
+def find_absent(
+    planned: Sequence[Planned], choice: Choice, catalog: Catalog, queues: Collection[int]
+) -> AbsentInLogs:
+    """What is absent from these queues for any reason. Raises: Busy."""
+    found = find_skipped(planned, choice)
+    for key, absent in find_removed(planned, catalog, queues).items():
+        found[key] = absent | found.get(key, NOTHING_ABSENT)
+    return found
 
 
 def find_removed(
     planned: Sequence[Planned], catalog: Catalog, queues: Collection[int], tasks: Tasks = IN_PROCESS
-) -> RemovedInLogs:
+) -> AbsentInLogs:
     """The removals of these queues. A group that cannot be replayed has none. Raises: Busy."""
     partitions_by_group: dict[int, list[tuple[int, int]]] = {}
     for queue_id in queues:
@@ -60,7 +67,7 @@ def find_removed(
         for group, replicas in by_group(planned).items()
         if group in partitions_by_group
     ]
-    removed: RemovedInLogs = {}
+    removed: AbsentInLogs = {}
     for of_group in tasks.stream(work):
         removed |= of_group
     return removed
@@ -68,13 +75,13 @@ def find_removed(
 
 def _removed_in_group(
     replicas: Sequence[Planned], partitions: Sequence[tuple[int, int]]
-) -> RemovedInLogs:
+) -> AbsentInLogs:
     machine = last_state(replicas)
     if machine is None:
         return {}
-    removed: RemovedInLogs = {}
+    removed: AbsentInLogs = {}
     for queue, number in partitions:
         state = state_of(machine, QueueId(queue), Partition(number))
         if state is not None and state.is_opted_in:
-            removed[queue, number] = Removals.of(state)
+            removed[queue, number] = absent_from(state)
     return removed
