@@ -288,8 +288,8 @@ class NodeCollector(Collector):
 
     def _latencies(self) -> Iterator[Metric]:
         for group in self._node.host.groups.values():
-            self._commits.drain(group.commit_durations)
-            self._syncs.drain(group.sync_durations)
+            self._commits.drain(group.leadership.commit_durations)
+            self._syncs.drain(group.outbox.sync_durations)
         yield _histogram(
             "raftq_commit_duration_seconds",
             "From appending an entry as leader to applying it.",
@@ -329,12 +329,12 @@ class NodeCollector(Collector):
                 "raftq_group_under_replicated": is_under_replicated(self._node.context, group),
                 "raftq_group_syncs": group.log.syncs,
                 "raftq_group_repaired_entries": group.log.patches.repaired_entries,
-                "raftq_group_scrubbed_bytes": group.repair.scrubber.scrubbed_bytes,
+                "raftq_group_scrubbed_bytes": group.maintenance.repair.scrubber.scrubbed_bytes,
                 "raftq_group_written_bytes": group.log.bytes_written,
                 "raftq_group_failed_snapshots": group.snapshotter.failures,
-                "raftq_group_log_time_alarms": group.log_time_alarm.count,
-                "raftq_group_early_responses": group.predictor.answered,
-                "raftq_group_wrong_early_responses": group.predictor.mismatches,
+                "raftq_group_log_time_alarms": group.leadership.log_time_alarm.count,
+                "raftq_group_early_responses": group.applier.predictor.answered,
+                "raftq_group_wrong_early_responses": group.applier.predictor.mismatches,
             }
             for name, value in values.items():
                 families[name].add_metric([str(group.group)], value)

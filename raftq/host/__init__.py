@@ -18,7 +18,8 @@ Layout, highest first
     changes, moves                   membership changes that replace or move replicas
     copies/                          keeps copies of a data directory from acting as the member
     erasure/                         removes dead messages from a replica's files by a deadline
-    group                            one replica; owns the next row, the proposals and `lag`
+    group                            one replica; owns the next two rows, the proposals and `lag`
+    applier, outbox, maintenance     feed its state machine; send after syncs; schedule other work
     repair/, snapshots/, leader/     see the replica through `view.ReplicaView`
     proposals/, transport/           pending writes and reads; links to other nodes
     delays/                          measures what is slow, and stretches timeouts to fit

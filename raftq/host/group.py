@@ -14,28 +14,27 @@ the proposer's callback.
 """
 
 from asyncio import AbstractEventLoop
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from raftq.env import Environment
 from raftq.errors import Busy, RaftqError, StorageFull
-from raftq.host.alarms import DiskAlarm, LogTimeAlarm, full_text
+from raftq.host.alarms import full_text
+from raftq.host.applier import Applier
 from raftq.host.background import BackgroundAllowance
 from raftq.host.catch_up import CatchUpBudget, CatchUpShare
 from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.lag import FollowerLag
-from raftq.host.leader.lead import LeadRecorder
-from raftq.host.leader.ticks import Ticks
+from raftq.host.leader.leadership import Leadership
 from raftq.host.leader.transfer import LeadershipTransfer
+from raftq.host.maintenance import Maintenance
+from raftq.host.outbox import Outbox
 from raftq.host.proposals.acks import APPLIED, Done, LogPosition
 from raftq.host.proposals.coalesced import CoalescedProposals
-from raftq.host.proposals.held import HeldProposals
-from raftq.host.proposals.pending import Proposal, Proposals, Redirect, Trailer
-from raftq.host.proposals.predicted import Candidate, Prediction, Predictor
-from raftq.host.proposals.reads import Reads
-from raftq.host.proposals.window import Appended, CommitWindow
+from raftq.host.proposals.pending import Proposal, Proposals, Redirect
+from raftq.host.proposals.predicted import Prediction, Predictor
+from raftq.host.proposals.window import CommitWindow
 from raftq.host.repair.coordinator import RepairCoordinator
 from raftq.host.snapshots.keeper import CopyTurn
 from raftq.host.snapshots.loader import SnapshotLoader
@@ -45,7 +44,6 @@ from raftq.host.snapshots.snapshotter import Snapshotter
 from raftq.host.snapshots.stepping import Stepper
 from raftq.host.snapshots.transfers import SnapshotTransfers
 from raftq.host.tuning import DEFAULT_TUNING, Tuning
-from raftq.host.view import ReplicaView
 from raftq.ids import (
     METADATA_GROUP,
     NEVER,
@@ -62,24 +60,18 @@ from raftq.limits import (
     HOLD_BYTES,
     MAX_ENTRY_BYTES,
     PENDING_BYTES_MAX,
-    SECOND,
     SMALL_WRITE_BYTES,
 )
-from raftq.machine import Admission, Buffer, Machine, Meta
-from raftq.observability.histogram import Histogram
+from raftq.machine import Buffer, Machine
 from raftq.observability.logs import logger
 from raftq.raft import Entry, HardState, Message, NotLeader, Raft, Ready, Role
-from raftq.raft.entry import COMMANDS, NOOP, Command, commands, is_whole
+from raftq.raft.entry import Command
 from raftq.raft.messages import REPLIES, Append, Heartbeat
 from raftq.raft.timing import Delays
 from raftq.storage.group_log import GroupLog
 from raftq.wire.repair_messages import RepairMessage
 
 _log = logger("raftq.host")
-
-_APPLY_MICROS = 20_000
-_APPLY_ENTRIES = 64
-"""After either limit the remaining entries wait for the next iteration, so heartbeats get through."""
 
 Effect = TypeVar("Effect")
 Effect_contra = TypeVar("Effect_contra", contravariant=True)
@@ -139,57 +131,6 @@ class GroupHooks(Protocol):
         ...
 
 
-class Maintenance:
-    """Schedules a replica's work besides consensus: repair, log truncation and snapshot transfers.
-
-    Most iterations skip it. It runs at its own deadlines, after `Group.wake_for_maintenance`, in
-    every iteration during a repair, and in the first iteration after each second. A quiet replica
-    iterates about once a second, so it may then wait for two.
-    """
-
-    __slots__ = (
-        "_disk_alarm",
-        "_log",
-        "_repair",
-        "_retention",
-        "_transfers",
-        "deadline",
-        "run_at",
-    )
-
-    def __init__(
-        self,
-        group: ReplicaView,
-        repair: RepairCoordinator,
-        retention: Retention,
-        transfers: SnapshotTransfers,
-    ) -> None:
-        self._log = group.log
-        self._repair = repair
-        self._retention = retention
-        self._transfers = transfers
-        self._disk_alarm = DiskAlarm(group.group, group.nodes.get(group.replica))
-        self.run_at = Micros(0)
-        """Maintenance runs in the first iteration from this time on."""
-        self.deadline = Micros(0)
-        """When an iteration must be scheduled for it."""
-
-    def at_latest(self, timestamp: Micros) -> None:
-        """Run maintenance no later than `timestamp`."""
-        self.deadline = min(self.deadline, timestamp)
-        self.run_at = min(self.run_at, timestamp)
-
-    def tick(self, now: Micros) -> None:
-        """Must run before the iteration takes a Ready from the core."""
-        repair, retention, transfers = self._repair, self._retention, self._transfers
-        repair.tick(now)
-        retention.tick(now)
-        transfers.tick(now)
-        self._disk_alarm.check(is_full=self._log.is_full, now=now)
-        self.deadline = min(repair.deadline, retention.deadline, transfers.deadline)
-        self.run_at = Micros(0 if repair.is_active else min(self.deadline, now + SECOND))
-
-
 def _fatal_damage(log: GroupLog) -> str | None:
     """Return why a replica with this log must start in quarantine, or None."""
     if not log.contradictions:
@@ -198,11 +139,23 @@ def _fatal_damage(log: GroupLog) -> str | None:
 
 
 class Group:
-    """One replica. The host creates it, delivers its messages and runs its iterations."""
+    """One replica. The host creates it, delivers its messages and runs its iterations.
 
-    _quiet_peers: Mapping[ReplicaId, str]
-    _beats_at: Mapping[str, Micros]
-    """Both are set by `begin_quiet`, and read only while the core is quiet."""
+    It keeps the order of events, and leaves the rest to its parts:
+
+        proposals      commands, from their arrival to their reply
+        leadership     admission, reads, ticks, transfers of leadership and commit times
+        outbox         messages to peers, and the syncs that they wait for
+        applier        the state machine's input, and early responses
+        snapshotter    snapshots of the state machine
+        maintenance    repair, retention and transfers of snapshots
+        lag            whether a follower has caught up
+    """
+
+    applied_index: Index
+    """The last entry that the state machine reflects."""
+    _report_beats: Callable[[], None]
+    """Tells a quiet core when its peers were last heard. It would otherwise take them for silent."""
 
     def __init__(
         self,
@@ -227,126 +180,127 @@ class Group:
         tuning: Tuning = DEFAULT_TUNING,
         hooks: GroupHooks | None = None,
     ) -> None:
+        # With `raft` and `applied_index`, this is all that the parts see. `ReplicaView` explains it.
         self.group = group
         self.replica = replica
         self.nodes = dict(nodes)
         self.log = log
         self.machine: Machine[object] = machine
-        self.quarantined: str | None = _fatal_damage(log)
-        self.leading = False
-        self.is_scheduled = False
-        self._clock = environment.clock
-        self._draw = environment.entropy.below
-        self._loop = loop
-        self._send = send
-        self._schedule = schedule
-        self._observer: Observer[Any] = observer  # The signature matches it with `machine`.
-        self._hooks = hooks
         self.delays = delays
         self.background = background
-        self._proposals = Proposals()
-        self.predictor = Predictor(group, machine)
-        self.held = HeldProposals()
-        self._after: deque[tuple[WriteSeq, tuple[Message, ...]]] = deque()
-        self.persisted = log.state.last_write
-        """Every write up to this one is synced."""
-        self._admission: Admission | None = None
-        self._ticks = Ticks(self, self._propose_internal)
-        self._lead = LeadRecorder(self, self._propose_internal)
-        self._reads = Reads()
-        self._effects: list[object] = []
+        self.quarantined: str | None = _fatal_damage(log)
+        self.leading = False
+        self.stopped = False
+
+        self._clock = environment.clock
+        self._loop = loop
+        self._schedule = schedule
+        self.is_scheduled = False
+        """Whether the host has been asked for an iteration."""
+        self._hooks = hooks
+        self._observer: Observer[Any] = observer  # The signature matches it with `machine`.
         self._reported_lost_state = not may_vote
         self._reported_leader = NOBODY
-        self._transferee: str | None = None
-        self.leadership_transfer = LeadershipTransfer(
-            self, transfer=self.transfer, on_disk_full=lambda: observer.disk_full(self)
-        )
-        self.log_time_alarm = LogTimeAlarm(group)
-        self.stopped = False
-        self._budget = budget
-        self._start_snapshots(loop, tuning)
-        self._watch_log()
-        self.repair = RepairCoordinator(
-            self,
-            environment,
-            send_repair,
-            budget,
-            propose=self._propose_internal,
-            restore=self.restore,
-            replace_core=self._replace_core,
-            snapshot_soon=self.snapshotter.take_soon,
-            finish_snapshot=self._loader.finish,
-        )
-        self._start_retention(tuning, copy_turn, node_level)
+        """What the observer knows already, so that it hears of each change once."""
+
         self.lag = FollowerLag(delays)
-        self._maintenance = Maintenance(self, self.repair, self.retention, self.transfers)
-        self.raft: Raft = self._make_core(log.state, may_vote=may_vote and not log.is_amnesiac)
+        self.outbox = Outbox(partial(send, self), log.state.last_write, delays)
+        log.on_sync = self.outbox.sync_took
+        log.on_persisted = self._on_persisted
+        log.on_failure = self._on_failure
+        self._start_proposals()
+        loader = self._start_machine(budget, tuning)
+        self._start_maintenance(
+            environment, send_repair, budget, loader, tuning, copy_turn, node_level
+        )
+        may_vote = may_vote and not log.is_amnesiac
+        self.raft: Raft = self._make_core(log.state, environment.entropy.below, may_vote=may_vote)
         self.delays_changed()
         self.deadline: Micros = self._clock.monotonic()
+        """When the host runs an iteration even without a `wake`."""
 
-    def _start_snapshots(self, loop: AbstractEventLoop, tuning: Tuning) -> None:
-        # A starting node must not serve older metadata than before, such as that of an unsecured cluster.
-        self._replays_through = self.log.state.commit_index if self.group == METADATA_GROUP else 0
-        stepper = Stepper(loop, self._clock)
-        self._loader: SnapshotLoader = SnapshotLoader(self, stepper)
-        self.restore()
-        self.snapshotter: Snapshotter = Snapshotter(self, loop, tuning, stepper)
-        self.transfers: SnapshotTransfers = SnapshotTransfers(
-            self, CatchUpShare(self._budget), self._loader.finish
+    def _start_proposals(self) -> None:
+        self.proposals = Proposals()
+        self.window = CommitWindow()
+        """How many bytes the server should let in."""
+        transfer = LeadershipTransfer(
+            self, transfer=self.transfer, on_disk_full=lambda: self._observer.disk_full(self)
+        )
+        self.leadership: Leadership = Leadership(
+            self, self._clock, self._propose_internal, transfer, self.window
         )
 
-    def _start_retention(
-        self, tuning: Tuning, turn: CopyTurn, node_level: Callable[[], int]
+    def _start_machine(self, budget: CatchUpBudget, tuning: Tuning) -> SnapshotLoader:
+        stepper = Stepper(self._loop, self._clock)
+        loader = SnapshotLoader(self, stepper)
+        on_answer = None if self._hooks is None else partial(self._hooks.answering, self)
+        predictor = Predictor(self, self._loop, self.proposals.candidate, on_answer)
+        self.applier: Applier = Applier(self, self._clock, loader, predictor, budget)
+        self._restore()
+        self.snapshotter: Snapshotter = Snapshotter(self, self._loop, tuning, stepper)
+        return loader
+
+    def _start_maintenance(
+        self,
+        environment: Environment,
+        send: Callable[[str, GroupId, RepairMessage], None],
+        budget: CatchUpBudget,
+        loader: SnapshotLoader,
+        tuning: Tuning,
+        copy_turn: CopyTurn,
+        node_level: Callable[[], int],
     ) -> None:
-        propose, snapshot_soon = self._propose_internal, self.snapshotter.take_soon
-        self.reclaimer: SpaceReclaimer = SpaceReclaimer(
+        propose = self._propose_internal
+        snapshot_soon = self.snapshotter.take_soon
+        transfers = SnapshotTransfers(self, CatchUpShare(budget), loader.finish)
+        repair = RepairCoordinator(
+            self,
+            environment,
+            send,
+            budget,
+            propose=propose,
+            restore=self._restore,
+            replace_core=partial(self._replace_core, environment.entropy.below),
+            snapshot_soon=snapshot_soon,
+            finish_snapshot=loader.finish,
+        )
+        reclaimer = SpaceReclaimer(
             self, self._clock, tuning, propose=propose, snapshot_soon=snapshot_soon
         )
-        self.retention: Retention = Retention(
-            self, self._clock, tuning, propose, self.reclaimer, turn, node_level
+        retention = Retention(self, self._clock, tuning, propose, reclaimer, copy_turn, node_level)
+        self.maintenance: Maintenance = Maintenance(
+            self, repair, retention, reclaimer, transfers, loader
         )
 
-    def _watch_log(self) -> None:
-        self.sync_durations = Histogram()
-        self.commit_durations = Histogram()
-        self.window = CommitWindow()
-        self._appended: dict[Index, Appended] = {}
-        self.log.on_sync = self._on_sync
-        self.log.on_persisted = self._on_persisted
-        self.log.on_failure = self._on_failure
-
-    def _make_core(self, state: HardState, *, may_vote: bool) -> Raft:
+    def _make_core(self, state: HardState, draw: Callable[[int], int], *, may_vote: bool) -> Raft:
         return Raft(
             replica=self.replica,
             state=state,
             log=self.log,
-            draw=self._draw,
+            draw=draw,
             monotonic=self._clock.monotonic(),
             wall=self._clock.wall(),
             may_vote=may_vote,
-            allowance=self.repair.allowance,
+            allowance=self.maintenance.repair.allowance,
             # Every node reads its own copy of the metadata.
             defer_micros=Micros(0 if self.group == METADATA_GROUP else DEFERRAL_MICROS),
             timing=self.delays.timing,
         )
 
-    def _replace_core(self) -> None:
+    def _replace_core(self, draw: Callable[[int], int]) -> None:
         """Continue with a new core that has read the repaired log."""
         old = self.raft
         state = HardState(old.term, old.vote, old.commit_index, old.persistence.seq)
-        core = self._make_core(state, may_vote=old.may_vote)
+        core = self._make_core(state, draw, may_vote=old.may_vote)
         core.applied_index = max(core.applied_index, self.applied_index)
         core.apply_next = Index(core.applied_index + 1)
         self.raft = core
         self.delays_changed()
         self._observer.applied(self)  # The repair may have loaded a snapshot.
 
-    def restore(self) -> None:
+    def _restore(self) -> None:
         """Restore the state machine from the newest snapshot, if there is one."""
-        self._loader.restore()
-        meta = self.log.snapshot
-        self.applied_index = meta.index
-        self._applied_log_time = meta.log_time
+        self.applied_index = self.applier.restore()
         if self._hooks is not None:
             self._hooks.restored(self)
 
@@ -358,19 +312,14 @@ class Group:
         return self.nodes.get(self.raft.expected_leader)
 
     @property
-    def is_entry_pending(self) -> bool:
-        """Whether an entry is about to be built, which a new proposal would share."""
-        return self._proposals.is_pending
-
-    @property
     def pending_bytes(self) -> int:
         """The bytes of the proposals that wait for an entry."""
-        return self._proposals.pending_bytes
+        return self.proposals.pending_bytes
 
     @property
     def backlog_bytes(self) -> int:
         """The bytes of the proposals that are not applied yet, in the log or before it."""
-        return self._proposals.pending_bytes + self._proposals.in_log_bytes
+        return self.proposals.pending_bytes + self.proposals.in_log_bytes
 
     def overloaded(self) -> Busy:
         """The error for a write that this leader has no room for. It names what the group waits for."""
@@ -411,14 +360,14 @@ class Group:
         if not self.leading or self.quarantined or self.stopped:
             done(self.redirect(), None)
             return
-        if self.held.owners and self.held.defers(header):
+        if self.proposals.held.owners and self.proposals.held.defers(header):
             again = partial(self.propose, reserve=reserve, timeout=timeout, rest=rest, when=when)
-            self.held.add(partial(again, header, body, done))
+            self.proposals.held.add(partial(again, header, body, done))
             return
         now = self._clock.monotonic()
         give_up_at = NEVER if timeout is None else Micros(now + timeout)
         proposal = Proposal(header, body, done, give_up_at, rest, when)
-        pending = self._proposals.pending_bytes
+        pending = self.proposals.pending_bytes
         if pending >= HOLD_BYTES and pending + proposal.size > PENDING_BYTES_MAX:
             # One large message can fill the limit, and must not get acks and small sends refused.
             is_favored = reserve or proposal.size <= SMALL_WRITE_BYTES
@@ -429,27 +378,27 @@ class Group:
             done(StorageFull(full_text(self.nodes.get(self.replica))), None)
             return
         # A proposal that joins pending ones waits with them until the entry is due.
-        needs_turn = not self._proposals.is_pending
-        self._proposals.add(proposal, now)
+        needs_turn = not self.proposals.is_pending
+        self.proposals.add(proposal, now)
         if needs_turn or self._is_append_due(now):
             self.wake()
 
     def propose_lazily(self, header: bytes, done: Done, *, within: Micros) -> None:
         """As `propose` with `reserve`, but wait up to `within` microseconds to share an entry."""
-        is_leaving = self.raft.transfer_to != NOBODY or self._transferee is not None
-        is_ordinary = self._proposals.is_pending or is_leaving or bool(self.held.owners)
+        is_leaving = self.raft.transfer_to != NOBODY or self.leadership.transferee is not None
+        is_ordinary = self.proposals.is_pending or is_leaving or bool(self.proposals.held.owners)
         if not self.leading or self.stopped or is_ordinary:
             self.propose(header, b"", done, reserve=True)
             return
         until = Micros(self._clock.monotonic() + within)
-        self._proposals.add_lazy(Proposal(header, b"", done), until)
+        self.proposals.add_lazy(Proposal(header, b"", done), until)
         if until < self.deadline:
             self.wake()
 
     def hurry(self) -> None:
         """Append the lazy proposals without waiting for another."""
-        if self._proposals.lazy_until != NEVER:
-            self._proposals.let_lazy_through(self._clock.monotonic())
+        if self.proposals.lazy_until != NEVER:
+            self.proposals.let_lazy_through(self._clock.monotonic())
             self.wake()
 
     def _propose_internal(self, command: bytes, done: Done) -> None:
@@ -457,36 +406,32 @@ class Group:
 
     def add_coalesced(self, coalesced: CoalescedProposals) -> bool:
         """Propose a coalesced set. If False, propose its members singly, so that each waits or fails."""
-        is_congested = self._proposals.pending_bytes > HOLD_BYTES
+        is_congested = self.proposals.pending_bytes > HOLD_BYTES
         if not self.leading or self.quarantined or self.stopped or self.log.is_full or is_congested:
             return False
-        self._proposals.add_coalesced(coalesced)
+        self.proposals.add_coalesced(coalesced)
         self.wake()
         return True
-
-    def set_trailer(self, trailer: Trailer) -> None:
-        """Let `trailer` add a last command to each entry that this replica builds."""
-        self._proposals.trailer = trailer
 
     def read(self, done: Done) -> None:
         """Call `done` once the applied state is at least as new as any acknowledged command."""
         if not self.leading or self.quarantined or self.stopped:
             done(self.redirect(), None)
             return
-        if self._proposals.lazy_until != NEVER:
+        if self.proposals.lazy_until != NEVER:
             # Otherwise counts would include messages that were acknowledged a while ago.
-            self._proposals.after_lazy(lambda: self._read(done))
+            self.proposals.after_lazy(lambda: self._read(done))
             self.hurry()
         else:
             self._read(done)
 
     def read_with_early_acks(self, done: Done) -> None:
         """As `read`, but also wait for the commands that were acknowledged before their commit."""
-        index = self._proposals.early.last_index
+        index = self.proposals.early.last_index
 
         def confirmed(error: object, position: LogPosition | None) -> None:
             if error is None and index > self.applied_index:
-                self._reads.wait_for(index, done)
+                self.leadership.reads.wait_for(index, done)
             else:
                 done(error, position)
 
@@ -501,12 +446,12 @@ class Group:
         except NotLeader:
             done(self.redirect(), None)
             return
-        self._reads.add(done)
+        self.leadership.reads.add(done)
         self.wake()
 
     def step(self, message: Message) -> None:
         """Process a Raft message from a peer."""
-        if self.quarantined or self.stopped or self.repair.should_drop(message):
+        if self.quarantined or self.stopped or self.maintenance.repair.should_drop(message):
             return
         raft = self.raft
         was_quiet = raft.is_quiet
@@ -516,18 +461,18 @@ class Group:
         raft.step(message)
         if isinstance(message, (Append, Heartbeat)) and message.term == raft.term:
             self.lag.observe(message.commit_index, applied=self.applied_index, now=raft.now)
-        if self.predictor.prediction is not None:
-            self._apply_predicted(self.predictor.prediction)
+        if self.applier.predictor.prediction is not None:
+            self._apply_predicted(self.applier.predictor.prediction)
         if type(message) not in REPLIES or self._has_work() or was_quiet != raft.is_quiet:
             self.wake()
 
     def _has_work(self) -> bool:
         """Whether a response or a sync needs an iteration. Those beyond an entry's quorum do not."""
-        return self._proposals.is_pending or not self.raft.is_drained
+        return self.proposals.is_pending or not self.raft.is_drained
 
     def wake_for_maintenance(self) -> None:
         """Schedule an iteration that includes maintenance."""
-        self._maintenance.run_at = Micros(0)
+        self.maintenance.run_at = Micros(0)
         self.wake()
 
     def wake(self) -> None:
@@ -536,15 +481,17 @@ class Group:
             self.is_scheduled = True
             self._schedule(self)
 
+    def _peers_on(self, node: str) -> list[ReplicaId]:
+        return [each for each, name in self.nodes.items() if name == node and each != self.replica]
+
     def link_changed(self, node: str, *, is_up: bool) -> None:
         if self.quarantined or self.stopped:
             return
         self._tick_core()
         notify = self.raft.link_up if is_up else self.raft.link_lost
-        for replica, name in self.nodes.items():
-            if name == node and replica != self.replica:
-                notify(replica)
-                self.wake_for_maintenance()
+        for replica in self._peers_on(node):
+            notify(replica)
+            self.wake_for_maintenance()
 
     def delays_changed(self) -> None:
         """Give the core the node's current measurements."""
@@ -564,24 +511,22 @@ class Group:
         if self.quarantined or self.stopped:
             return
         self._tick_core()
-        for replica, name in self.nodes.items():
-            if name == node and replica != self.replica:
-                self.raft.peer_delayed(replica, micros)
-                self.wake()
+        for replica in self._peers_on(node):
+            self.raft.peer_delayed(replica, micros)
+            self.wake()
 
     def transfer(self, node: str) -> None:
         """Transfer leadership to the replica on `node`, once it has caught up."""
-        if self._proposals.lazy_until != NEVER:
+        if self.proposals.lazy_until != NEVER:
             # A transfer blocks proposals, so the next iteration appends these and then begins it.
-            self._transferee = node
+            self.leadership.transferee = node
             self.hurry()
             return
-        for replica, name in self.nodes.items():
-            if name == node and replica != self.replica:
-                self._tick_core()
-                if self.raft.role is Role.LEADER:
-                    self.raft.transfer_leadership(replica)
-                self.wake_for_maintenance()
+        for replica in self._peers_on(node):
+            self._tick_core()
+            if self.raft.role is Role.LEADER:
+                self.raft.transfer_leadership(replica)
+            self.wake_for_maintenance()
 
     def stop(self) -> None:
         """Stop the replica and fail its waiting proposals and reads."""
@@ -598,17 +543,8 @@ class Group:
 
     # --- Quiet replicas (`quiet.py`) ------------------------------------------------------------
 
-    def quiet_peers(self) -> dict[ReplicaId, str] | None:
-        """The peers whose beats this replica needs in order to be quiet; None if it cannot be now."""
-        is_troubled = self.stopped or self.quarantined or self.log.is_full
-        peers = None if is_troubled else self.raft.quiet_peers()
-        if peers is None or any(peer not in self.nodes for peer in peers):
-            return None
-        return {peer: self.nodes[peer] for peer in peers}
-
-    def begin_quiet(self, peers: Mapping[ReplicaId, str], beats_at: Mapping[str, Micros]) -> None:
-        """`beats_at` has the time of each node's last beat, and is kept current until `end_quiet`."""
-        self._quiet_peers, self._beats_at = peers, beats_at
+    def begin_quiet(self, report_beats: Callable[[], None]) -> None:
+        self._report_beats = report_beats
         self.raft.begin_quiet()
         self.wake()
 
@@ -624,10 +560,6 @@ class Group:
         self.raft.tick(now, wall)
         if not self.raft.is_quiet:
             self.wake()
-
-    def _report_beats(self) -> None:
-        for peer, node in self._quiet_peers.items():
-            self.raft.heard(peer, self._beats_at[node])
 
     # --- The Ready loop -------------------------------------------------------------------------
 
@@ -650,25 +582,23 @@ class Group:
             self.log.tick(now)
             if self.log.is_full:
                 self.end_quiet()  # To notice free space, and transfer leadership, without delay.
-        if now >= self._maintenance.run_at or self.raft.log.damaged:
-            self._maintenance.tick(now)
-            self._loader.tick()
+        if now >= self.maintenance.run_at or self.raft.log.damaged:
+            self.maintenance.tick(now)
         raft = self.raft  # Maintenance may have replaced the core.
         self._drain()
         if self.leading is not (raft.role is Role.LEADER) or raft.leader != self._reported_leader:
             self._watch_role()
         if self.leading:
             if is_due:
-                self.leadership_transfer.check_disk(now)
-                self._lead.check()
-            if is_due or now >= self._ticks.deadline:
-                self._ticks.check(now)
+                self.leadership.check(now)
+            elif now >= self.leadership.ticks.deadline:
+                self.leadership.ticks.check(now)
             self._append(now)
-        if self._transferee is not None:
-            transferee, self._transferee = self._transferee, None
+        if self.leadership.transferee is not None:
+            transferee, self.leadership.transferee = self.leadership.transferee, None
             self.transfer(transferee)
-        if self._effects:
-            effects, self._effects = self._effects, []
+        if self.applier.effects:
+            effects, self.applier.effects = self.applier.effects, []
             if self.leading:
                 self._observer.effects(self, effects)
         if not raft.may_vote and not self._reported_lost_state:
@@ -679,24 +609,24 @@ class Group:
         self._set_deadline(now)
 
     def _set_deadline(self, now: Micros) -> None:
-        self._maintenance.at_latest(self.repair.allowance.deadline)
-        deadline = min(self.raft.next_deadline(), self.log.deadline, self._maintenance.deadline)
+        self.maintenance.at_latest(self.maintenance.repair.allowance.deadline)
+        deadline = min(self.raft.next_deadline(), self.log.deadline, self.maintenance.deadline)
         if self.leading:
-            deadline = min(deadline, self._ticks.deadline, self._proposals.deadline(now))
+            deadline = min(deadline, self.leadership.ticks.deadline, self.proposals.deadline(now))
         self.deadline = deadline
 
     def _is_append_due(self, now: Micros) -> bool:
         """Whether the pending proposals should stop waiting for the sync or for more proposals."""
-        if not self._proposals.is_pending:
+        if not self.proposals.is_pending:
             return False
         unsynced, applied = self.log.unsynced_bytes, self.applied_index
-        is_due = self._proposals.is_due(now=now, unsynced_bytes=unsynced, applied=applied)
+        is_due = self.proposals.is_due(now=now, unsynced_bytes=unsynced, applied=applied)
         return is_due and not self.log.is_busy
 
     def _append(self, now: Micros) -> None:
         """Append the pending proposals, if an entry is due."""
-        assert self._admission is not None
-        raft, proposals, admission = self.raft, self._proposals, self._admission
+        assert self.leadership.admission is not None
+        raft, proposals, admission = self.raft, self.proposals, self.leadership.admission
         if now >= proposals.lazy_until:
             proposals.let_lazy_through(now)
         proposals.refuse_late(now)
@@ -710,12 +640,12 @@ class Group:
                 raft.propose(batch, log_time)
                 bytes_before = proposals.in_log_bytes
                 proposals.proposed(LogPosition(index, raft.term, raft.log.last_chain, log_time))
-                self._appended[index] = self.window.appended(
+                self.leadership.unapplied[index] = self.window.appended(
                     now, bytes_before=bytes_before, bytes_after=proposals.in_log_bytes
                 )
                 self._drain()
-                self.log_time_alarm.entry(log_time, now=now, wall=self._lead.log_time_of(raft.wall))
-                self._predict_soon(index)
+                self.leadership.check_log_time(log_time, now)
+                self.applier.predictor.predict_soon(index)
 
     def _position(self, index: Index) -> LogPosition | None:
         """The position of an applied entry, with zeros if it is compacted; None if not applied yet."""
@@ -732,53 +662,39 @@ class Group:
                 self._hooks.ready(self, ready)
             # First, so that followers work while this node writes.
             if ready.send_now:
-                self._send(self, ready.send_now)
+                self.outbox.send(ready.send_now)
             if ready.write is not None:
                 self.log.write(ready.write)
                 if self.stopped:
                     return  # The disk failed, and `stop` has failed all waiters.
             if ready.snapshot is not None:
-                self.restore()
-                self.retention.extend_log_back()
-                self.repair.report_damage()
+                self._restore()
+                self.maintenance.retention.extend_log_back()
+                self.maintenance.repair.report_damage()
                 self._observer.applied(self)
             if ready.send_after:
-                if ready.after_seq <= self.persisted:
-                    self._send(self, ready.send_after)
-                else:
-                    self._after.append((ready.after_seq, ready.send_after))
+                self.outbox.send_after(ready.after_seq, ready.send_after)
             if ready.apply:
                 self._apply(ready.apply)
-            self._reads.serve(ready.reads, self.applied_index, self._position)
+            self.leadership.reads.serve(ready.reads, self.applied_index, self._position)
             if ready.snapshot_send or ready.snapshot_receive:
-                self.transfers.serve(ready, self.raft.now)
-                self._maintenance.at_latest(self.transfers.deadline)
+                self.maintenance.transfers.serve(ready, self.raft.now)
+                self.maintenance.at_latest(self.maintenance.transfers.deadline)
             elif self.raft.apply_next > self.raft.commit_index:
                 return  # Only applying and snapshot work span several Readys.
-            elif ready.apply and self._should_yield(self.applied_index - first):
+            elif ready.apply and self.applier.should_yield(self.applied_index - first):
                 self.wake()
                 return
-
-    def _should_yield(self, entries: int) -> bool:
-        return self.applied_index >= self._replays_through and (
-            entries >= _APPLY_ENTRIES or self._clock.monotonic() - self.raft.now >= _APPLY_MICROS
-        )
-
-    def _on_sync(self, micros: int) -> None:
-        self.sync_durations.observe(micros)
-        self.delays.record(self.delays.syncs, micros)
 
     def _on_persisted(self, seq: WriteSeq) -> None:
         if self.stopped:
             return
-        self.persisted = seq
-        while self._after and self._after[0][0] <= seq:
-            self._send(self, self._after.popleft()[1])
+        self.outbox.synced(seq)
         self._tick_core()
         self.raft.persisted(seq)
-        self._proposals.early.synced(self.raft.durable_index, self.raft.term)
-        if self.predictor.prediction is not None:
-            self._apply_predicted(self.predictor.prediction)
+        self.proposals.early.synced(self.raft.durable_index, self.raft.term)
+        if self.applier.predictor.prediction is not None:
+            self._apply_predicted(self.applier.predictor.prediction)
         if self._has_work():
             self.wake()
 
@@ -787,20 +703,7 @@ class Group:
         self.stop()
         self._observer.failed(self, error)
 
-    # --- Early responses ------------------------------------------------------------------------
-
-    def _predict_soon(self, index: Index) -> None:
-        """If the entry is the next to apply, predict it once this pass has sent what is waiting."""
-        if index == self.applied_index + 1 and (found := self._proposals.candidate(index)):
-            self._loop.call_soon(self._predict, found)
-
-    def _predict(self, candidate: Candidate) -> None:
-        index = candidate.position.index
-        is_waiting = (
-            self._proposals.candidate(index) is candidate and index > self.raft.commit_index
-        )
-        if is_waiting and index == self.applied_index + 1:
-            self.predictor.predict(candidate)
+    # --- Applying -------------------------------------------------------------------------------
 
     def _apply_predicted(self, prediction: Prediction) -> None:
         """If the core has committed the predicted entry, apply it without waiting for an iteration."""
@@ -808,66 +711,32 @@ class Group:
         if raft.apply_next == prediction.position.index and (entries := raft.take_committed()):
             try:
                 self._apply(entries)
-                self._reads.serve((), self.applied_index, self._position)
+                self.leadership.reads.serve((), self.applied_index, self._position)
             except Exception as error:
                 self.crashed(error)
             self.wake()
 
-    def _answer_early(self, entry: Entry) -> Prediction | None:
-        """Send the responses that were prepared for a committed entry; None if there are none."""
-        prediction, self.predictor.prediction = self.predictor.prediction, None
-        assert prediction is not None
-        if prediction.position.chain != entry.chain or self.raft.role is not Role.LEADER:
-            return None
-        if self._hooks is not None:
-            self._hooks.answering(self, entry, prediction.replies)
-        self.predictor.answer(prediction)
-        return prediction
-
-    # --- Applying -----------------------------------------------------------------------------
-
     def _apply(self, entries: tuple[Entry, ...]) -> None:
+        size = 0
         for entry in entries:
-            self._apply_entry(entry)
+            replies = self.applier.apply(entry)
+            self.applied_index = entry.index
+            position = LogPosition(entry.index, entry.term, entry.chain, entry.log_time)
+            self.proposals.applied(entry, replies, position, self.redirect)
+            if entry.index in self.leadership.unapplied:
+                self.leadership.committed(entry.index)
+            self.snapshotter.applied(entry, len(replies))
+            if self._hooks is not None:
+                self._hooks.applied(self, entry, replies)
+            size += entry.size
         last = entries[-1]
-        self.raft.applied(last.index)
-        self.log.set_commit(last.index, last.chain)
-        size = sum([entry.size for entry in entries])
-        self._budget.applied(size)
-        self.background.applied(size)
-        if self._admission is not None:
-            self._admission.applied(last.index)
+        self.applier.finish(last, size)
+        if self.leadership.admission is not None:
+            self.leadership.admission.applied(last.index)
         if self.leading:
-            self._ticks.applied()
-            self._predict_soon(Index(last.index + 1))
+            self.leadership.ticks.applied()
+            self.applier.predictor.predict_soon(Index(last.index + 1))
         self._observer.applied(self)
-
-    def _apply_entry(self, entry: Entry) -> None:
-        assert entry.index == self.applied_index + 1, "entries are applied in order, each once"
-        assert is_whole(entry), "an entry with compacted bodies cannot be applied"
-        replies: list[object] = []
-        if entry.kind == COMMANDS:
-            answered = self.predictor.prediction and self._answer_early(entry)
-            meta = Meta(entry.index, entry.term, entry.log_time, 0)
-            replies, effects = self.machine.apply_all(meta, commands(entry))
-            if answered:
-                self.predictor.check(answered, replies)
-            self._effects += effects
-        elif entry.kind == NOOP:
-            gap = Micros(max(entry.log_time - self._applied_log_time, 0))
-            self.machine.leader_changed(Meta(entry.index, entry.term, entry.log_time, 0), gap)
-        self.applied_index = entry.index
-        self._applied_log_time = entry.log_time
-        position = LogPosition(entry.index, entry.term, entry.chain, entry.log_time)
-        self._proposals.applied(entry, replies, position, self.redirect)
-        if (appended := self._appended.pop(entry.index, None)) is not None:
-            took = self._clock.monotonic() - appended.at
-            self.window.committed(appended, took)
-            self.commit_durations.observe(took)
-            self.delays.record(self.delays.commits, took)
-        self.snapshotter.applied(entry, len(replies))
-        if self._hooks is not None:
-            self._hooks.applied(self, entry, replies)
 
     # --- Roles --------------------------------------------------------------------------------
 
@@ -875,15 +744,12 @@ class Group:
         can_propose = self.raft.can_propose()
         if can_propose and not self.leading:
             self.leading = True
-            self._admission = self.machine.admission()
-            self._ticks.begin()
-            self._lead.check()
-            self.log_time_alarm.leadership_begins()
+            self.leadership.begin()
             _log.info("leading", group=self.group, term=self.raft.term)
             self._observer.led(self)
         elif not can_propose and self.leading and self.raft.role is not Role.LEADER:
             self.leading = False
-            self._admission = None
+            self.leadership.end()
             _log.info("lost leadership", group=self.group, term=self.raft.term)
             self._fail_waiting()
             self._observer.deposed(self)
@@ -894,11 +760,9 @@ class Group:
 
     def _fail_waiting(self) -> None:
         """Fail all waiting proposals and reads. Those already in the log may still commit."""
-        self._appended.clear()
-        self.predictor.prediction = None
-        self._reads.fail(self.redirect)
-        self._proposals.fail(unknown=self.redirect(applied=True), not_applied=self.redirect())
-        self.held.resume()
+        self.applier.predictor.prediction = None
+        self.leadership.abandon(self.redirect)
+        self.proposals.fail(unknown=self.redirect(applied=True), not_applied=self.redirect())
 
     def crashed(self, error: Exception) -> None:
         """A bug left this replica in an unknown state. The node's other groups keep running."""
@@ -913,7 +777,7 @@ class Group:
         self.quarantined = reason
         self.raft.end_quiet()
         was_leading, self.leading = self.leading, False
-        self._admission = None
+        self.leadership.end()
         self._fail_waiting()
         if was_leading:
             self._observer.deposed(self)

@@ -379,7 +379,7 @@ class Host:
         if member.nodes.get(message.sender, node) != node:
             raise ProtocolError(f"node {node} sent as another node's replica of group {group}")
         if message.to == member.replica and message.sender in member.nodes:
-            member.repair.step(message)
+            member.maintenance.repair.step(message)
 
     def forwarded(self, link: Link, stream: int, body: memoryview) -> None:
         self._forwarded(link, stream, body)

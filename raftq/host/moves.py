@@ -57,7 +57,7 @@ def next_step(
 
 def caught_up(group: Group) -> list[ReplicaId]:
     """The replicas with a complete, current log, as their leader sees them."""
-    own = [] if group.repair.health else [group.replica]
+    own = [] if group.maintenance.repair.health else [group.replica]
     return own + [each.replica for each in group.raft.status().followers if each.keeps_up]
 
 
@@ -80,7 +80,7 @@ def pursue(group: Group, goal: Goal) -> bool:
         propose(group, following)
     else:
         staying = [r for r in following.voters if r in healthy and r not in goal.demote]
-        group.leadership_transfer.begin(
+        group.leadership.transfer.begin(
             reachable=[n for r, n in group.nodes.items() if r in staying]
         )
     return True

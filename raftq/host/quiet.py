@@ -16,13 +16,14 @@ that equals the one before is not decoded. A node with nothing to list sends non
 from asyncio import AbstractEventLoop, TimerHandle
 from collections import defaultdict
 from collections.abc import Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 from raftq import levels
 from raftq.env import Clock
 from raftq.host.group import Group
 from raftq.host.transport.peers import Peers
-from raftq.ids import GroupId, Micros, Term
+from raftq.ids import GroupId, Micros, ReplicaId, Term
 from raftq.limits import SECOND
 from raftq.raft import Role
 from raftq.raft.timing import next_heartbeat
@@ -42,6 +43,15 @@ class _Listing(NamedTuple):
 
     term: Term
     nodes: tuple[str, ...]
+
+
+def _needed_peers(group: Group) -> dict[ReplicaId, str] | None:
+    """The peers whose beats the replica needs in order to be quiet; None if it cannot be now."""
+    is_troubled = group.stopped or group.quarantined or group.log.is_full
+    peers = None if is_troubled else group.raft.quiet_peers()
+    if peers is None or any(peer not in group.nodes for peer in peers):
+        return None
+    return {peer: group.nodes[peer] for peer in peers}
 
 
 class QuietGroups:
@@ -126,7 +136,7 @@ class QuietGroups:
     def _review(self, group: Group) -> None:
         """Decide whether a replica that is not quiet is listed, and whether it becomes quiet."""
         raft, listing = group.raft, None
-        if (nodes := group.quiet_peers()) is not None:
+        if (nodes := _needed_peers(group)) is not None:
             is_confirmed = all(
                 node in self._received and self._received[node].terms.get(group.group) == raft.term
                 for node in nodes.values()
@@ -134,8 +144,12 @@ class QuietGroups:
             if is_confirmed or raft.role is Role.LEADER:
                 listing = _Listing(raft.term, tuple(nodes.values()))
             if is_confirmed:
-                group.begin_quiet(nodes, self._received_at)
+                group.begin_quiet(partial(self._report_beats, group, nodes))
         self._list(group.group, listing)
+
+    def _report_beats(self, group: Group, peers: Mapping[ReplicaId, str]) -> None:
+        for peer, node in peers.items():
+            group.raft.heard(peer, self._received_at[node])
 
     def _list(self, group: GroupId, listing: _Listing | None) -> None:
         if self._listed.get(group) != listing:

@@ -106,7 +106,7 @@ class Erasure:
         replica = self._replica_of(group)
         replica.reports.add(group.replica, replica.eraser.report(self._own_micros))
         status = replica.reports.summary(within_micros, _members(group))
-        if group.retention.paused_by and replica.eraser.is_busy:
+        if group.maintenance.retention.paused_by and replica.eraser.is_busy:
             return status._replace(blocker="a backup or a standby is reading the group")
         return status
 
@@ -308,7 +308,7 @@ class Erasure:
         members = _members(group)
         reports.retain(members)
         if reports.truncate_through > truncation_point(machine):
-            group.retention.truncate_soon(reports.truncate_through)
+            group.maintenance.retention.truncate_soon(reports.truncate_through)
         period = reports.period(machine.erase_within_us, members)
         if period != machine.erase_within_us:
             command = machine.enable_removal_command() or machine.erasure_command(period)

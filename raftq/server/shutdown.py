@@ -78,7 +78,7 @@ class GracefulShutdown:
             if not group.quarantined
             and (
                 group.raft.role is Role.CANDIDATE
-                or group.leadership_transfer.begin(reachable=linked)
+                or group.leadership.transfer.begin(reachable=linked)
             )
         ]
         if not self._transferring:
@@ -98,7 +98,7 @@ class GracefulShutdown:
     def led(self, group: Group) -> None:
         """Transfer a leadership that this node won after the shutdown began."""
         if self._context.stopping:
-            group.leadership_transfer.begin(reachable=self._context.host.links.up())
+            group.leadership.transfer.begin(reachable=self._context.host.links.up())
 
     def leader_changed(self, _group: Group) -> None:
         """Called when a group's leader changes to another node, or to none."""

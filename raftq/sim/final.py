@@ -44,14 +44,14 @@ def scrub(cluster: SimCluster) -> None:
     """Start a scrub on every replica, to find corruption that no read has hit yet."""
     for node, server in cluster.servers.items():
         for replica in server.host.groups.values():
-            replica.repair.scrubber.begin(cluster.machine(node).clock.monotonic())
+            replica.maintenance.repair.scrubber.begin(cluster.machine(node).clock.monotonic())
             replica.wake_for_maintenance()
 
 
 def is_scrubbed(cluster: SimCluster) -> bool:
     """Whether every replica has finished a scrub and has no unrepaired damage."""
     return all(
-        replica.repair.scrubber.passes and not replica.repair.health
+        replica.maintenance.repair.scrubber.passes and not replica.maintenance.repair.health
         for server in cluster.servers.values()
         for replica in server.host.groups.values()
     )
@@ -67,7 +67,7 @@ def _is_settled(cluster: SimCluster, group: GroupId) -> bool:
     listed = (set(server.metadata.nodes_of(group)) for server in cluster.servers.values())
     if any(nodes != set(replicas) for nodes in listed):
         return False
-    if any(replica.repair.health for replica in replicas.values()):
+    if any(replica.maintenance.repair.health for replica in replicas.values()):
         return False
     states = {
         (replica.raft.term, replica.raft.leader, replica.raft.last_index, replica.applied_index)

@@ -165,7 +165,9 @@ def test_a_dead_command_holds_acks_briefly_and_moves_for_its_lease(cluster):
         assert 29 < now() - start < 32
 
     run(cluster, scenario)
-    assert not any(node.host.groups[2].retention.paused_by for node in cluster.nodes.values())
+    assert not any(
+        node.host.groups[2].maintenance.retention.paused_by for node in cluster.nodes.values()
+    )
 
 
 @pytest.mark.parametrize("stopped_before", ["_publish", "_resolve"])

@@ -106,10 +106,10 @@ def test_a_failed_or_long_rewrite_answers_busy_and_a_retry_succeeds(world):
 def test_a_backup_delays_only_a_replica_that_has_something_to_split(world):
     fail_jobs(world)
     for name in "n1", "n3":
-        world.group(name, 1).retention.paused_by["cut"] = None
+        world.group(name, 1).maintenance.retention.paused_by["cut"] = None
     assert list_files(connect(world, "n1"))
     connection = connect(world, "n3")
     check_is_busy(connection, "while a backup")
-    world.group("n3", 1).retention.resume("cut")
+    world.group("n3", 1).maintenance.retention.resume("cut")
     list_files(connection)
     assert world.kept_batches("n3", "jobs") == SPLIT_JOBS

@@ -8,7 +8,7 @@ from host_world import LATER, NAMES, REFUSE, SECOND, World
 
 from raftq.errors import Busy, InvalidArgument, StorageFull
 from raftq.host import SYNCED, TAKEN, Redirect
-from raftq.host.group import Maintenance
+from raftq.host.maintenance import Maintenance
 from raftq.host.tuning import Tuning
 from raftq.limits import MIB
 

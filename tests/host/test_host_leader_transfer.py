@@ -43,16 +43,16 @@ def test_one_that_lacks_what_is_committed_is_chosen_only_if_there_is_no_other(wo
     assert {choose_transferee(group.raft, rotation=rotation) for rotation in range(4)} == {
         replica_on(group, good)
     }
-    heirs = [node for node in NAMES if group.leadership_transfer.has_transferee_on(node)]
+    heirs = [node for node in NAMES if group.leadership.transfer.has_transferee_on(node)]
     assert heirs == [good]
     only_late = {replica_on(group, late)}
     assert choose_transferee(group.raft, among=only_late) == replica_on(group, late)
     world.isolate(late)
     world.run(0.4)
     assert choose_transferee(group.raft, among=only_late) is None, "it was not heard for too long"
-    assert not group.leadership_transfer.begin(reachable=[late])
-    assert not group.leadership_transfer.begin(reachable=[])
-    assert world.machines[leader].process.call(group.leadership_transfer.begin, reachable=[good])
+    assert not group.leadership.transfer.begin(reachable=[late])
+    assert not group.leadership.transfer.begin(reachable=[])
+    assert world.machines[leader].process.call(group.leadership.transfer.begin, reachable=[good])
     world.until(lambda: world.group(good).leading)
 
 
@@ -66,7 +66,7 @@ def test_one_that_hears_a_little_later_can_take_over_as_well(world):
         world.until(lambda acked=acked: acked)
         followers = group.raft.status().followers
         lacked += any(each.match_index < group.raft.commit_index for each in followers)
-        assert all(group.leadership_transfer.has_transferee_on(node) for node in others(leader))
+        assert all(group.leadership.transfer.has_transferee_on(node) for node in others(leader))
         assert len({choose_transferee(group.raft, rotation=rotation) for rotation in range(2)}) == 2
     assert lacked
 
@@ -74,9 +74,9 @@ def test_one_that_hears_a_little_later_can_take_over_as_well(world):
 def test_a_follower_hands_nothing_over(world):
     leader = world.led()
     follower = others(leader)[0]
-    assert not world.group(follower).leadership_transfer.begin(reachable=NAMES)
+    assert not world.group(follower).leadership.transfer.begin(reachable=NAMES)
     assert not any(
-        world.group(follower).leadership_transfer.has_transferee_on(node) for node in NAMES
+        world.group(follower).leadership.transfer.has_transferee_on(node) for node in NAMES
     )
 
 

@@ -67,7 +67,7 @@ def test_the_wall_of_a_leader_that_is_set_forward_is_noticed(said):
     with World() as world:
         world.start()
         leader = world.led()
-        alarm = world.group(leader).log_time_alarm
+        alarm = world.group(leader).leadership.log_time_alarm
 
         def acked(header):
             heard = world.propose(leader, header)

@@ -120,7 +120,7 @@ def test_a_quiet_leader_has_a_current_log_time_and_transfers_at_once(world):
     for _ in range(7):
         world.run(0.17)
         assert world.machines[leader].clock.monotonic() - group.raft.now <= 101_000
-        assert all(group.leadership_transfer.has_transferee_on(name) for name in others(leader))
+        assert all(group.leadership.transfer.has_transferee_on(name) for name in others(leader))
     world.machines[leader].process.call(group.transfer, others(leader)[0])
     world.until(lambda: world.leaders() == others(leader)[:1], seconds=0.05)
 

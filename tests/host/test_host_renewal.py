@@ -34,7 +34,7 @@ def alone(world):
 
 def repaired(process, group):
     """What was repaired is more than the core can learn by itself."""
-    process.call(group.repair.repaired, renew_core=True)
+    process.call(group.maintenance.repair.repaired, renew_core=True)
     process.call(group.wake_for_maintenance)
 
 
@@ -86,7 +86,7 @@ def test_a_snapshot_that_was_just_received_is_installed_in_the_log(world):
 
     def received_and_repaired(index, *, valid):
         received(index, valid=valid)
-        group.repair.repaired(renew_core=True)
+        group.maintenance.repair.repaired(renew_core=True)
 
     raft.snapshot_received = received_and_repaired
     members = memberships.encode(raft.membership)

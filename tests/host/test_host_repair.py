@@ -70,7 +70,7 @@ def zero(world, name, number, start, stop_at):
 
 def scrub(world, name):
     group = world.group(name)
-    group.repair.scrubber.begin(world.machines[name].clock.monotonic())
+    group.maintenance.repair.scrubber.begin(world.machines[name].clock.monotonic())
     group.wake_for_maintenance()
 
 
@@ -78,7 +78,7 @@ def is_healed(world):
     groups = [world.group(name) for name in world.nodes]
     return all(
         group.log.condition is Condition.OK
-        and not group.repair.health
+        and not group.maintenance.repair.health
         and group.raft.status().damaged_index == 0
         for group in groups
     )
@@ -157,9 +157,9 @@ def test_a_damaged_replica_is_healed_by_the_others_without_a_restart(world, kind
     assert world.group(victim).quarantined is None
     if not indexed and kind not in HARMLESS:
         assert world.group(victim).log.holes
-        assert "being fetched" in world.group(victim).repair.health
+        assert "being fetched" in world.group(victim).maintenance.repair.health
     scrub(world, victim)
-    world.until(lambda: world.group(victim).repair.scrubber.passes == 1, 30)
+    world.until(lambda: world.group(victim).maintenance.repair.scrubber.passes == 1, 30)
     check(world, COMMANDS)
     assert world.group(victim).log.damage
     repaired = world.group(victim).log.patches.repaired_entries
@@ -212,7 +212,7 @@ def test_what_no_replica_has_any_more_is_never_made_up(world):
         assert len(group.log.holes) == 1, "what another one has was healed"
         assert group.quarantined is None
         assert not group.leading
-        assert "are lost here" in group.repair.health
+        assert "are lost here" in group.maintenance.repair.health
         assert group.raft.role is not Role.LEADER
 
 
@@ -239,8 +239,8 @@ def test_rot_under_a_running_leader_is_found_by_the_scrub_and_healed(world):
     world.until(lambda: group.log.holes, 30)
     world.until(lambda: not group.leading, 5)
     check(world, COMMANDS)
-    assert group.repair.scrubber.passes == 1
-    assert group.repair.scrubber.scrubbed_bytes > 2_000_000
+    assert group.maintenance.repair.scrubber.passes == 1
+    assert group.maintenance.repair.scrubber.scrubbed_bytes > 2_000_000
     assert len(group.log.damage) == 2
 
 
@@ -324,7 +324,7 @@ def test_a_snapshot_that_rots_is_replaced_and_removed_only_then(world):
     path = files(world, victim, "snapshot-")[-1]
     flip(world, victim, path, 300)
     scrub(world, group.nodes[group.replica])
-    world.until(lambda: group.repair.scrubber.passes == 1, 30)
+    world.until(lambda: group.maintenance.repair.scrubber.passes == 1, 30)
     assert group.log.snapshot.index == 0
     assert path in files(world, victim, "snapshot-")
     world.propose(world.led(), b"one more", b"x")
@@ -348,7 +348,7 @@ def test_a_replica_whose_only_snapshot_is_lost_fetches_another(world):
     world.start(late)
     world.until(lambda: 1 in world.nodes[late].host.groups)
     assert world.group(late).log.needs_snapshot
-    assert "snapshot" in world.group(late).repair.health
+    assert "snapshot" in world.group(late).maintenance.repair.health
     check(world, COMMANDS + 3)
     assert world.group(late).machine.restored == 1
 
@@ -396,7 +396,7 @@ def test_rot_in_the_entry_behind_a_hole_does_not_keep_the_hole_open(world):
     place = log._contents.entries.location(hole.last + 1)
     flip(world, victim, f"group-1/segment-{place.segment:08d}.log", place.position + 200)
     check(world, COMMANDS)
-    assert world.group(victim).repair.fetcher.rejected >= 2
+    assert world.group(victim).maintenance.repair.fetcher.rejected >= 2
 
 
 class Forgetful(Toy):
@@ -472,7 +472,9 @@ def test_what_the_others_have_released_is_passed_by_with_a_snapshot(monkeypatch,
         for name in (*others, others[1]):
             take_snapshot(world, name)
         world.until(lambda: all(world.group(name).log.compaction.base.index for name in others))
-        world.group(leader).retention.paused_by["the test"] = None  # A release is an entry too.
+        world.group(leader).maintenance.retention.paused_by["the test"] = (
+            None  # A release is an entry too.
+        )
         world.run(0.3)
         for name in others:
             world.group(name).snapshotter.take_soon()

@@ -186,7 +186,7 @@ def led_by_a_replacement(world, group):
     wait_until_changed(world, victim)
     world.until(lambda: world.digests_agree(group))
     late = world.group(victim, group)
-    world.until(lambda: not late.repair.health, 30)
+    world.until(lambda: not late.maintenance.repair.health, 30)
     leader = world.leader(group)
     world.machines[leader].process.call(world.group(leader, group).transfer, victim)
     world.until(lambda: late.leading)
@@ -243,7 +243,7 @@ def test_damage_is_told_also_while_history_is_fetched(caplog):
         assert "damage" not in caplog.text
         late = world.group(victim, group)
         late.log._damage.note("a bit has rotted")
-        world.until(lambda: not late.repair.health, 30)
+        world.until(lambda: not late.maintenance.repair.health, 30)
         errors = [each.msg for each in caplog.records if each.levelno >= logging.ERROR]
         # A node that the cluster does not know yet may also have said that it cannot begin one.
         (told,) = [error for error in errors if "found" in error]

@@ -81,7 +81,7 @@ def test_who_meets_the_mark_of_an_idle_log_waits_for_no_more_than_its_sync(world
     queue = client.create("q")
     group = world.group(leader, 1)
     log, appended_at = group.log, []
-    group.set_trailer(lambda *_: appended_at.append(world.loop.now))
+    group.proposals.trailer = lambda *_: appended_at.append(world.loop.now)
     for _ in range(20):
         client.publish(queue, [b"x"])
         world.run(0.01)

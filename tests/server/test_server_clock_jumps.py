@@ -117,7 +117,7 @@ def test_a_lasting_jump_takes_effect_after_the_period(names):
         assert leader(world).raft.log_time() - before < CONFIRM * SECOND
         world.run(2)
         assert_ready(world, b"delayed")
-        assert leader(world).log_time_alarm.count == 1
+        assert leader(world).leadership.log_time_alarm.count == 1
 
 
 @pytest.mark.parametrize("reboot", [False, True])
@@ -144,9 +144,9 @@ def ahead(request):
 @pytest.mark.parametrize("ahead", [("n1",), ()], ids=["one", "three"], indirect=True)
 def test_a_log_that_is_ahead_has_working_timers(ahead):
     assert_timers_are_on_time(ahead)
-    alarms = leader(ahead).log_time_alarm.count
+    alarms = leader(ahead).leadership.log_time_alarm.count
     assert_ready(ahead, b"expires")
-    assert leader(ahead).log_time_alarm.count == alarms
+    assert leader(ahead).leadership.log_time_alarm.count == alarms
     restart(ahead, down=5)
     assert_timers_are_on_time(ahead, "restarted")
     ahead.until(lambda: ahead.digests_agree(1))

@@ -72,7 +72,7 @@ def test_a_full_follower_compacts_an_idle_log_with_a_bounded_number_of_ticks():
         group = world.group(leader, 1)
         before = group.applied_index
         for _ in range(3 * IDLE_TICKS_MAX):
-            group.reclaimer.advance_log()
+            group.maintenance.reclaimer.advance_log()
             world.run(0.05)
         assert group.applied_index - before <= IDLE_TICKS_MAX
 

@@ -32,7 +32,7 @@ class Site:
         self.leader = world.leader(self.number)
         self.others = [name for name in world.names if name != self.leader]
         self.group = world.group(self.leader, self.number)
-        self.predictor = self.group.predictor
+        self.predictor = self.group.applier.predictor
         self.publisher = world.connect(self.leader)
         self.worker = world.connect(self.others[0] if forwarded else self.leader)
         self.session = self.worker.open_session(self.number)

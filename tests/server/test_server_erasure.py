@@ -499,7 +499,11 @@ def test_a_follower_that_was_down_erases_its_old_files(world):
 def test_the_snapshot_for_a_replaced_replica_does_not_hold_its_leader_back(world):
     def has_installed_snapshot():
         replica = world.nodes["n3"].host.groups.get(1)
-        return replica is not None and replica.log.fetches > 1 and not replica.repair.health
+        return (
+            replica is not None
+            and replica.log.fetches > 1
+            and not replica.maintenance.repair.health
+        )
 
     send_secret(world)
     world.run(PERIOD)
@@ -543,7 +547,7 @@ def test_a_repair_from_a_peer_that_has_not_erased_is_erased_again(world):
     leader = world.leader(1)
     damaged = next(name for name in NAMES if name != leader)
     for name in set(NAMES) - {damaged}:
-        world.group(name, 1).retention.paused_by["test"] = None
+        world.group(name, 1).maintenance.retention.paused_by["test"] = None
     world.carry_out(ack_secret)
     world.run(PERIOD)
     assert nodes_with(world) == set(NAMES) - {damaged}
@@ -557,7 +561,7 @@ def test_a_repair_from_a_peer_that_has_not_erased_is_erased_again(world):
     world.until(lambda: world.nodes[damaged].erasure.replicas()[0].erased_before is None)
     world.until(lambda: log.kept.repairs)
     for name in NAMES:
-        world.machines[name].process.call(world.group(name, 1).retention.resume, "test")
+        world.machines[name].process.call(world.group(name, 1).maintenance.retention.resume, "test")
     check_erased(world)
     assert nodes_with(world, b"neighbour") == set(NAMES)
 
@@ -587,7 +591,7 @@ def test_erasure_ends_and_keeps_live_messages_after_packing_crashes_and_lost_rep
 
     def is_healthy():
         replicas = [node.host.groups.get(1) for node in world.nodes.values()]
-        if not all(replicas) or any(replica.repair.health for replica in replicas):
+        if not all(replicas) or any(replica.maintenance.repair.health for replica in replicas):
             return False
         voters = tuple(sorted(replica.replica for replica in replicas))
         return all(replica.raft.membership.members() == voters for replica in replicas) and all(

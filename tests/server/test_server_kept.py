@@ -80,7 +80,7 @@ def test_nobody_leads_until_the_only_copy_is_back(world):
     world.run(10)
     for name in "n1", "n2":
         assert not world.group(name, 1).leading
-        assert "no reachable replica has offset 0" in world.group(name, 1).repair.health
+        assert "no reachable replica has offset 0" in world.group(name, 1).maintenance.repair.health
     world.start("n3")
     check_as_leader(world, "n1")
 
@@ -96,7 +96,7 @@ def test_a_restart_does_not_forget_damage(world):
     world.kill(name)
     world.start(name)
     world.run(5)
-    assert "no reachable replica has offset 3" in world.group(name, 1).repair.health
+    assert "no reachable replica has offset 3" in world.group(name, 1).maintenance.repair.health
 
 
 def test_a_single_node_outlasts_a_transient_read_error():

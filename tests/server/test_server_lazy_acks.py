@@ -350,7 +350,7 @@ def test_later_acks_leave_the_process_while_one_is_held(world):
         await asyncio.Future()
 
     world.client_process.spawn(_with_client(world, scenario))
-    world.until(lambda: len(site.group._proposals._lazy) == 3)
+    world.until(lambda: len(site.group.proposals._lazy) == 3)
     world.machines["client"].kill()
     world.run(HOLD)
     assert site.unacked == 0
@@ -369,7 +369,7 @@ def test_an_ack_leaves_before_the_next_handler_although_one_is_held(world):
             await second.ack()
             reader = asyncio.create_task(anext(consumer, None))
             await asyncio.sleep(0.002)
-            assert len(site.group._proposals._lazy) == 2
+            assert len(site.group.proposals._lazy) == 2
         await reader
 
     world.carry_out(scenario)

@@ -239,7 +239,7 @@ def test_a_truncated_replica_is_repaired(world, lost):
             disk.flip_bit(path, position + len(target) - 1)
     world.start(victim)
     replica = world.group(victim, 0)
-    replica.repair.scrubber.begin(world.machines[victim].clock.monotonic())
+    replica.maintenance.repair.scrubber.begin(world.machines[victim].clock.monotonic())
     world.until(lambda: replica.log.condition is Condition.DAMAGED)
     world.until(lambda: replica.log.condition is Condition.OK and world.digests_agree(0), 30)
     assert world.nodes[victim].metadata.group_of(1, 0) == 1
@@ -325,7 +325,7 @@ def test_a_replica_catches_up_in_steps_but_replays_its_own_log_at_once(monkeypat
 
     applied, iterate = [], Group.iterate
     monkeypatch.setattr(Group, "iterate", counted)
-    monkeypatch.setattr("raftq.host.group._APPLY_ENTRIES", 4)
+    monkeypatch.setattr("raftq.host.applier._APPLY_ENTRIES", 4)
     with World(groups=1) as world:
         world.leader(1)
         world.run(2)

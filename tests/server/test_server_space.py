@@ -103,7 +103,7 @@ def test_a_node_that_was_away_gets_the_snapshot_and_what_is_live_before_it(world
         core.log._bytes -= 1 << 30
     world.start(away)
     late = world.group(away, 1)
-    world.until(lambda: world.digests_agree(1) and not late.repair.health, 30)
+    world.until(lambda: world.digests_agree(1) and not late.maintenance.repair.health, 30)
     assert late.log.first_index > packed, "it began again with a snapshot"
     compaction = late.log.compaction
     world.until(lambda: compaction.base.index == min(late.machine.released[0], compaction.bound))

@@ -224,7 +224,7 @@ def test_a_replica_erases_its_kept_files_on_request():
     def erase():
         group = world.group("n1", 1)
         process = world.machines["n1"].process
-        erasure = process.call(group.retention.erase_kept_files, group.raft.log_time())
+        erasure = process.call(group.maintenance.retention.erase_kept_files, group.raft.log_time())
         world.until(lambda: erasure.is_done, 30)
 
     async def settle_first(client):

@@ -114,7 +114,7 @@ def test_handing_out(world, monkeypatch):
     """Messages are ready and a consumer waits: that lasts only if the node forgot to wake it."""
     node = world.nodes[world.chief]
     monkeypatch.setattr(node.receive_handler, "available", lambda *_: None)
-    node.host.groups[world.number].set_trailer(None)
+    node.host.groups[world.number].proposals.trailer = None
     client, session = consumer(world)
     client.ask_receive(session, world.queue, wait_us=60 * SECOND)
     world.run(1)

@@ -75,7 +75,7 @@ class Eraser:
         self.rounds.begin(start, asked_at=asked_at)
         self._steps = self._round(start.cutoff)
         # The usual search for expired messages is too rare for a short period.
-        self._group.retention.expire_soon()
+        self._group.maintenance.retention.expire_soon()
 
     def step(self) -> None:
         if self._is_held_by_move and not self._has_move():  # Rule 3.
@@ -193,7 +193,7 @@ class Eraser:
         needs_entry = needs.entry and not is_snapshotting
         # A snapshot stays pinned for half a minute after its transfer, which may exceed the period.
         needed_bound = max(needs.through, state.truncation_point)
-        is_unpinned = group.transfers.unpin_through(needed_bound)
+        is_unpinned = group.maintenance.transfers.unpin_through(needed_bound)
         return _Waiting(
             blocker=self._log_blocker(needed_bound) if is_unpinned else _CATCHING_UP,
             truncate_through=needs.through if needs.truncation else Index(0),
@@ -226,7 +226,7 @@ class Eraser:
             yield _Waiting(needs_entry_after=applied_index)
 
     def _rewrite_kept_files(self, cutoff: Micros) -> Iterator[_Waiting]:
-        erasure = self._group.retention.erase_kept_files(cutoff, self._obsolete)
+        erasure = self._group.maintenance.retention.erase_kept_files(cutoff, self._obsolete)
         while not erasure.is_done:
             yield _Waiting(blocker=erasure.blocker)
 

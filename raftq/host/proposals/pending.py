@@ -28,6 +28,7 @@ from typing import NamedTuple
 from raftq.errors import RaftqError
 from raftq.host.proposals.acks import APPLIED, Done, EarlyAcks, LogPosition, respond
 from raftq.host.proposals.coalesced import CoalescedProposals, too_late
+from raftq.host.proposals.held import HeldProposals
 from raftq.host.proposals.predicted import Candidate, as_candidate, ignore_reply
 from raftq.ids import NEVER, Index, Micros, Term
 from raftq.limits import (
@@ -113,6 +114,7 @@ class Proposals:
         self.pending_bytes = 0
         self.pending_since = Micros(0)
         self.early = EarlyAcks()
+        self.held = HeldProposals()
         self.trailer: Trailer | None = None
         self.lazy_until = NEVER
         """When the lazy proposals become pending at the latest; NEVER if there are none."""
@@ -377,3 +379,4 @@ class Proposals:
         for batch in (taken_coalesced, coalesced):
             if batch is not None:
                 respond(batch.complete, not_applied, None)
+        self.held.resume()  # They are proposed again, and so refused.

@@ -12,15 +12,17 @@ Rules:
 4. Each prediction is compared with the real replies. After a mismatch the replica predicts no more.
 """
 
+from asyncio import AbstractEventLoop
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from raftq.host.proposals.acks import Done, LogPosition, Response
 from raftq.host.proposals.coalesced import CoalescedProposals
-from raftq.ids import GroupId
+from raftq.host.view import ReplicaView
+from raftq.ids import Index
 from raftq.machine import Meta, Predicting
 from raftq.observability.logs import logger
-from raftq.raft import Command
+from raftq.raft import Command, Entry, Role
 
 _log = logger("raftq.host")
 
@@ -99,29 +101,53 @@ class Prediction(NamedTuple):
 class Predictor:
     """One replica's prediction for its next entry to apply."""
 
-    def __init__(self, group: GroupId, machine: object) -> None:
+    def __init__(
+        self,
+        group: ReplicaView,
+        loop: AbstractEventLoop,
+        candidate_at: Callable[[Index], Candidate | None],
+        on_answer: Callable[[Entry, Sequence[object]], None] | None,
+    ) -> None:
         self._group = group
-        self._machine = machine if isinstance(machine, Predicting) else None
+        self._loop = loop
+        self._candidate_at = candidate_at
+        self._on_answer = on_answer
+        self._machine = group.machine if isinstance(group.machine, Predicting) else None
         self.prediction: Prediction | None = None
         self.answered = 0
         """The entries whose responses were sent early."""
         self.mismatches = 0
 
-    def predict(self, candidate: Candidate) -> None:
-        """Every entry before the candidate must be applied."""
-        if self._machine is None or self.mismatches:
-            return
+    def predict_soon(self, index: Index) -> None:
+        """If the entry is the next to apply, predict it once this pass has sent what is waiting."""
+        if index == self._group.applied_index + 1 and (found := self._candidate_at(index)):
+            self._loop.call_soon(self._predict, found)
+
+    def _predict(self, candidate: Candidate) -> None:
         position = candidate.position
+        index = position.index
+        is_waiting = (
+            self._candidate_at(index) is candidate and index > self._group.raft.commit_index
+        )
+        is_next = index == self._group.applied_index + 1  # Rule 1.
+        if not is_waiting or not is_next or self._machine is None or self.mismatches:
+            return
         meta = Meta(position.index, position.term, position.log_time, 0)
         try:
             replies = self._machine.predict(meta, candidate.commands)
             if replies is not None and (responses := candidate.prepare(replies)):
                 self.prediction = Prediction(position, replies, responses)
         except Exception:  # Nothing has changed, so the entry is answered after it is applied.
-            _log.exception("prediction failed", group=self._group)
+            _log.exception("prediction failed", group=self._group.group)
 
-    def answer(self, prediction: Prediction) -> None:
-        """Write the responses. Their entry is committed, and must be applied next."""
+    def answer(self, entry: Entry) -> Prediction | None:
+        """Write the responses to a committed entry, which must be applied next; None if it has none."""
+        prediction, self.prediction = self.prediction, None
+        assert prediction is not None
+        if prediction.position.chain != entry.chain or self._group.raft.role is not Role.LEADER:
+            return None  # Rule 2.
+        if self._on_answer is not None:
+            self._on_answer(entry, prediction.replies)
         self.answered += 1
         try:
             for response in prediction.responses:
@@ -130,6 +156,7 @@ class Predictor:
                 response.flush()
         except Exception:  # As in `respond`: a proposer's bug must not stop the group.
             _log.exception("proposal callback failed")
+        return prediction
 
     def check(self, prediction: Prediction, replies: Sequence[object]) -> None:
         """Compare a prediction that was answered with the replies that applying gave."""
@@ -138,7 +165,7 @@ class Predictor:
                 self.mismatches += 1
                 _log.error(
                     "an early response was wrong; this replica sends no more until it restarts",
-                    group=self._group,
+                    group=self._group.group,
                     index=prediction.position.index,
                     sent=repr(predicted),
                     applied=repr(reply),

@@ -163,7 +163,7 @@ class ScalingOperations:
         if name != own:
             if not call.context.host.links.link(name).is_up:
                 raise InvalidArgument(f"node {name!r} is down and cannot lead group {number}")
-            if not group.leadership_transfer.has_transferee_on(name):
+            if not group.leadership.transfer.has_transferee_on(name):
                 raise Busy(f"node {name!r} has not caught up in group {number}", retry_after=0.2)
             if not fields.get("dry_run"):
                 group.transfer(name)

@@ -363,8 +363,8 @@ def group_status(group: Group, agreed_level: int) -> ops.GroupStatus:
         "majorities": [
             list(each) for each in (status.membership.voters, status.membership.outgoing) if each
         ],
-        "log_time_alarms": group.log_time_alarm.count,
-        "health": group.repair.health,
+        "log_time_alarms": group.leadership.log_time_alarm.count,
+        "health": group.maintenance.repair.health,
         "holes": [list(hole) for hole in group.log.holes],
         "repaired": [list(part) for part in group.log.patches.in_use()],
         "damage": list(group.log.damage),

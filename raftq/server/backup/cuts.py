@@ -82,8 +82,8 @@ class _Cut:
         self.captured: dict[tuple[int, int], _Captured] = {}
         self.states = machine_of(group).captures()
         self._is_resumed = False
-        group.held.begin(self, _PASSING)
-        group.retention.paused_by[self] = None
+        group.proposals.held.begin(self, _PASSING)
+        group.maintenance.retention.paused_by[self] = None
         self._timer = asyncio.get_running_loop().call_later(hold_micros / SECOND, self.end)
 
     def check(self) -> None:
@@ -91,8 +91,8 @@ class _Cut:
         group = self.group
         if not group.leading or group.raft.term != self._term:
             raise SessionExpired(f"group {group.group} has changed its leader")
-        is_held = self._is_resumed or self in group.held.owners
-        if not is_held or self not in group.retention.paused_by:
+        is_held = self._is_resumed or self in group.proposals.held.owners
+        if not is_held or self not in group.maintenance.retention.paused_by:
             raise SessionExpired(f"group {group.group} has ended its hold, which took too long")
 
     def resume(self) -> None:
@@ -100,15 +100,15 @@ class _Cut:
         self._timer.cancel()
         seconds = ops.BACKUP_LEASE_MICROS / SECOND
         self._timer = asyncio.get_running_loop().call_later(seconds, self.end)
-        self.group.held.end(self)
+        self.group.proposals.held.end(self)
 
     def end(self) -> None:
         self._timer.cancel()
         self.captured.clear()
         self._cuts.pop(self.number, None)
-        self.group.retention.resume(self)
+        self.group.maintenance.retention.resume(self)
         self.group.wake_for_maintenance()
-        self.group.held.end(self)
+        self.group.proposals.held.end(self)
 
 
 class BackupCuts:

@@ -51,7 +51,7 @@ async def split_before_listing(group: Group, lease: LogLease | None, calls: Call
         split = await _begin(group, calls)
         begun[group.group] = split
     reason = "it is still rewriting its kept files"
-    if group.retention.paused_by:
+    if group.maintenance.retention.paused_by:
         reason = "it cannot rewrite its kept files while a backup or a standby reads them"
     await _wait(group, lambda: split.has_ended, reason)
     if split.blocker:
@@ -65,9 +65,11 @@ async def _begin(group: Group, calls: Calls) -> KeptSplit:
     except RaftqError as error:
         raise _busy(group, f"its leader cannot be asked ({error})") from error
     await _wait(group, lambda: group.applied_index >= extent["last"], "it lags behind its leader")
-    if group.retention.paused_by and await _is_all_split(group, extent["until"]):  # Rule 4.
+    if group.maintenance.retention.paused_by and await _is_all_split(
+        group, extent["until"]
+    ):  # Rule 4.
         return KeptSplit(has_ended=True)
-    return group.retention.split_kept_batches(extent["until"])
+    return group.maintenance.retention.split_kept_batches(extent["until"])
 
 
 async def _is_all_split(group: Group, cutoff: Micros) -> bool:

@@ -77,7 +77,7 @@ class DiskPressure:
         }
         for group in host.groups.values():
             if not full.isdisjoint(group.nodes.values()):
-                group.reclaimer.advance_log()
+                group.maintenance.reclaimer.advance_log()
 
     @serves(ops.HAS_ROOM)
     async def _report_room(self, _call: ServerCall, _fields: ops.Empty) -> ops.Room:
@@ -99,5 +99,5 @@ class DiskPressure:
         )
         if isinstance(reply, WireError) or not reply["room"] or not is_wanted:
             return
-        if group.leadership_transfer.begin(reachable=[node]):
+        if group.leadership.transfer.begin(reachable=[node]):
             _log.warning("disk full, transferring leadership", group=group.group, to=node)

@@ -113,7 +113,7 @@ class LeaderBalancer:
         return [
             (name, group)
             for _, name in sorted(known)
-            for group in [each for each in led if each.leadership_transfer.has_transferee_on(name)][
+            for group in [each for each in led if each.leadership.transfer.has_transferee_on(name)][
                 :1
             ]
         ]
@@ -128,7 +128,7 @@ class LeaderBalancer:
             reply = (await self._calls.responding([name], offer)).get(name)
             if reply is None or not reply["takes"]:
                 continue
-            if self._is_calm() and group.leadership_transfer.has_transferee_on(name):
+            if self._is_calm() and group.leadership.transfer.has_transferee_on(name):
                 _log.info("transferring leadership to balance leaders", group=group.group, to=name)
                 self._reset_calm()
                 group.transfer(name)

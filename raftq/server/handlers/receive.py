@@ -172,14 +172,14 @@ class ReceiveHandler:
             self.dispatcher.deliver(group, request, receive)
         elif not _is_blocked(machine, receive):
             request.answer(FrameKind.DELIVERED, *NOTHING)
-        elif group.is_entry_pending:
+        elif group.proposals.is_pending:
             self.dispatcher.deliver(group, request, receive)
         else:
             self._context.loop.call_soon(self._receive_blocked, group, request, receive)
 
     def _receive_blocked(self, group: Group, request: Request, receive: requests.Receive) -> None:
         """The ack that unblocks a key often follows the receive in one write: share its entry."""
-        if group.is_entry_pending and not request.is_cancelled:
+        if group.proposals.is_pending and not request.is_cancelled:
             self.dispatcher.deliver(group, request, receive)
         else:
             request.answer(FrameKind.DELIVERED, *NOTHING)
@@ -230,7 +230,7 @@ class ReceiveHandler:
 
     def _led(self, group: Group) -> None:
         if isinstance(group.machine, QueueMachine):
-            group.set_trailer(partial(self.dispatcher.trailer, group))
+            group.proposals.trailer = partial(self.dispatcher.trailer, group)
 
     def _queues_changed(self) -> None:
         """End the receives of queues that were deleted or moved, and the watches of those that have grown."""

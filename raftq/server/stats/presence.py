@@ -190,7 +190,9 @@ class NodeStats:
             settled=rounded(sum(each.settled for each in rates.values())),
         )
         busiest = sorted(rates.items(), key=lambda item: max(item[1]), reverse=True)
-        troubles = {each.group: each.repair.health for each in context.host.groups.values()}
+        troubles = {
+            each.group: each.maintenance.repair.health for each in context.host.groups.values()
+        }
         return {
             LOAD: list(load),
             **self._own_slowness(),

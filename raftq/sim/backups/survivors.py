@@ -31,7 +31,7 @@ def _has_everything(cluster: SimCluster, node: str) -> bool:
         return False
     return all(
         each.raft.may_vote
-        and not each.repair.health
+        and not each.maintenance.repair.health
         and each.applied_index == monitor.applied_index.get(group)
         and each.applied_index == each.raft.last_index == each.log.last_index
         and not each.log.pending  # A stalled disk lacks entries that the node has already applied.

@@ -106,7 +106,9 @@ class ErasureCheck:
         """Whether a backup or a standby is reading some group, which the promise excuses."""
         servers = self._cluster.servers.values()
         return any(
-            replica.retention.paused_by for node in servers for replica in node.host.groups.values()
+            replica.maintenance.retention.paused_by
+            for node in servers
+            for replica in node.host.groups.values()
         )
 
     def dead_by(self, time: int) -> list[Trail]:

@@ -45,7 +45,7 @@ class Health:
         cluster, now = self._cluster, self._cluster.loop.time()
         nodes = cluster.serving() if cluster.is_copied else ()
         replicas = (each for node in nodes for each in cluster.servers[node].host.groups.values())
-        if not any(each.leading and each.held.owners for each in replicas):
+        if not any(each.leading and each.proposals.held.owners for each in replicas):
             self._unheld_at = now
         return now - self._unheld_at > HOLD_SECONDS
 
@@ -90,7 +90,7 @@ class Health:
             and not cluster.has_failing_syncs(node)
             and not cluster.has_full_disk(node)
             and all(
-                each.raft.may_vote and not each.repair.health
+                each.raft.may_vote and not each.maintenance.repair.health
                 for each in server.host.groups.values()
             )
         )

@@ -87,7 +87,7 @@ class Monitor:
         replicas = self._replicas.setdefault(group.group, {})
         if (before := replicas.get(group.replica, group)) is not group:
             # A sync lets acknowledgements through without a Ready, so the last one may be unreported.
-            self.durability.synced(_replica_name(before), group.group, before.persisted)
+            self.durability.synced(_replica_name(before), group.group, before.outbox.persisted)
         replicas[group.replica] = group
         self.log_time.started(group.nodes[group.replica])
         self.agreement.restored(node, group.group, group.applied_index)
@@ -114,7 +114,7 @@ class Monitor:
     def answering(self, group: Group, entry: Entry, predicted: Sequence[object]) -> None:
         with self.recording():
             node = _replica_name(group)
-            self.durability.synced(node, group.group, group.persisted)
+            self.durability.synced(node, group.group, group.outbox.persisted)
             self._counted_itself(node, group)
             self._committed(node, group, entry.index)
             self.early_responses.sent(node, group.group, entry.index, predicted)
@@ -218,7 +218,9 @@ class Monitor:
     def _committed(self, node: str, group: Group, index: Index) -> None:
         raft, number = group.raft, group.group
         promised = {
-            replica: self.durability.promised(_replica_name(other), number, synced=other.persisted)
+            replica: self.durability.promised(
+                _replica_name(other), number, synced=other.outbox.persisted
+            )
             for replica, other in self._replicas[number].items()
         }
         # The entry committed under the current configuration or the one before it.
@@ -227,7 +229,7 @@ class Monitor:
 
     def _promised(self, node: str, group: Group, ready: Ready) -> None:
         """Check outgoing acknowledgements and votes against the write that each one waits for."""
-        durability, number, now = self.durability, group.group, group.persisted
+        durability, number, now = self.durability, group.group, group.outbox.persisted
         durability.synced(node, number, now)
         later = max(now, ready.after_seq)
         for after, messages in ((now, ready.send_now), (later, ready.send_after)):
@@ -247,7 +249,9 @@ class Monitor:
     def _counted_itself(self, node: str, group: Group) -> None:
         counted = group.raft.matches.get(group.replica)
         if counted is not None:
-            self.durability.acknowledged(node, group.group, Index(counted), after=group.persisted)
+            self.durability.acknowledged(
+                node, group.group, Index(counted), after=group.outbox.persisted
+            )
 
     def _elected(self, node: str, group: Group) -> None:
         raft = group.raft

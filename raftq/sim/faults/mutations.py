@@ -30,7 +30,7 @@ from raftq.host.delays.monitor import DelayMonitor
 from raftq.host.erasure.eraser import Eraser
 from raftq.host.group import Group
 from raftq.host.leader import transfer
-from raftq.host.proposals.predicted import Candidate
+from raftq.host.proposals.predicted import Candidate, Predictor
 from raftq.host.quiet import QuietGroups
 from raftq.host.repair.coordinator import RepairCoordinator
 from raftq.host.snapshots import passing
@@ -255,11 +255,11 @@ def _ignore_requeued(original: Function, queue: FifoQueue, start: int, count: in
     return found
 
 
-def _answer_at_once(original: Function, group: Group, candidate: Candidate) -> None:
-    original(group, candidate)
-    if group.predictor.prediction is not None:
+def _answer_at_once(original: Function, predictor: Predictor, candidate: Candidate) -> None:
+    original(predictor, candidate)
+    if predictor.prediction is not None:
         index = candidate.position.index
-        group._answer_early(group.raft.log.entries(index, Index(index + 1), 1)[0])
+        predictor.answer(predictor._group.raft.log.entries(index, Index(index + 1), 1)[0])
 
 
 async def _denies(*_args: object) -> bool:
@@ -449,7 +449,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A delivery is predicted from the new messages, although requeued ones come first.
     "prediction_skips_requeued": [Wrap(FifoQueue, "new_range_after", _ignore_requeued)],
     # A predicted response is sent as soon as it is prepared.
-    "answered_before_commit": [Wrap(Group, "_predict", _answer_at_once)],
+    "answered_before_commit": [Wrap(Predictor, "_predict", _answer_at_once)],
     # A client drops a node after half a second of silence, whatever it has measured.
     "fixed_silence_limit": [Wrap(Patience, "silence_allowed", _returns(0.0))],
     # And a node is silent while an upload arrives.

@@ -1,0 +1,83 @@
+"""What a replica keeps, and must do, while it leads."""
+
+from collections.abc import Callable
+
+from raftq.env import Clock
+from raftq.errors import RaftqError
+from raftq.host.alarms import LogTimeAlarm
+from raftq.host.leader.lead import LeadRecorder
+from raftq.host.leader.ticks import Ticks
+from raftq.host.leader.transfer import LeadershipTransfer
+from raftq.host.proposals.acks import Propose
+from raftq.host.proposals.reads import Reads
+from raftq.host.proposals.window import Appended, CommitWindow
+from raftq.host.view import ReplicaView
+from raftq.ids import (
+    Index,
+    Micros,
+)
+from raftq.machine import Admission
+from raftq.observability.histogram import Histogram
+
+
+class Leadership:
+    """One replica's state as a leader. It lasts over all its terms, because metrics count on."""
+
+    def __init__(
+        self,
+        group: ReplicaView,
+        clock: Clock,
+        propose: Propose,
+        transfer: LeadershipTransfer,
+        window: CommitWindow,
+    ) -> None:
+        self._group = group
+        self._clock = clock
+        self.admission: Admission | None = None
+        """Validates proposals against the entries that are not applied yet; None unless it leads."""
+        self.reads = Reads()
+        self.ticks = Ticks(group, propose)
+        self.transfer = transfer
+        self.transferee: str | None = None
+        """The node that is to take over once the lazy proposals are appended."""
+        self._lead = LeadRecorder(group, propose)
+        self.log_time_alarm = LogTimeAlarm(group.group)
+        self.unapplied: dict[Index, Appended] = {}
+        """The entries of proposals that it has appended, whose commits are being timed."""
+        self._window = window
+        self.commit_durations = Histogram()
+
+    def begin(self) -> None:
+        """Start a term. An earlier admission would count entries that other leaders have replaced."""
+        self.admission = self._group.machine.admission()
+        self.ticks.begin()
+        self._lead.check()
+        self.log_time_alarm.leadership_begins()
+
+    def end(self) -> None:
+        self.admission = None
+
+    def check(self, now: Micros) -> None:
+        """Look at the disk, the clock and the timers. Call it at least once per heartbeat."""
+        self.transfer.check_disk(now)
+        self._lead.check()
+        self.ticks.check(now)
+
+    def check_log_time(self, log_time: Micros, now: Micros) -> None:
+        """Compare a new entry's log time with the clocks."""
+        wall = self._lead.log_time_of(self._group.raft.wall)
+        self.log_time_alarm.entry(log_time, now=now, wall=wall)
+
+    def committed(self, index: Index) -> None:
+        """One of the `unapplied` entries was applied. Its time sizes the window and stretches timeouts."""
+        appended = self.unapplied.pop(index)
+        took = self._clock.monotonic() - appended.at
+        self._window.committed(appended, took)
+        self.commit_durations.observe(took)
+        delays = self._group.delays
+        delays.record(delays.commits, took)
+
+    def abandon(self, refusal: Callable[[], RaftqError]) -> None:
+        """Fail the reads and stop timing entries, since another leader may fill their indexes."""
+        self.unapplied.clear()
+        self.reads.fail(refusal)

@@ -1,0 +1,61 @@
+"""A replica's work besides consensus: repair, log truncation and snapshot transfers.
+
+Most iterations skip it. It runs at its own deadlines, after `Group.wake_for_maintenance`, in every
+iteration during a repair, and in the first iteration after each second. A quiet replica iterates about
+once a second, so it may then wait for two.
+"""
+
+from raftq.host.alarms import DiskAlarm
+from raftq.host.repair.coordinator import RepairCoordinator
+from raftq.host.snapshots.loader import SnapshotLoader
+from raftq.host.snapshots.reclaim import SpaceReclaimer
+from raftq.host.snapshots.retention import Retention
+from raftq.host.snapshots.transfers import SnapshotTransfers
+from raftq.host.view import ReplicaView
+from raftq.ids import (
+    Micros,
+)
+from raftq.limits import (
+    SECOND,
+)
+
+
+class Maintenance:
+    """Holds the components that do this work, and decides when they run."""
+
+    def __init__(
+        self,
+        group: ReplicaView,
+        repair: RepairCoordinator,
+        retention: Retention,
+        reclaimer: SpaceReclaimer,
+        transfers: SnapshotTransfers,
+        loader: SnapshotLoader,
+    ) -> None:
+        self.repair = repair
+        self.retention = retention
+        self.reclaimer = reclaimer
+        self.transfers = transfers
+        self._loader = loader
+        self._log = group.log
+        self._disk_alarm = DiskAlarm(group.group, group.nodes.get(group.replica))
+        self.run_at = Micros(0)
+        """Maintenance runs in the first iteration from this time on."""
+        self.deadline = Micros(0)
+        """When an iteration must be scheduled for it."""
+
+    def at_latest(self, timestamp: Micros) -> None:
+        """Run maintenance no later than `timestamp`."""
+        self.deadline = min(self.deadline, timestamp)
+        self.run_at = min(self.run_at, timestamp)
+
+    def tick(self, now: Micros) -> None:
+        """Must run before the iteration takes a Ready from the core."""
+        repair, retention, transfers = self.repair, self.retention, self.transfers
+        repair.tick(now)
+        retention.tick(now)
+        transfers.tick(now)
+        self._disk_alarm.check(is_full=self._log.is_full, now=now)
+        self.deadline = min(repair.deadline, retention.deadline, transfers.deadline)
+        self.run_at = Micros(0 if repair.is_active else min(self.deadline, now + SECOND))
+        self._loader.tick()
