@@ -85,7 +85,7 @@ def due_times(
     partition: PartitionState, start: int, end: int, now: int
 ) -> Iterator[tuple[int, int, int]]:
     """Split a range of offsets by when they are ready: the start, stop and time of each piece."""
-    for due, low, high in partition.scheduled.overlapping(start, end):
+    for due, low, high in partition.timers.scheduled.overlapping(start, end):
         if start < low:
             yield start, low, now
             start = low

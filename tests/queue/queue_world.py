@@ -300,13 +300,15 @@ def check_standings(machine, stats):
 def check_retention(partition):
     """Bytes add up, outcomes are known of every message, and what is gone is not there."""
     finished = RangeSet()
-    for part in partition._finished_elsewhere(
+    for part in partition.backlog.finished_elsewhere(
         None, partition.line.needed_from, partition.next_offset
     ):
         finished.add(*part)
     counted = list(finished.missing(partition.line.needed_from, partition.next_offset))
-    assert partition.message_bytes == sum(partition.sizes.between(*part) for part in counted)
-    assert partition.messages == sum(stop - start for start, stop in counted)
+    assert partition.backlog.message_bytes == sum(
+        partition.sizes.between(*part) for part in counted
+    )
+    assert partition.backlog.messages == sum(stop - start for start, stop in counted)
     removed = partition.line.removed.covered(partition.line.keep_from, partition.next_offset)
     assert partition.line.removed_bytes == sum(partition.sizes.between(*part) for part in removed)
     for subscription in partition.subscriptions.values():

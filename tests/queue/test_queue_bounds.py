@@ -79,7 +79,7 @@ def test_one_dead_letter_does_not_keep_the_lifetimes_of_all_behind_it():
     for _ in range(2_500):
         world.publish(1)
         client.ack(client.take(1))
-    assert len(list(world.machine._state.partitions[QUEUE, 0].lifetimes)) <= 1_024
+    assert len(list(world.machine._state.partitions[QUEUE, 0].timers.lifetimes)) <= 1_024
     assert copy_of(world.machine).digest() == world.machine.digest()
 
 

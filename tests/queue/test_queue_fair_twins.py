@@ -108,7 +108,7 @@ def check_lists(partition, subscription):
         for o in offsets_of(subscription.finished.missing(subscription.start, end))
         if o not in busy
     ]
-    scheduled = set(offsets_of(partition.scheduled.waiting))
+    scheduled = set(offsets_of(partition.timers.scheduled.waiting))
     assert offsets_of(queue.ready.ranges(0)) == [o for o in waiting if o not in scheduled]
     is_ordered, retries = partition.config.ordering == "key", Counter(map(queue._key_of, retrying))
     listed = {key: [] for key in in_flight + retries}

@@ -12,7 +12,7 @@ from raftq.queue import commands
 from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.effects import Available
 from raftq.queue.machine import QueueMachine
-from raftq.queue.state import partition as partition_module
+from raftq.queue.state import backlog
 
 EVERY_SUBSCRIPTION_IS_FEW = 10**9
 
@@ -42,9 +42,9 @@ def assert_replay_is_equal(log, monkeypatch):
     """One machine always visits every subscription, and the other never does, and restarts."""
     plain, quick = QueueMachine(), QueueMachine()
     for number, line in enumerate(log):
-        monkeypatch.setattr(partition_module, "_FEW_SUBSCRIPTIONS", EVERY_SUBSCRIPTION_IS_FEW)
+        monkeypatch.setattr(backlog, "_FEW_SUBSCRIPTIONS", EVERY_SUBSCRIPTION_IS_FEW)
         expected = replay(plain, *line)
-        monkeypatch.setattr(partition_module, "_FEW_SUBSCRIPTIONS", 0)
+        monkeypatch.setattr(backlog, "_FEW_SUBSCRIPTIONS", 0)
         assert repr(replay(quick, *line)) == repr(expected)
         assert quick.digest() == plain.digest()
         if number % 200 == 199:

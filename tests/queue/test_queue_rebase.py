@@ -22,13 +22,21 @@ GUEST = (1 << 63) - 1
 
 FIELDS = {
     "Partition": (
-        "arrivals dedup evicted lifetimes producers scheduled subscriptions traits",
+        "dedup evicted producers subscriptions timers traits",
         (
-            "available config cursors digest epoch floor holds is_plain journal log_start message_bytes "
-            "messages missing_target needed_from number origins queue released retention_us sealed "
-            "lost passed audit_from is_folded folded is_folding fold_from refold_from "
-            "sizes unevictable version versions void arrival laggards last_move lease_keys is_fair limits is_untouched saved "
-            "removed removed_bytes examined_to deleted_in_use is_opted_in strongest_codec"
+            "arrival available backlog config cursors digest epoch examined_to folding holds is_fair "
+            "is_opted_in is_plain is_untouched journal last_move lease_keys limits line missing_target "
+            "number origins queue saved sealed sizes strongest_codec version versions"
+        ),
+    ),
+    "Timers": ("arrivals lifetimes scheduled", "retention_us"),
+    "Backlog": ("", "_laggards _sizes _subscriptions message_bytes messages unevictable"),
+    "FoldProgress": ("", "fold_from is_folding refold_from"),
+    "OffsetLine": (
+        "",
+        (
+            "_sizes audit_from deleted_in_use floor folded is_folded log_start lost needed_from passed "
+            "released removed removed_bytes void"
         ),
     ),
     "Subscription": (

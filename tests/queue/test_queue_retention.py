@@ -415,7 +415,7 @@ def test_memory_of_a_long_log_is_bounded_and_its_bytes_add_up(limits):
         client.ack(delivery, *[(start, start + 2) for start in range(base, base + 1_300, 5)])
         left = [at for at in range(base, base + 1_500) if at - base >= 1_300 or at % 5 > 1]
         if limits:
-            assert partition.message_bytes == sum(exact[at] for at in left)
+            assert partition.backlog.message_bytes == sum(exact[at] for at in left)
         client.ack(delivery)
     batches(machine, 2 * THINNED_MARKS + 5, random=random)
     check_retention(partition)
@@ -441,7 +441,7 @@ def test_many_ranges_are_released_in_a_moment():
         machine._state.partitions[QUEUE, 0].discard(subscription, start, start + 1, "odd")
     subscription.ready_queue.first = 40_000
     for start in range(1, 40_000, 2):
-        machine._state.partitions[QUEUE, 0].finish(subscription, start, start + 1)
+        machine._state.partitions[QUEUE, 0].backlog.finish(subscription, start, start + 1)
         subscription.settled += 1
     machine._state.partitions[QUEUE, 0].trim()
     header = machine.release_command(2, CHAIN, (Bound(QUEUE, partition=0, offset=39_999),))

@@ -9,6 +9,7 @@ from raftq.queue.commands.activate import encode_activate_level
 from raftq.queue.commands.move import BEGIN, FOLLOW, STAGE, Move, encode_move
 from raftq.queue.config import QueueConfig
 from raftq.queue.snapshots.encoding import DERIVED
+from raftq.queue.state.partition import FoldProgress
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +45,8 @@ def owners(state):
     yield from state.sessions.values()
     yield from state.transits.values()
     for partition in state.partitions.values():
-        yield from (partition, partition.line, partition.origins, partition.evicted)
+        yield from (partition.line, partition.backlog, partition.timers)
+        yield from (partition, partition.origins, partition.evicted)
         yield from partition.producers.values()
         yield from partition.subscriptions.values()
 
@@ -54,6 +56,7 @@ def test_every_number_and_text_is_restored(machine):
     original = copy_of(machine)
     for partition in original._state.partitions.values():
         partition.unshare()
+        partition.folding = FoldProgress(is_folding=True, fold_from=2, refold_from=1)
     changed = []
     for owner in owners(original._state):
         for name in set(owner.__slots__) - DERIVED[type(owner)]:
@@ -64,5 +67,5 @@ def test_every_number_and_text_is_restored(machine):
     assert {"owner", "retention_us", "sealed"} <= set(changed)
     for ours, theirs in zip(owners(original._state), owners(copy_of(original)._state), strict=True):
         for name in set(ours.__slots__) - DERIVED[type(ours)]:
-            if isinstance(getattr(ours, name), int | str | bytes):
+            if isinstance(getattr(ours, name), int | str | bytes | FoldProgress):
                 assert getattr(ours, name) == getattr(theirs, name), name

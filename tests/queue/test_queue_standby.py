@@ -136,7 +136,7 @@ def test_a_delta_is_small_and_expands_to_its_data(seed):
 def test_a_new_run_does_not_need_what_an_uncommitted_state_had_settled():
     group, primary = Group(STANDBY), Group(PRIMARY).machine
     (partition,) = primary.partitions_of(PRIMARY)
-    partition.publish([5], [50])
+    partition.backlog.publish([5], [50])
     subscription = partition.subscriptions["default"]
     partition.discard(subscription, 1, 4, "purged")
     (captures := primary.captures()).add(partition, 1)
@@ -160,7 +160,7 @@ def test_what_was_imported_before_passing_is_needed_only_once_a_state_says_so():
     assert group.machine.first_needed(STANDBY, 0, 0, 9) is None
     assert not group.machine.settled(STANDBY, 0, 0, 5)
     (partition,) = primary.partitions_of(PRIMARY)
-    partition.publish([5], [50])
+    partition.backlog.publish([5], [50])
     (captures := primary.captures()).add(partition, 1)
     group.save(1, 1, 0, b"".join(captures.stream(partition)))
     assert group.machine.first_needed(STANDBY, 0, 0, 9) == 0

@@ -42,6 +42,6 @@ def oldest_offset(partition: Partition, subscription: Subscription) -> int | Non
         return None
     unfinished = subscription.finished.missing(subscription.start, partition.next_offset)
     for start, stop in islice(unfinished, _RANGES_SEARCHED):
-        for offset, _ in partition.scheduled.waiting.missing(start, stop):
+        for offset, _ in partition.timers.scheduled.waiting.missing(start, stop):
             return offset
     return subscription.ready_queue.oldest()

@@ -34,7 +34,7 @@ def cancel(state: State, _: Meta, command: Cancel) -> Result[Purged]:
         return Applied(no_partition(command.queue, command.partition))
     state.touch(partition)
     for part in command.ranges:
-        for start, stop in list(partition.scheduled.waiting.covered(*part)):
+        for start, stop in list(partition.timers.scheduled.waiting.covered(*part)):
             _discard(state, partition, start, stop)
     if command.ready:
         for start, stop in waiting_everywhere(partition, union(command.ranges)):

@@ -87,10 +87,10 @@ def _wake_scheduled(state: State, meta: Meta, due: Deadline, most: int) -> tuple
     """Wake the partition's ranges that are due before any other deadline."""
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)
-    ranges = [partition.scheduled.pop()]
+    ranges = [partition.timers.scheduled.pop()]
     other = state.deadlines.first()
     until = meta.log_time if other is None else min(meta.log_time, other - 1)
-    ranges += partition.scheduled.pop_until(until, most - 1)
+    ranges += partition.timers.scheduled.pop_until(until, most - 1)
     return len(ranges), make_ready(state, partition, ranges)
 
 
@@ -99,13 +99,13 @@ def _end_lifetimes(state: State, meta: Meta, due: Deadline, most: int) -> tuple[
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)
     ended, work = RangeSet(), 0
-    while (first := partition.next_expiry()) and first[0] <= meta.log_time and work < most:
+    while (first := partition.timers.next_expiry()) and first[0] <= meta.log_time and work < most:
         start, stop = first[2].pop()
         note_ended(ended, start, stop)
         # With per-key ordering, each message is looked up in its key's FIFO.
         work += 1 if partition.traits.keys is None else stop - start
     _, effects = end_messages(state, meta, partition, ended)
-    for schedule in partition.lifetimes, partition.arrivals:
+    for schedule in partition.timers.lifetimes, partition.timers.arrivals:
         schedule.forget(partition.is_gone)
     state.watch_schedules(partition)
     return work, [*effects, *partition.freed]

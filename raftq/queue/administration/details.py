@@ -76,7 +76,7 @@ def _page_stop(
     stop = partition.next_offset
     if tried in {None, READY}:
         spans = _VISITED_SPANS if tried else PAGE_ROWS
-        stop = subscription.reach(start, stop, partition.scheduled.waiting, spans)
+        stop = subscription.reach(start, stop, partition.timers.scheduled.waiting, spans)
     if tried in {None, DEAD}:
         stop = subscription.dead.reach(start, stop, PAGE_ROWS)
     if tried == DELAYED:

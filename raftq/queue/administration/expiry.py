@@ -29,7 +29,7 @@ def end_lifetimes(
     state.touch(partition)
     ended, work = _pop_step(partition, meta.log_time, most)
     pieces, effects = end_messages(state, meta, partition, ended)
-    for schedule in partition.lifetimes, partition.arrivals:
+    for schedule in partition.timers.lifetimes, partition.timers.arrivals:
         schedule.forget_some(partition.is_gone, most // _EXPIRY_WORK + 1)
     state.watch_schedules(partition)
     return work + pieces, [*effects, *partition.freed]
@@ -66,7 +66,7 @@ def _pop_step(partition: Partition, now: int, most: int) -> tuple[RangeSet, int]
     ended, entries = RangeSet(), 0
     each = _EXPIRY_WORK * len(partition.subscriptions)
     left = max(most // each, 1)
-    while left > 0 and (first := partition.next_expiry()) and first[0] <= now:
+    while left > 0 and (first := partition.timers.next_expiry()) and first[0] <= now:
         entry = first[2].first()
         assert entry is not None, "the next expiry heads its schedule"
         _, start, stop = entry
@@ -83,7 +83,7 @@ def _pop_step(partition: Partition, now: int, most: int) -> tuple[RangeSet, int]
 def _reach(partition: Partition, start: int, stop: int, most: int) -> int:
     """The end of a range from `start` in which no subscription has many more than `most` spans or leases."""
     for subscription in partition.subscriptions.values():
-        stop = subscription.reach(start, stop, partition.scheduled.waiting, most)
+        stop = subscription.reach(start, stop, partition.timers.scheduled.waiting, most)
         leases = subscription.in_flight.leases_in(start, stop) if partition.config.is_sqs else ()
         stop, _ = next(islice(leases, most, None), (stop, 0))
     return max(stop, start + 1)

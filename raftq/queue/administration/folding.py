@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Final
 
 from raftq.queue.state.group import State, is_unsorted
-from raftq.queue.state.partition import Partition
+from raftq.queue.state.partition import FoldProgress, Partition
 from raftq.queue.structures.ranges import union
 
 UNFOLDED_UNTIL: Final = "raftq-unfolded-until"
@@ -30,14 +30,14 @@ be frequent enough to raise the p99 of its senders."""
 def begin(state: State, partition: Partition, now: int, refold_from: int) -> None:
     if partition.line.needed_from < _limit(partition, now):
         state.touch(partition)
-        partition.is_folding, partition.refold_from = True, refold_from
+        partition.folding = partition.folding._replace(is_folding=True, refold_from=refold_from)
         state.watch_folding(partition)
 
 
 def search(partition: Partition, start: int, now: int, most: int) -> tuple[int | None, int]:
     """Read about `most` records. Returns the first offset to fold, and where to go on (0 at the end)."""
     start, limit = partition.line.skip_unneeded(start), _limit(partition, now)
-    if partition.is_folding or start >= limit:
+    if partition.folding.is_folding or start >= limit:
         return None, 0
     stop = _reach(partition, start, limit, most)
     for low, high in partition.gone(start, stop):
@@ -61,16 +61,18 @@ def step(state: State, partition: Partition, now: int, most: int) -> int:
 def _advance(state: State, partition: Partition, now: int, most: int) -> int:
     state.touch(partition)
     limit, work = _limit(partition, now), 1
-    if (start := partition.line.skip_unneeded(partition.fold_from)) < limit:
-        partition.fold_from = _reach(partition, start, limit, most)
-        work += _fold(partition, start, partition.fold_from)
-    elif (start := partition.line.skip_unneeded(partition.refold_from)) < limit:
+    is_folding, fold_from, refold_from = partition.folding
+    if (start := partition.line.skip_unneeded(fold_from)) < limit:
+        fold_from = _reach(partition, start, limit, most)
+        work += _fold(partition, start, fold_from)
+    elif (start := partition.line.skip_unneeded(refold_from)) < limit:
         stop, before = _reach(partition, start, limit, most), _progress(partition)
         work += _fold(partition, start, stop)
-        partition.refold_from = stop if stop < limit else 0
-        partition.is_folding = stop < limit and _progress(partition) != before
+        refold_from = stop if stop < limit else 0
+        is_folding = stop < limit and _progress(partition) != before
     else:
-        partition.refold_from, partition.is_folding = 0, False
+        refold_from, is_folding = 0, False
+    partition.folding = FoldProgress(is_folding, fold_from, refold_from)
     state.watch_folding(partition)
     return max(work, most // 4)
 
@@ -78,7 +80,7 @@ def _advance(state: State, partition: Partition, now: int, most: int) -> int:
 def fold_removed(partition: Partition, ranges: list[tuple[int, int]], now: int) -> None:
     """Rule 6, for ascending ranges. The caller has touched the partition."""
     first = partition.line.needed_from
-    limit = min(_limit(partition, now), partition.fold_from)
+    limit = min(_limit(partition, now), partition.folding.fold_from)
     gone = [
         part
         for start, stop in ranges

@@ -72,14 +72,12 @@ from raftq.queue.state import sweeps
 from raftq.queue.state.dead_letters import DeadSpan
 from raftq.queue.state.dedup import DedupIndex
 from raftq.queue.state.group import DELETED_QUEUES, State
-from raftq.queue.state.offset_line import OffsetLine
 from raftq.queue.state.partition import Partition
 from raftq.queue.state.producers import EPOCH_MAX
 from raftq.queue.state.subscription import Subscription
 from raftq.queue.state.tenants import displaces, make_room_for_producer
 from raftq.queue.state.transit import GONE
 from raftq.queue.structures.chunks import run
-from raftq.queue.structures.message_bytes import MessageBytes
 from raftq.queue.structures.spans import Span
 from raftq.queue_options import DELIVERY_OPTIONS
 
@@ -148,10 +146,8 @@ def restart_partition(state: State, meta: Meta, command: RestartPartition) -> Re
     if state.was_dropped(queue, number) or is_held:
         return Applied(InvalidArgument(f"queue {queue} already had partition {number} in this log"))
     first = command.generation * GENERATION_OFFSETS
-    partition = Partition(queue, number, version, config)
-    partition.sizes = MessageBytes(end=(first, 0))
+    partition = Partition(queue, number, version, config, first_offset=first)
     run(partition.traits.restore([each and (first, b"") for each in partition.traits.encoded()]))
-    partition.line = OffsetLine(partition.sizes, is_log=config.is_log)
     partition.epoch = command.generation * GENERATION_EPOCHS
     if transit is not None:
         state.remove_transit(transit)
@@ -207,7 +203,7 @@ def drop(state: State, meta: Meta, command: Drop) -> Result[Dropped | DropWaits]
 
 def _dead_letter_in_steps(state: State, partition: Partition, now: int) -> bool:
     """Start a sweep for each subscription that has too many spans for one command; return whether one has."""
-    end, scheduled = partition.next_offset, partition.scheduled.waiting
+    end, scheduled = partition.next_offset, partition.timers.scheduled.waiting
     most = sweeps.STEP_SPANS // len(partition.subscriptions) or 1
     large = [
         each
@@ -334,7 +330,7 @@ def still_joining(queue: int, name: str) -> Busy:
 
 def _is_too_scattered(partition: Partition, start: int) -> bool:
     finished = (each.finished for each in partition.subscriptions.values())
-    sets = (partition.scheduled.waiting, *partition.line.undeliverable, *finished)
+    sets = (partition.timers.scheduled.waiting, *partition.line.undeliverable, *finished)
     ranges = chain.from_iterable(each.covered(start, partition.next_offset) for each in sets)
     dead = (
         each.dead.ranges(start, partition.next_offset) for each in partition.subscriptions.values()
@@ -610,7 +606,7 @@ def room_needed(
     partition: Partition, subscription: Subscription, dead: list[DeadSpan]
 ) -> tuple[int, int]:
     """The messages and bytes that would count against the limits again after a redrive."""
-    counts = [partition.not_counted(subscription, span.start, span.stop) for span in dead]
+    counts = [partition.backlog.not_counted(subscription, span.start, span.stop) for span in dead]
     return sum(count for count, _ in counts), sum(size for _, size in counts)
 
 

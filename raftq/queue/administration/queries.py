@@ -131,8 +131,8 @@ def describe_partition(found: Partition) -> PartitionStats:
         found.line.earliest,
         found.line.needed_from,
         found.line.released,
-        found.messages,
-        found.message_bytes,
+        found.backlog.messages,
+        found.backlog.message_bytes,
         len(found.producers),
         len(holders),
         tuple(_describe(subscription) for subscription in subscriptions),
@@ -157,7 +157,7 @@ def _describe(subscription: Subscription) -> SubscriptionStats:
 def _status(partition: Partition, subscription: Subscription) -> SubscriptionStatus:
     first, delayed = subscription.ready_queue.oldest(), subscription.delayed.first()
     dues = [] if delayed is None else [delayed[0]]
-    scheduled = partition.scheduled.first()
+    scheduled = partition.timers.scheduled.first()
     if scheduled is not None and subscription.delayed_messages:
         dues.append(scheduled[0])
     held = subscription.in_flight.holders()
@@ -297,7 +297,7 @@ def _recorded_standings(
         yield Standing(low, high, READY, delivery_count=count, attempts=history)
     for due, (low, high, count, _, history) in subscription.delayed.overlapping(start, stop):
         yield Standing(low, high, DELAYED, until=due, delivery_count=count, attempts=history)
-    for due, begin, end in partition.scheduled.overlapping(start, stop):
+    for due, begin, end in partition.timers.scheduled.overlapping(start, stop):
         first = max(begin, subscription.start)
         for low, high in subscription.finished.missing(first, max(first, end)):
             yield Standing(low, high, DELAYED, until=due)

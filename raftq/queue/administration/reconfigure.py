@@ -1,7 +1,7 @@
 """Applies a new configuration to the messages that a queue with semantics="sqs" already holds.
 
 Rules:
-1. `message_ttl` counts from a message's arrival (`Partition.arrivals`), so a change applies to the backlog.
+1. `message_ttl` counts from a message's arrival (`Timers.arrivals`), so a change applies to the backlog.
    A message's own time to live is kept apart, and applies if it is shorter.
 2. With per-key ordering, a change of `delay` applies to the messages that were never delivered.
 3. A native queue records expiry times, not arrivals. When it becomes an SQS queue, the arrivals are derived
@@ -44,9 +44,9 @@ def visits_backlog(old: QueueConfig, new: QueueConfig) -> bool:
 
 def backlog(partition: Partition, most: int) -> int:
     """The messages, or ranges with one timer, that such a change visits. It may stop counting at `most`."""
-    schedules, messages = [partition.lifetimes, partition.arrivals], 0
+    schedules, messages = [partition.timers.lifetimes, partition.timers.arrivals], 0
     if partition.config.ordering == BY_KEY:
-        schedules.append(partition.scheduled)
+        schedules.append(partition.timers.scheduled)
         messages = sum([each.unfinished for each in partition.subscriptions.values()])
     timers = [sum(1 for _ in islice(_needed(partition, each), most)) for each in schedules]
     return max(messages, *timers)
@@ -85,12 +85,12 @@ def _replace_ready_queues(partition: Partition) -> None:
 
 def _derive_arrivals(partition: Partition, old: QueueConfig, now: int) -> None:
     _convert_lifetimes(partition, old, now)
-    arrivals = partition.arrivals
+    arrivals = partition.timers.arrivals
     if old.ordering == BY_KEY and 0 < old.delay_us <= _SQS_DELAY_MAX:
         arrivals.add(
             [
                 (due - old.delay_us, *part)
-                for due, start, stop in _needed(partition, partition.scheduled)
+                for due, start, stop in _needed(partition, partition.timers.scheduled)
                 if 0 <= due - old.delay_us <= now
                 for part in arrivals.waiting.missing(start, stop)
             ]
@@ -105,14 +105,14 @@ def _convert_lifetimes(partition: Partition, old: QueueConfig, now: int) -> None
     own: list[Entry] = []
     arrivals: list[Entry] = []
     latest = 0
-    for entry in _needed(partition, partition.lifetimes):
+    for entry in _needed(partition, partition.timers.lifetimes):
         expiry, start, stop = entry
         at = bisect_right(periods, start, key=itemgetter(0))
         ttl: int | None = old.message_ttl_us
         if at < len(periods) and (ttl or periods[at][1]):
             options = periods[at][1]
             ttl = options[_TTL] if options else None
-        if ttl == 0 or partition.arrivals.waiting.overlaps(start, stop):
+        if ttl == 0 or partition.timers.arrivals.waiting.overlaps(start, stop):
             own.append(entry)
         elif ttl is not None:
             # Arrivals ascend with offsets, so only a message's own time to live gives an earlier one.
@@ -120,14 +120,14 @@ def _convert_lifetimes(partition: Partition, old: QueueConfig, now: int) -> None
                 own.append(entry)
             latest = max(latest, min(expiry - ttl, now))
             arrivals.append((latest, start, stop))
-    partition.lifetimes.replace(own)
-    partition.arrivals.add(arrivals)
+    partition.timers.lifetimes.replace(own)
+    partition.timers.arrivals.add(arrivals)
 
 
 def _change_delay(partition: Partition, old_delay: int, now: int) -> None:
-    delay, scheduled = partition.config.delay_us, partition.scheduled
+    delay, scheduled = partition.config.delay_us, partition.timers.scheduled
     since = now - max(delay, old_delay)
-    recent = [entry for entry in _needed(partition, partition.arrivals) if entry[0] >= since]
+    recent = [entry for entry in _needed(partition, partition.timers.arrivals) if entry[0] >= since]
     entries = []
     for due, start, stop in _needed(partition, scheduled):
         at = bisect_right(recent, start, key=_START) - 1
@@ -156,7 +156,9 @@ def _change_delay(partition: Partition, old_delay: int, now: int) -> None:
 def _record_scheduled(partition: Partition) -> None:
     """Tell the journal that the delayed messages may have new due times."""
     for subscription in partition.subscriptions.values():
-        for part in partition.scheduled.waiting.covered(subscription.start, partition.next_offset):
+        for part in partition.timers.scheduled.waiting.covered(
+            subscription.start, partition.next_offset
+        ):
             for start, stop in subscription.finished.missing(*part):
                 partition.record(WAITING, subscription, start, stop)
 

@@ -1,7 +1,7 @@
 """Applies REMOVE_MESSAGES, FORGET_KEYS and SET_ERASURE.
 
 *Removal* is the group's decision that chosen messages are no longer retained. The leader chooses them, because
-only it can compare keys. The state records the offsets in `Partition.removed`, so that every replica agrees on
+only it can compare keys. The state records the offsets in `OffsetLine.removed`, so that every replica agrees on
 which gaps are legal.
 
 Rules:

@@ -335,7 +335,7 @@ def _pass(state: State, found: ReleasedRange, now: int) -> None:
     if passed > partition.line.passed or found.audit_from != partition.line.audit_from:
         state.touch(partition)
         partition.line.note_passed(passed, found.audit_from)
-    folding.begin(state, partition, now, partition.refold_from)
+    folding.begin(state, partition, now, partition.folding.refold_from)
 
 
 def _refused(state: State, found: ReleasedRange, *, passes: bool) -> InvalidArgument | None:
@@ -385,7 +385,9 @@ def _expire(state: State, partition: Partition, bound: int, now: int) -> int:
     for subscription in partition.subscriptions.values():
         stop = floor
         if state.has(levels.BACKLOGS_IN_STEPS):
-            stop = subscription.reach(0, floor, partition.scheduled.waiting, sweeps.STEP_SPANS)
+            stop = subscription.reach(
+                0, floor, partition.timers.scheduled.waiting, sweeps.STEP_SPANS
+            )
         if stop < floor:
             subscription.start_sweep(
                 sweeps.SweepProgress(sweeps.RAISE_FLOOR, now, floor, cursor=stop)

@@ -110,7 +110,7 @@ class _Step:
         partition, subscription, progress = self._partition, self._subscription, self._progress
         start = progress.cursor
         progress.cursor = subscription.reach(
-            start, progress.stop, partition.scheduled.waiting, self._most
+            start, progress.stop, partition.timers.scheduled.waiting, self._most
         )
         self._effects += partition.freed
         return self._state.withdraw(partition, subscription, start, progress.cursor)
@@ -223,7 +223,7 @@ class _Step:
         for each in others:
             stop = each.dead.reach(start, stop, most)
         for ranges in (
-            partition.scheduled.waiting,
+            partition.timers.scheduled.waiting,
             *partition.line.undeliverable,
             *(each.finished for each in others),
         ):
@@ -239,7 +239,7 @@ class _Step:
         kept = partition.gone(start, stop).missing(start, stop)
         for low, high in [alive for part in kept for alive in partition.line.receivable(*part)]:
             subscription.forget_discarded(low, high, SETTLED_BEFORE)
-            partition.reopen(subscription, low, high)
+            partition.backlog.reopen(subscription, low, high)
             partition.revive(subscription, Span(low, high, 0, 0, ()))
             partition.record(WAITING, subscription, low, high)
         self._effects += subscription.available

@@ -227,7 +227,7 @@ def requeue_retries(
     state: State, partition: Partition, subscription: Subscription, spans: list[Span]
 ) -> None:
     subscription.wake(spans)
-    partition.may_be_evictable(map(BOUNDS, spans))
+    partition.backlog.may_be_evictable(map(BOUNDS, spans))
     state.watch_delayed(partition, subscription)
 
 
@@ -235,17 +235,17 @@ def _wake_scheduled(state: State, meta: Meta, due: Deadline, most: int) -> tuple
     """Wake the partition's ranges that are due; returns work and effects."""
     partition = state.partitions[due.queue, due.partition]
     state.touch(partition)
-    ranges = [partition.scheduled.pop()]
+    ranges = [partition.timers.scheduled.pop()]
     each = len(partition.subscriptions)
     # Which ranges wake together depends on stale deadlines, which replicas do not share.
     if not partition.config.is_sqs_fifo:
-        ranges += partition.scheduled.pop_until(meta.log_time, max(most // each, 1) - 1)
+        ranges += partition.timers.scheduled.pop_until(meta.log_time, max(most // each, 1) - 1)
     return len(ranges) * each, make_ready(state, partition, ranges)
 
 
 def make_ready(state: State, partition: Partition, ranges: list[tuple[int, int]]) -> list[Effect]:
     """Wake ranges that were taken from the partition's schedule."""
-    scheduled = partition.scheduled.waiting.count() + _messages(ranges)
+    scheduled = partition.timers.scheduled.waiting.count() + _messages(ranges)
     for subscription in partition.subscriptions.values():
         awaits_all = subscription.scheduled_messages == scheduled
         ready = ranges if awaits_all else _unfinished(subscription, ranges)

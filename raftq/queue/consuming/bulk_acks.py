@@ -75,7 +75,7 @@ def _ack_run(
         stops = [stop for _, stop in taken]
     else:
         return run
-    messages = partition.finish_all(subscription, starts, stops)
+    messages = partition.backlog.finish_all(subscription, starts, stops)
     subscription.settled += messages
     subscription.in_flight_messages -= messages
     if isinstance(subscription.ready_queue, FairQueue):

@@ -29,8 +29,8 @@ def excess(partition: Partition, allowed: tuple[int, int] = NO_EXCESS) -> tuple[
     messages_max = partition.config.messages_share(partition.number)
     bytes_max = partition.config.bytes_share(partition.number)
     return (
-        max(partition.messages - messages_max - allowed[0], 0) if messages_max else 0,
-        max(partition.message_bytes - bytes_max - allowed[1], 0) if bytes_max else 0,
+        max(partition.backlog.messages - messages_max - allowed[0], 0) if messages_max else 0,
+        max(partition.backlog.message_bytes - bytes_max - allowed[1], 0) if bytes_max else 0,
     )
 
 
@@ -58,7 +58,7 @@ def _evictable(partition: Partition, start: int, in_flight: RangeSet) -> Iterato
             for each in subscriptions
             if each.in_flight.stored
         ),
-        partition.scheduled.waiting.covered(start, end),
+        partition.timers.scheduled.waiting.covered(start, end),
     )
     yield from _without(_not_retrying(partition, start), held, end)
 
@@ -66,7 +66,7 @@ def _evictable(partition: Partition, start: int, in_flight: RangeSet) -> Iterato
 def _not_retrying(partition: Partition, start: int) -> Iterator[tuple[int, int]]:
     """The ranges from `start` on that count and wait for no retry. What lies between is not scanned again."""
     subscriptions, end = partition.subscriptions.values(), partition.next_offset
-    known = partition.unevictable
+    known = partition.backlog.unevictable
     while (start := known.first_missing(start)) < end:
         stop, _ = next(known.covered(start, end), (end, end))
         counted = [each.finished.missing(max(start, each.start), stop) for each in subscriptions]
@@ -110,7 +110,7 @@ def step_end(partition: Partition, start: int) -> int:
     start = max(start, min([offset for offset in oldest if offset is not None], default=stop))
     most = EVICTED_SPANS // len(subscriptions) or 1
     for each in subscriptions:
-        stop = each.reach(start, stop, partition.scheduled.waiting, most)
+        stop = each.reach(start, stop, partition.timers.scheduled.waiting, most)
     return stop
 
 

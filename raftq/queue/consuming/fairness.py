@@ -69,7 +69,7 @@ def make_fair(partition: Partition, first_keyed: int) -> None:
 def _adopt_ordered(
     partition: Partition, subscription: Subscription, old: PerKeyQueue, new: FairQueue
 ) -> None:
-    new.unindexed, scheduled = partition.line.needed_from, partition.scheduled.waiting
+    new.unindexed, scheduled = partition.line.needed_from, partition.timers.scheduled.waiting
     for span in sorted(old.spans()):
         for part in scheduled.covered(span.start, span.stop):
             new.postpone(*part)

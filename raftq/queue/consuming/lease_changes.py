@@ -125,7 +125,7 @@ def _change_waiting(
     """In a standard SQS queue, delete a waiting message, or hide it again without counting a receive."""
     start = change.offset
     stop = change.offset + 1
-    if partition.scheduled.waiting.overlaps(start, stop):
+    if partition.timers.scheduled.waiting.overlaps(start, stop):
         return EXPIRED
     if change.action > 0 and not may_lease_again(subscription, start):
         return EXPIRED

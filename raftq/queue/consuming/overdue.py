@@ -54,7 +54,7 @@ def source_for(
     if partition.traits.times is not None and _awaits_requeue(state, subscription):
         effects += subscription.available
         return _Nothing()
-    first = partition.next_expiry()
+    first = partition.timers.next_expiry()
     if first is None or first[0] > ticked:
         return source
     return _Unexpired(source, partition, subscription, effects, now=now, ticked=ticked)
@@ -138,14 +138,14 @@ class _Unexpired(_Nothing):
         partition, ticked = self._partition, self._ticked
         due = [
             entry[1:]
-            for entry in partition.lifetimes.overlapping(start, stop)
+            for entry in partition.timers.lifetimes.overlapping(start, stop)
             if entry[0] <= ticked
         ]
-        if partition.retention_us:
-            arrived = ticked - partition.retention_us
+        if partition.timers.retention_us:
+            arrived = ticked - partition.timers.retention_us
             due += [
                 each[1:]
-                for each in partition.arrivals.overlapping(start, stop)
+                for each in partition.timers.arrivals.overlapping(start, stop)
                 if each[0] <= arrived
             ]
         return min(due, default=None)

@@ -110,7 +110,7 @@ def return_dead_letters(partition: Partition, now: int) -> None:
             continue
         dead, messages, message_bytes = [], 0, 0
         for span in subscription.dead.chosen(DELIVERY_LIMIT, (), 0):
-            more, more_bytes = partition.not_counted(subscription, span.start, span.stop)
+            more, more_bytes = partition.backlog.not_counted(subscription, span.start, span.stop)
             messages, message_bytes = messages + more, message_bytes + more_bytes
             if not partition.has_room(messages, message_bytes):
                 break

@@ -134,7 +134,7 @@ def requeue(
             if due > now:
                 needs_timer |= subscription.delay(due, piece)
                 if partition.skips_retries:
-                    partition.note_unevictable(piece.start, piece.stop)
+                    partition.backlog.unevictable.include(piece.start, piece.stop)
             else:
                 subscription.ready_queue.requeue(piece)
                 wakes_receivers = True
@@ -218,5 +218,5 @@ def dead_letter(
     dead = DeadSpan(start, stop, reason, error, delivery_count, now, history)
     subscription.dead.add(dead)
     partition.record("dead", subscription, start, stop, reason, (0, 0, delivery_count))
-    partition.finish(subscription, start, stop)
+    partition.backlog.finish(subscription, start, stop)
     return DeadLettered(partition.queue, partition.number, subscription.name, reason)

@@ -65,7 +65,7 @@ def ack(state: State, _: Meta, command: Ack) -> Result[Settled]:
             if partition.journal is not None:
                 attempt = (item.delivery, flight.session, delivery_count)
                 partition.record("acked", subscription, start, stop, "", attempt)
-            partition.finish(subscription, start, stop)
+            partition.backlog.finish(subscription, start, stop)
             subscription.ready_queue.end(start, stop)
             subscription.settled += stop - start
             subscription.in_flight_messages -= stop - start

@@ -61,7 +61,8 @@ def _load(transit: Transit) -> Generator[None, None, Export | RaftqError]:
         index=transit.loaded_at,
         keeps_owners=transit.replaced is None,
     )
-    yield from partition.restore_unevictable()
+    if partition.skips_retries:
+        yield from partition.backlog.restore_unevictable()
     for guest in export.guests if transit.loaded_at else ():
         for number, (kind, reply) in guest.replies.items():
             if isinstance(reply, Committed):  # A retry waits until this index is applied.

@@ -78,7 +78,7 @@ def _skip_to(partition: Partition, stop: int) -> None:
     start, traits = partition.next_offset, partition.traits
     if stop <= start:
         return
-    partition.publish([stop - start], [0])
+    partition.backlog.publish([stop - start], [0])
     for column in (traits.keys, traits.levels, traits.times):
         if column is not None:
             column.append(repeat(0, stop - start))

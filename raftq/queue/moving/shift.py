@@ -42,7 +42,7 @@ class Shift:
         self._micros = micros
 
     def partition(self, partition: Partition) -> Steps:
-        for schedule in partition.scheduled, partition.lifetimes, partition.arrivals:
+        for schedule in partition.timers.schedules:
             yield from rewrite_column(schedule._by_time, 0, self._time)
             yield from rewrite_column(schedule._by_offset, 2, self._time)
         if partition.traits.times is not None:

@@ -10,7 +10,7 @@ from raftq.queue.moving import losses
 from raftq.queue.moving.guests import guest_id, new_guest
 from raftq.queue.replies import MoveStep, Received, no_partition
 from raftq.queue.state.group import State
-from raftq.queue.state.partition import Partition
+from raftq.queue.state.partition import FoldProgress, Partition
 from raftq.queue.state.sessions import Guest, Session
 from raftq.queue.state.transit import FENCED, GONE, OPEN, Export, Transit
 
@@ -65,7 +65,7 @@ def detach(state: State, partition: Partition, origin: int, now: int) -> Export:
     deleted = shared.deleted.get(partition.queue, {}) if is_last else {}
     state.remove_partition(partition)
     partition.line.change_group(passed=0)
-    partition.reset_folding()
+    partition.folding = FoldProgress()
     moved, times = list(guests.values()), (now, shared.unfinished_tick)
     return Export(
         partition, moved, holders, shared.next_delivery, shared.lease_key, deleted, *times

@@ -559,7 +559,9 @@ def foreseen_refusal(partition: Partition, *, count: int, size: int) -> QueueFul
     if refusal is not None:
         return refusal
     if partition.config.overflow == REJECT:
-        return _over(count, partition, partition.messages, partition.message_bytes, size)
+        return _over(
+            count, partition, partition.backlog.messages, partition.backlog.message_bytes, size
+        )
     if not partition.has_room(count, size):
         for held_messages, held_bytes in overflow.held_bounds(partition):
             refusal = _over(count, partition, held_messages, held_bytes, size)
@@ -598,7 +600,7 @@ def _too_many_spans(partition: Partition) -> QueueFull | None:
 
 
 def _full(batch: Header, partition: Partition, tail: _Tail | None, size: int) -> QueueFull | None:
-    messages, message_bytes = partition.messages, partition.message_bytes
+    messages, message_bytes = partition.backlog.messages, partition.backlog.message_bytes
     if tail is not None:
         messages += tail.messages
         message_bytes += tail.message_bytes

@@ -72,10 +72,10 @@ def apply_options(
     arrivals = _arrivals(header, body, base, clock) if partition.config.is_sqs else []
     ends_at_once = state.has(levels.EXPIRY_ON_ARRIVAL)
     stale = _stale(partition, expiries, arrivals, now) if ends_at_once else ()
-    partition.lifetimes.add([run for run in expiries if run[0] > now] if stale else expiries)
+    partition.timers.lifetimes.add([run for run in expiries if run[0] > now] if stale else expiries)
     dues = _dues(partition, header, body, base, clock)
-    partition.arrivals.add(arrivals)
-    partition.scheduled.add([run for run in dues if run[0] > now])
+    partition.timers.arrivals.add(arrivals)
+    partition.timers.scheduled.add([run for run in dues if run[0] > now])
     state.apply_cost += (len(expiries) + len(dues)) // 2
     state.watch_schedules(partition)
     repeated: tuple[tuple[int, int], ...] = ()
@@ -115,21 +115,25 @@ def _stale(
 ) -> Sequence[tuple[int, int]]:
     """The ranges that have expired before they arrive. A receive could take them before the next tick."""
     ranges = [run[1:] for run in expiries if run[0] <= now]
-    if partition.retention_us:
-        ranges += [run[1:] for run in arrivals if run[0] + partition.retention_us <= now]
+    if partition.timers.retention_us:
+        ranges += [run[1:] for run in arrivals if run[0] + partition.timers.retention_us <= now]
     return list(union(ranges)) if ranges else ()
 
 
 def _forget_finished(state: State, partition: Partition, count: int) -> None:
     """Drop finished messages from the schedules, faster than a batch of `count` adds new ones."""
     if not state.has(levels.CLEANUP_IN_STEPS):
-        partition.lifetimes.forget(partition.is_gone)
-        partition.scheduled.forget(partition.is_gone, partition.awaits_all_scheduled)
+        partition.timers.lifetimes.forget(partition.is_gone)
+        partition.timers.scheduled.forget(partition.is_gone, partition.awaits_all_scheduled)
         return
-    for schedule in partition.lifetimes, partition.scheduled, partition.arrivals:
+    for schedule in (
+        partition.timers.lifetimes,
+        partition.timers.scheduled,
+        partition.timers.arrivals,
+    ):
         if schedule.is_unused:
             continue
-        if schedule is not partition.scheduled or not partition.awaits_all_scheduled():
+        if schedule is not partition.timers.scheduled or not partition.awaits_all_scheduled():
             schedule.forget_some(partition.is_gone, min(_SCANNED_MIN + 2 * count, _SCANNED_MAX))
 
 

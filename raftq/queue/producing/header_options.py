@@ -24,9 +24,9 @@ def batches_before_cleanup(state: State, partition: Partition) -> int:
     # Without a subscription, a message may be finished as soon as it is published.
     if not (partition.subscriptions and state.has(levels.CLEANUP_IN_STEPS)):
         return 0
-    schedules = [partition.lifetimes, partition.arrivals]
+    schedules = [partition.timers.lifetimes, partition.timers.arrivals]
     if not partition.awaits_all_scheduled():
-        schedules.append(partition.scheduled)
+        schedules.append(partition.timers.scheduled)
     return min([schedule.additions_before_cleanup(partition.is_gone) for schedule in schedules])
 
 
@@ -50,7 +50,7 @@ def apply_together(
             priorities += [min(priority, top)] * count
     if partition.traits.levels is not None:
         partition.traits.levels.append(priorities)
-    partition.lifetimes.add_each(expiries)
-    partition.scheduled.add_each(dues)
+    partition.timers.lifetimes.add_each(expiries)
+    partition.timers.scheduled.add_each(dues)
     state.apply_cost += min(len(expiries), len(dues))
     state.watch_schedules(partition)

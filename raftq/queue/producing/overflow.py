@@ -27,8 +27,8 @@ def held_bounds(partition: Partition) -> Iterator[tuple[int, int]]:
     """
     subscriptions = partition.subscriptions.values()
     messages = sum(each.in_flight_messages + each.delayed_messages for each in subscriptions)
-    yield messages, partition.message_bytes if messages else 0
-    messages, message_bytes = partition.messages, partition.message_bytes
+    yield messages, partition.backlog.message_bytes if messages else 0
+    messages, message_bytes = partition.backlog.messages, partition.backlog.message_bytes
     yield messages, message_bytes
     for ranges, (start, stop) in enumerate(eviction.evictable(partition)):
         if ranges == eviction.EVICTED_SPANS and partition.traits.is_stepped:

@@ -62,7 +62,7 @@ def check_batch(header: Header, body: Buffer, config: QueueConfig) -> RaftqError
 def message_sizes(
     header: Header, body: Buffer, config: QueueConfig
 ) -> tuple[Sequence[int], Sequence[int]]:
-    """The message counts and sizes (bodies, keys and headers) to pass to `Partition.publish`.
+    """The message counts and sizes (bodies, keys and headers) to pass to `Backlog.publish`.
 
     The batch is one group, unless the queue has max_bytes and the sizes differ: then each message is one.
     """
@@ -106,7 +106,7 @@ def publish(state: State, meta: Meta, stamp_header: bytes, body: Buffer) -> Resu
     if not partition.is_plain:
         _choose_ready_queues(partition, header, body)
     excess = eviction.excess(partition) if config.overflow != REJECT else eviction.NO_EXCESS
-    if partition.publish(*message_sizes(header, body, config)):
+    if partition.backlog.publish(*message_sizes(header, body, config)):
         _thin(state, partition, (count,))
     if header.producer:
         producer = partition.producers.get(header.producer)
@@ -223,7 +223,7 @@ def publish_plain(
     for producer, epoch, max_time, batch in found:
         producer.published(batch, epoch, meta.log_time, max_time)
     counts = [batch[1] for _, _, _, batch in found]
-    if partition.publish(counts, sizes):
+    if partition.backlog.publish(counts, sizes):
         _thin(state, partition, counts)
     if options:
         header_options.apply_together(state, partition, options, meta.log_time)

@@ -52,13 +52,13 @@ def _lasting_bytes(partition: Partition) -> int:
 
 
 def _timer_bytes(partition: Partition) -> int:
-    schedules = partition.scheduled, partition.lifetimes, partition.arrivals
+    schedules = partition.timers.schedules
     return sum([_TIMER_BYTES * len(s) + _RANGE_BYTES * len(s.waiting) for s in schedules if s])
 
 
 def _live_bytes(partition: Partition, now: int) -> int:
     """`state_bytes` by rule 3."""
-    timers = min(_timer_bytes(partition), _MESSAGE_BYTES_MAX * partition.messages)
+    timers = min(_timer_bytes(partition), _MESSAGE_BYTES_MAX * partition.backlog.messages)
     ids = partition.dedup.stored_bytes(after=now - partition.config.dedup_window_us)
     return _lasting_bytes(partition) + timers + ids - _EMPTY_BYTES * len(partition.subscriptions)
 

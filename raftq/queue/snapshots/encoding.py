@@ -35,6 +35,7 @@ from raftq.queue.snapshots import compat, extensions
 from raftq.queue.snapshots.chunks import FRAME, Captured, read_item
 from raftq.queue.snapshots.reader import SliceReader
 from raftq.queue.state import empties
+from raftq.queue.state.backlog import Backlog
 from raftq.queue.state.group import Item, Shared, State
 from raftq.queue.state.offset_line import OffsetLine
 from raftq.queue.state.origins import Origins
@@ -43,6 +44,7 @@ from raftq.queue.state.producers import Evicted, Producer
 from raftq.queue.state.sessions import Session
 from raftq.queue.state.standby import Generation, Standby
 from raftq.queue.state.subscription import Subscription
+from raftq.queue.state.timers import Timers
 from raftq.queue.state.transit import Export, Transit
 from raftq.queue.structures.chunks import Chunks, Steps, batches, run
 from raftq.queue.structures.ranges import RangeSet
@@ -80,14 +82,14 @@ DERIVED: Final[dict[type, set[str]]] = {
         "is_plain",
         "is_untouched",
         "journal",
-        "laggards",
         "limits",
         "saved",
         "strongest_codec",
-        "unevictable",
     },
     Subscription: {"available", "delayed_messages", "in_flight_messages", "slot"},
     OffsetLine: {"_sizes"},
+    Backlog: {"_laggards", "_sizes", "_subscriptions", "unevictable"},
+    Timers: set(),
     Producer: set(),
     Evicted: set(),
     Origins: set(),
@@ -140,7 +142,7 @@ def _saving(partition: Partition, marker: bytearray, pieces: Iterator[bytes]) ->
 
 def cost(partition: Partition) -> int:
     """Roughly the work of encoding it, in units of one span."""
-    rows = len(partition.scheduled) + len(partition.lifetimes) + len(partition.arrivals)
+    rows = sum(map(len, partition.timers.schedules))
     spans = sum(each.ready_queue.encoding_cost for each in partition.subscriptions.values())
     size = partition.traits.size + _ROW_BYTES * (len(partition.dedup) + len(partition.sizes))
     size += partition.versions.stored_bytes if partition.versions else 0
@@ -171,14 +173,14 @@ def _partition(partition: Partition, added: dict[str, extensions.SnapshotField])
         partition.line.log_start,
         partition.line.floor,
         partition.line.released,
-        partition.messages,
-        partition.message_bytes,
+        partition.backlog.messages,
+        partition.backlog.message_bytes,
         partition.epoch,
         partition.sealed,
         partition.sizes.encoded(),
         partition.traits.encoded(),
-        partition.scheduled.encoded(),
-        partition.lifetimes.encoded(),
+        partition.timers.scheduled.encoded(),
+        partition.timers.lifetimes.encoded(),
         partition.line.void.chunks(),
         partition.dedup.encoded(),
         list(partition.cursors.items()),
@@ -394,8 +396,8 @@ def _read_partition(values: Any) -> Generator[None, None, Partition]:
     yield from partition.sizes.restore(*sizes)
     yield from partition.traits.restore(traits)
     if not shares:
-        yield from partition.scheduled.restore(*scheduled)
-        yield from partition.lifetimes.restore(*lifetimes)
+        yield from partition.timers.scheduled.restore(*scheduled)
+        yield from partition.timers.lifetimes.restore(*lifetimes)
         partition.line.void = RangeSet()
         yield from partition.line.void.restore(*void)
         yield from partition.dedup.restore(dedup)
@@ -406,8 +408,7 @@ def _read_partition(values: Any) -> Generator[None, None, Partition]:
     partition.line.log_start = log_start
     partition.line.floor = floor
     partition.line.released = released
-    partition.messages = messages
-    partition.message_bytes = message_bytes
+    partition.backlog.count(messages, message_bytes)
     partition.epoch = epoch
     partition.sealed = sealed
     yield from partition.producers.restore(producers)
@@ -445,7 +446,9 @@ def _read_subscription(partition: Partition, values: Any) -> Generator[None, Non
     if isinstance(subscription.ready_queue, FairQueue):
         retries = subscription.delayed.ranges(0, partition.next_offset)
         yield from subscription.ready_queue.count_retries(retries)
-    for scheduled in batches(partition.scheduled.waiting.covered(start, partition.next_offset)):
+    for scheduled in batches(
+        partition.timers.scheduled.waiting.covered(start, partition.next_offset)
+    ):
         for low, high in scheduled:
             for part in subscription.finished.missing(low, high):
                 subscription.delayed_messages += part[1] - part[0]

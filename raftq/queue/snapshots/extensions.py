@@ -6,6 +6,7 @@ a `SnapshotField` to the table of its owner, and keep that state empty below the
 """
 
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.errors import UnsupportedVersion
@@ -24,32 +25,39 @@ class SnapshotField(NamedTuple):
     restore: Callable[[Any, Any], Steps | None]
 
 
-def attribute(name: str, default: object = 0) -> SnapshotField:
+def attribute(path: str, default: object = 0) -> SnapshotField:
     """An attribute that holds a plain value; stored unless it equals `default`."""
+    get = attrgetter(path)
 
     def encode(owner: Any) -> Any:
-        value = getattr(owner, name)
+        value = get(owner)
         return None if value == default else value
 
-    return SnapshotField(encode, lambda owner, value: setattr(owner, name, value))
+    return SnapshotField(encode, lambda owner, value: _assign(owner, path, value))
 
 
-def _ranges(name: str) -> SnapshotField:
+def _ranges(path: str) -> SnapshotField:
     """An attribute that holds a RangeSet; stored unless it is empty."""
+    get = attrgetter(path)
 
     def restore(owner: Any, values: Any) -> Steps:
-        setattr(owner, name, ranges := RangeSet())
-        yield from ranges.restore(*values)
+        _assign(owner, path, RangeSet())
+        yield from get(owner).restore(*values)
 
-    return SnapshotField(lambda owner: (found := getattr(owner, name)) and found.chunks(), restore)
+    return SnapshotField(lambda owner: (found := get(owner)) and found.chunks(), restore)
 
 
-def _of(part: str, field: SnapshotField) -> SnapshotField:
-    """A field of the owner's attribute `part`."""
-    return SnapshotField(
-        lambda owner: field.encode(getattr(owner, part)),
-        lambda owner, value: field.restore(getattr(owner, part), value),
-    )
+def _assign(owner: Any, path: str, value: object) -> None:
+    """Set an attribute of the owner, or of one of its parts, as in "line.passed"."""
+    part, _, name = path.rpartition(".")
+    setattr(getattr(owner, part) if part else owner, name, value)
+
+
+def _of_folding(name: str) -> SnapshotField:
+    def restore(partition: Any, value: Any) -> None:
+        partition.folding = partition.folding._replace(**{name: value})
+
+    return SnapshotField(attrgetter(f"folding.{name}"), restore)
 
 
 SHARED: Final[dict[str, SnapshotField]] = {
@@ -86,22 +94,24 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
         lambda partition, rows: partition.holds.update({name: tuple(row) for name, *row in rows}),
     ),
     "arrivals": SnapshotField(
-        lambda partition: None if partition.arrivals.is_unused else partition.arrivals.encoded(),
-        lambda partition, values: partition.arrivals.restore(*values),
+        lambda partition: (
+            None if partition.timers.arrivals.is_unused else partition.timers.arrivals.encoded()
+        ),
+        lambda partition, values: partition.timers.arrivals.restore(*values),
     ),
     "arrival": attribute("arrival"),
     "fair": attribute("is_fair"),
-    "is_folded": _of("line", attribute("is_folded")),
-    "folded": _of("line", _ranges("folded")),
-    "lost": _of("line", _ranges("lost")),
+    "is_folded": attribute("line.is_folded"),
+    "folded": _ranges("line.folded"),
+    "lost": _ranges("line.lost"),
     "is_opted_in": attribute("is_opted_in"),
-    "removed": _of("line", _ranges("removed")),
-    "removed_bytes": _of("line", attribute("removed_bytes")),
-    "deleted_in_use": _of("line", _ranges("deleted_in_use")),
+    "removed": _ranges("line.removed"),
+    "removed_bytes": attribute("line.removed_bytes"),
+    "deleted_in_use": _ranges("line.deleted_in_use"),
     "examined_to": attribute("examined_to"),
     "last_move": attribute("last_move"),
     "lease_keys": attribute("lease_keys", default=[]),
-    "retention": attribute("retention_us"),
+    "retention": attribute("timers.retention_us"),
     "missing_target": attribute("missing_target", default=""),
     "versions": SnapshotField(
         lambda partition: partition.versions and partition.versions.encoded(),
@@ -114,11 +124,11 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
 }
 
 PARTITION: Final = EXPORTED_PARTITION | {
-    "passed": _of("line", attribute("passed")),
-    "audit_from": _of("line", attribute("audit_from")),
-    "is_folding": attribute("is_folding"),
-    "fold_from": attribute("fold_from"),
-    "refold_from": attribute("refold_from"),
+    "passed": attribute("line.passed"),
+    "audit_from": attribute("line.audit_from"),
+    "is_folding": _of_folding("is_folding"),
+    "fold_from": _of_folding("fold_from"),
+    "refold_from": _of_folding("refold_from"),
 }
 """The added fields refer to one group's log, so they stay there."""
 

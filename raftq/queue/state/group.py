@@ -502,7 +502,7 @@ class State:
 
     def watch_folding(self, partition: Partition) -> None:
         """Schedule the next step of folding, if there is one."""
-        if partition.is_folding:
+        if partition.folding.is_folding:
             self.deadlines.push(Deadline(0, FOLDING, 0, partition.queue, partition.number))
 
     def watch_limits(self, partition: Partition, subscription: Subscription) -> None:
@@ -522,9 +522,9 @@ class State:
     ) -> list[Span]:
         """Remove and return the ready and delayed messages in [start, stop). The caller must finish them."""
         first = subscription.delayed.first()
-        found = subscription.withdraw(start, stop, partition.scheduled.waiting)
+        found = subscription.withdraw(start, stop, partition.timers.scheduled.waiting)
         if first is not None:
-            partition.may_be_evictable(map(BOUNDS, found))
+            partition.backlog.may_be_evictable(map(BOUNDS, found))
         if subscription.delayed.first() != first:
             self.watch_delayed(partition, subscription)
         return found
@@ -547,8 +547,8 @@ class State:
         """Schedule the partition's earliest due time and earliest expiry, which may have changed."""
         where = (partition.queue, partition.number)
         for kind, first in (
-            (SCHEDULED, partition.scheduled.first()),
-            (LIFETIME, partition.next_expiry()),
+            (SCHEDULED, partition.timers.scheduled.first()),
+            (LIFETIME, partition.timers.next_expiry()),
         ):
             if first is not None:
                 self.deadlines.push(Deadline(first[0], kind, first[1], *where))
@@ -561,13 +561,13 @@ class State:
             return session is not None and session.check_at == entry.time
         partition = self.partitions.get((entry.queue, entry.partition))
         if partition is None or entry.kind == FOLDING:
-            return partition is not None and partition.is_folding
+            return partition is not None and partition.folding.is_folding
         if entry.kind == PRODUCER:
             producer = partition.producers.get(entry.number)
             return producer is not None and producer.check_at == entry.time
         if entry.kind in {SCHEDULED, LIFETIME}:
             is_due = entry.kind == SCHEDULED
-            first = partition.scheduled.first() if is_due else partition.next_expiry()
+            first = partition.timers.scheduled.first() if is_due else partition.timers.next_expiry()
             return first is not None and first[:2] == (entry.time, entry.number)
         subscription = partition.subscriptions.get(entry.subscription)
         if subscription is None:
@@ -600,7 +600,8 @@ class State:
                     self.watch_producer(partition, number, producer)
                 yield
             yield from self._watch_partition(partition, holders)
-            yield from partition.restore_unevictable()
+            if partition.skips_retries:
+                yield from partition.backlog.restore_unevictable()
         yield from self._restore_held(holders)
 
     def _watch_partition(

@@ -1,7 +1,7 @@
 """The state of each message of a partition within one subscription.
 
 A message at or above `start` is ready, delayed, in flight, or *finished*: settled, discarded or dead. A delayed
-message was either published for later (`Partition.scheduled`, shared by all subscriptions) or is waiting for a
+message was either published for later (`Timers.scheduled`, shared by all subscriptions) or is waiting for a
 retry after a failure (`delayed`).
 
 The lowest offset that the subscription needs is the lowest that is unfinished or dead.
@@ -135,7 +135,7 @@ class Subscription:
 
     @property
     def scheduled_messages(self) -> int:
-        """The messages of `Partition.scheduled` that it waits for."""
+        """The messages of `Timers.scheduled` that it waits for."""
         return self.delayed_messages - self.delayed.messages
 
     @property

@@ -172,7 +172,7 @@ def _size(
                 found = (count, sum(sizes.between(each.start, each.stop) for each in spans))
             dead[partition.number, name] = found
             dead_bytes += found[1]
-    size = max(partition.message_bytes + dead_bytes, partition.line.retained_bytes)
+    size = max(partition.backlog.message_bytes + dead_bytes, partition.line.retained_bytes)
     return size if recount is None else min(size, recount.bound(partition) + dead_bytes)
 
 

@@ -21,7 +21,7 @@ async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops
         raise InvalidArgument(f"the queue has no subscription {name!r}")
     end = partition.next_offset
     start = min(max(fields["start"], subscription.lowest_needed()), end)
-    stop = subscription.reach(start, end, partition.scheduled.waiting, PAGE_RANGES)
+    stop = subscription.reach(start, end, partition.timers.scheduled.waiting, PAGE_RANGES)
     stop = subscription.dead.reach(start, stop, PAGE_RANGES)
     standings = machine.standings(queue, number, Offset(start), Offset(stop))[name]
     held = [each for each in standings if each.state in _HELD]

@@ -46,6 +46,6 @@ def hold_micros(group: Group, settle: requests.Settle) -> Micros:
 def _is_half_full(partition: Partition) -> bool:
     config, number = partition.config, partition.number
     return (
-        0 < config.messages_share(number) <= 2 * partition.messages
-        or 0 < config.bytes_share(number) <= 2 * partition.message_bytes
+        0 < config.messages_share(number) <= 2 * partition.backlog.messages
+        or 0 < config.bytes_share(number) <= 2 * partition.backlog.message_bytes
     )

@@ -186,7 +186,7 @@ def _usage(context: NodeContext) -> Iterator[PartitionUse]:
                     for each in partition.subscriptions.values()
                 )
                 # A byte counts when it is published, and again when it is consumed.
-                moved_bytes = 2 * partition.sizes.end_position - partition.message_bytes
+                moved_bytes = 2 * partition.sizes.end_position - partition.backlog.message_bytes
                 if operations := partition.next_offset + consumed:
                     yield PartitionUse(queue, moved_bytes, operations, is_led)
 

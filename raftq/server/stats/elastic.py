@@ -55,7 +55,7 @@ class ElasticPartitions:
 
     def _backlog(self, queue: Queue) -> int:
         return sum(
-            partition.message_bytes
+            partition.backlog.message_bytes
             for group in map(self._context.host.groups.get, dict.fromkeys(queue.groups))
             if group is not None and group.leading and isinstance(group.machine, QueueMachine)
             for partition in hosted(group.machine, queue.queue, numbers_in(queue, group.group))

@@ -127,7 +127,9 @@ def _due_spans(partition: Partition, subscription: Subscription, most: int) -> I
     in_flight = islice(subscription.in_flight.spans(), most)
     ready: Iterable[Span] = ()
     if (start := subscription.ready_queue.oldest()) is not None:
-        stop = subscription.reach(start, partition.next_offset, partition.scheduled.waiting, most)
+        stop = subscription.reach(
+            start, partition.next_offset, partition.timers.scheduled.waiting, most
+        )
         ready = islice(subscription.ready_queue.tried(start, stop), most)
     for span in chain(in_flight, ready):
         # One crash or timeout fails all that a consumer held, and says nothing about the messages.

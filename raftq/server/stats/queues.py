@@ -136,7 +136,7 @@ def sample_queue(
     )
     for partition in partitions:
         total.partitions += 1
-        total.backlog_bytes += partition.message_bytes
+        total.backlog_bytes += partition.backlog.message_bytes
         total.published += partition.next_offset % GENERATION_OFFSETS
         publish_rate, is_unused = 0.0, False
         if partition.config.is_log:

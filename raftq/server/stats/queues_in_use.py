@@ -42,7 +42,7 @@ class QueuesInUse:
 
 def _has_figures(partitions: Iterable[Partition]) -> bool:
     for partition in partitions:
-        if partition.message_bytes or partition.arrival or partition.config.paused:
+        if partition.backlog.message_bytes or partition.arrival or partition.config.paused:
             return True
         if partition.config.is_log and partition.line.earliest < partition.next_offset:
             return True
